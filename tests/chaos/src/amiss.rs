@@ -17,7 +17,8 @@ impl Facts {
         self.clusters.iter().find_map(|cluster| {
             let by = &cluster.answered_by;
             let ill = cluster.nodes.iter().find(|node| node.health != "alive");
-            let problem = cluster.problems.first().map(|problem| format!("{by} says: {}", problem.what));
+            let problem = cluster.problems.iter().find(|problem| !problem.is_low_pool());
+            let problem = problem.map(|problem| format!("{by} says: {}", problem.what));
             let ill = ill.map(|node| format!("{by} says that {} is {}", node.name, node.health));
             problem.or(ill).or_else(|| (!cluster.quorum).then(|| format!("{by} sees no quorum")))
         })
@@ -50,7 +51,24 @@ impl Facts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{example::well, views::Operation};
+    use crate::{
+        example::well,
+        views::{Operation, Problem},
+    };
+
+    #[test]
+    fn a_lab_is_well_on_a_machine_whose_disk_is_nearly_full() {
+        let amiss = |what: &str| {
+            let mut facts = well();
+            facts.clusters[0].problems.push(Problem { what: what.to_owned(), todo: String::new() });
+            facts.amiss()
+        };
+        assert_eq!(
+            amiss("pool n1:fast is nearly full (19.1 GiB of 252.0 GiB free): once it is full, it stops VM web"),
+            None
+        );
+        assert!(amiss("pool n1:fast is full (0 B of 252.0 GiB free): replicas in it fall behind").is_some());
+    }
 
     #[test]
     fn whatever_is_amiss_is_named() {

@@ -280,6 +280,14 @@ pub struct Problem {
     pub todo: String,
 }
 
+impl Problem {
+    /// True for the warning that a pool is nearly full. A lab's pools share the disk of its machine, and a tenth of that is plenty for them.
+    #[must_use]
+    pub fn is_low_pool(&self) -> bool {
+        self.what.starts_with("pool ") && self.what.contains(" is nearly full ")
+    }
+}
+
 /// `node show`, `node list`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Node {

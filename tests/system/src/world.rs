@@ -20,7 +20,8 @@ use crate::{
     console::Console,
     following::Following,
     image::{Image, KERNEL_OPTIONS},
-    views::{Cluster, Ended, Event, Happened, Node, Operation, Vm},
+    small_pool::SMALL,
+    views::{Cluster, Ended, Event, Happened, Node, Operation, Problem, Vm},
     waiting::{SETTLE, until},
     watching::{PATIENCE, Watch},
 };
@@ -356,13 +357,16 @@ impl World {
         self.pollux(via, &["node", "show", name]).json()
     }
 
-    /// Waits until every node says that the whole cluster is well.
+    /// Waits until every node says that the whole cluster is well, however little room the disk of this machine has left.
     ///
     /// # Panics
     /// If that takes too long.
     #[track_caller]
     pub fn healthy(&self) {
-        self.see("a healthy cluster", |cluster| cluster.healthy);
+        self.see("a healthy cluster", |cluster| {
+            let of_machine = |problem: &Problem| problem.is_low_pool() && !problem.what.contains(&format!(":{SMALL} "));
+            cluster.problems.iter().all(of_machine)
+        });
     }
 
     /// Waits until every node says that all of them live, whatever else it says.
