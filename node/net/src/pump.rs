@@ -189,7 +189,8 @@ impl Pump {
         self.announcement.as_ref().and_then(Announcement::due)
     }
 
-    /// Sends the frame of the announcement that is due, through the gate like any other frame.
+    /// Sends the frame of the announcement that is due, through the gate and the hold like any other frame. While
+    /// output is held, the kernel may still let frames pass by a permission that outlasts a takeover (safety rule 11).
     pub(crate) fn announce_due(&mut self) -> Result<(), Refusal> {
         let Some(announcement) = &mut self.announcement else { return Ok(()) };
         if let Verdict::Refuse(reason) = self.gate.check(self.stamp) {
@@ -198,9 +199,13 @@ impl Pump {
             self.announcement = None;
             return Err(reason);
         }
-        match self.tap.try_send(&announcement.frame()) {
-            Ok(()) => self.counters.announced += 1,
-            Err(error) => tracing::warn!(tap = self.tap.name(), %error, "an announcement was not sent"),
+        let frame = announcement.frame();
+        match &mut self.hold {
+            Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
+            None => match self.tap.try_send(&frame) {
+                Ok(()) => self.counters.announced += 1,
+                Err(error) => tracing::warn!(tap = self.tap.name(), %error, "an announcement was not sent"),
+            },
         }
         announcement.step(Instant::now(), Tap::is_held_back(self.tap.name()));
         self.ask_for_groups();
@@ -295,7 +300,7 @@ impl Pump {
 /// Puts a frame onto the bridge that has passed the gate. True: somebody has deleted the TAP.
 fn put(tap: &Tap, counters: &mut Counters, frame: &[u8]) -> bool {
     match tap.try_send(frame) {
-        // QEMU's own, when a guest that it has loaded goes on: no word of the guest.
+        // One that was held, or QEMU's own when a guest that it has loaded goes on: no word of the guest.
         Ok(()) if announces(frame) => counters.announced += 1,
         Ok(()) => {
             counters.frames_out += 1;

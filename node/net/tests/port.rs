@@ -202,6 +202,26 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
     });
 }
 
+/// Its second node may have taken the guest over, and the kernel would not know yet.
+#[test]
+fn an_announcement_in_lockstep_waits_for_its_epoch() {
+    in_a_namespace(|| async {
+        let _world = World::join();
+        let guest = Guest::start(G1);
+        guest.port.open_gate(G1).await.unwrap();
+        guest.port.hold(1).await.unwrap();
+
+        guest.port.announce(GUEST).await.unwrap();
+        until("all three frames wait", || *guest.port.held().borrow() == 180).await;
+        assert_eq!((learnt_port(GUEST), guest.port.counters().announced), (None, 0));
+
+        let epoch = guest.port.seal().await.unwrap();
+        guest.port.release(epoch).await;
+        assert_eq!(learnt_port(GUEST), Some(guest.tap.clone()));
+        assert_eq!((guest.port.counters().announced, guest.port.counters().frames_out), (3, 0));
+    });
+}
+
 /// A bridge that speaks the spanning tree protocol keeps new ports back for twice its delay, and drops what is said on them.
 #[test]
 fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {

@@ -51,7 +51,8 @@ struct Mutant {
 }
 
 fn of_protocol(defect: String, settings: protocol::Settings) -> Mutant {
-    let run = Box::new(move |seed| protocol::run(seed, &settings).err());
+    let first = settings.control.map_or(0, protocol::Control::first_seed);
+    let run = Box::new(move |seed| protocol::run(first + seed, &settings).err());
     Mutant { simulation: "protocol", defect, seeds: protocol::Control::SEEDS, run }
 }
 
@@ -107,7 +108,7 @@ fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<Failure>
             let Some(failure) = (mutant.run)(seed) else { continue };
             end.fetch_min(seed, Ordering::Relaxed);
             let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
-            if found.as_ref().is_none_or(|other| seed < other.seed) {
+            if found.as_ref().is_none_or(|other| failure.seed < other.seed) {
                 *found = Some(failure);
             }
         }

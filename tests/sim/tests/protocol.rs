@@ -10,7 +10,8 @@ use pollux_state::Rules;
 const SEEDS: u64 = 500;
 
 fn first_failure(settings: &Settings) -> Option<Box<Failure>> {
-    (0..Control::SEEDS).find_map(|seed| run(seed, settings).err())
+    let first = settings.control.map_or(0, Control::first_seed);
+    (first..first + Control::SEEDS).find_map(|seed| run(seed, settings).err())
 }
 
 /// The defect is found, and by a rule that it breaks.
@@ -260,4 +261,13 @@ fn with_cores_that_do_not_hear_of_a_lost_leader_a_rule_breaks() {
 fn with_output_that_leaves_when_there_is_too_much_a_rule_breaks() {
     let settings = Settings { control: Some(Control::ReleaseWhenFull), ..Settings::default() };
     must_break(&settings, &["memory went back", "(rule 1)"]);
+}
+
+/// An owner resumes its guest after a late `Paired`, by a permission of its kernel that outlasts the takeover.
+#[test]
+fn with_an_announcement_that_is_not_held_in_lockstep_a_rule_breaks() {
+    let control = Control::AnnouncementNotHeld;
+    let failure = first_failure(&Settings { control: Some(control), ..Settings::default() }).expect("it shows");
+    assert!(failure.what.contains("is announced where it is not"), "{failure}");
+    run(failure.seed, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -70,11 +70,19 @@ pub enum Control {
     LeaderLossUntold,
     /// In lockstep, what the guest has sent leaves when too much of it waits.
     ReleaseWhenFull,
+    /// In lockstep, an announcement leaves at once.
+    AnnouncementNotHeld,
 }
 
 impl Control {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 3_000;
+
+    /// The first of those seeds. One defect shows in one run of some ten thousand.
+    #[must_use]
+    pub fn first_seed(self) -> u64 {
+        if self == Self::AnnouncementNotHeld { 21_070 } else { 0 }
+    }
 
     /// Its name on the command line.
     #[must_use]

@@ -41,6 +41,8 @@ pub(super) struct Hold {
     /// The epoch under way.
     epoch: u64,
     frames: VecDeque<(u64, Frame)>,
+    /// The epoch of an announcement that waits.
+    announcement: Option<u64>,
 }
 
 /// A node's notes on a pair, beside the session.
@@ -78,6 +80,7 @@ impl World {
         let hold = machine.hold.get_or_insert_default();
         hold.epoch = 1;
         hold.frames.iter_mut().for_each(|(epoch, _)| *epoch = 1);
+        hold.announcement = hold.announcement.map(|_| 1);
         self.next_epoch(process, vm, session);
         if self.settings.control == Some(Control::CopyUnawaited) {
             self.tell(process, vm, Event::PairCopied);
@@ -198,7 +201,20 @@ impl World {
         }
     }
 
+    /// The bridges are told where the VM is. In lockstep that waits like the guest's own frames.
+    pub(super) fn announce(&mut self, process: Process, vm: VmId) {
+        let waits = self.settings.control != Some(Control::AnnouncementNotHeld);
+        match self.machine(process, vm).and_then(|machine| machine.hold.as_mut()) {
+            Some(hold) if waits => hold.announcement = Some(hold.epoch),
+            Some(_) | None => self.announced(process, vm),
+        }
+    }
+
     pub(super) fn let_out(&mut self, process: Process, vm: VmId, epoch: u64) {
+        let open = self.machine(process, vm).filter(|machine| machine.gate.is_some());
+        if open.and_then(|machine| machine.hold.as_mut()?.announcement.take_if(|of| *of <= epoch)).is_some() {
+            self.announced(process, vm);
+        }
         let clocks = self.clocks(process.node);
         let Some(life) = self.daemon(process).and_then(|daemon| daemon.life) else { return };
         while let Some(machine) = self.machine(process, vm) {

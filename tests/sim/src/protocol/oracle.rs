@@ -219,7 +219,7 @@ impl World {
         }
     }
 
-    /// The bridges are told where the VM is.
+    /// An announcement leaves a gate.
     pub(super) fn announced(&mut self, process: Process, vm: VmId) {
         let owner = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let clocks = self.clocks(process.node);

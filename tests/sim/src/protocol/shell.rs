@@ -112,7 +112,7 @@ impl World {
                     machine.fence.lock();
                 }
             }
-            Effect::Announce => self.announced(process, vm),
+            Effect::Announce => self.announce(process, vm),
             Effect::Propose { ticket, command } => {
                 self.end_early(process, vm, &command);
                 self.propose(process, Some((vm, ticket)), command);
