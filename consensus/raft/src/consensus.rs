@@ -21,6 +21,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
+    beating,
     counts::{Counting, Counts},
     elections,
     engine::{Engine, SharedParts},
@@ -173,6 +174,7 @@ impl Consensus {
         tasks.spawn(log_care::run(self.clone()));
         tasks.spawn(knowledge::run(self.clone()));
         tasks.spawn(elections::run(self.clone()));
+        tasks.spawn(beating::run(self.clone()));
         tasks.spawn(members::run(self.clone()));
         tasks.spawn(liveness::run(self.clone()));
         tasks.spawn(leader::run(self.clone()));
@@ -398,7 +400,9 @@ pub(crate) fn openraft_config(config: &Config) -> Result<openraft::Config, Start
     let Config { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
+        // `beating` sends them.
+        enable_heartbeat: false,
+        heartbeat_interval: millis(timing.answer()),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: millis(SNAPSHOT_PIECE_TIMEOUT),

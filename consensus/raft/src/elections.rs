@@ -53,8 +53,8 @@ pub(crate) async fn run(consensus: Consensus) {
             CoreState::Known(mine) if open => mine.turn(consensus.node().0, &witnesses(&consensus), timing),
             CoreState::Known(_) | CoreState::Unknown | CoreState::Ended => None,
         };
-        // If this election fails, openraft starts the next one itself.
-        let again = stood.is_none_or(|at| at.elapsed() > 2 * timing.election_max);
+        // The core may not have told yet that this node stands.
+        let again = stood.is_none_or(|at| at.elapsed() > timing.election_min);
         if open && again && turn.is_some_and(|at| at <= Instant::now()) {
             stood = Some(Instant::now());
             tracing::info!("the leader is silent: this node stands for election");

@@ -25,6 +25,8 @@ pub(crate) struct Knowledge {
     pub(crate) hears_leader: bool,
     /// The leader that it has accepted, and the last sign of life.
     heard: Option<(u64, Instant)>,
+    /// The time of its last vote, if the election has no winner as far as it knows.
+    voted: Option<Instant>,
     pub(crate) last_log: Option<LogId>,
     /// The voters; two sets during a change of membership.
     pub(crate) voters: Vec<BTreeSet<u64>>,
@@ -43,6 +45,7 @@ impl Knowledge {
                 leading: state.server_state == ServerState::Leader,
                 hears_leader: heard.is_some_and(|(_, at)| Instant::now().saturating_duration_since(at) <= lease),
                 heard,
+                voted: state.vote_last_modified().filter(|_| leader.is_none()),
                 last_log,
                 voters: state.membership_state.effective().membership().get_joint_config().clone(),
             }
@@ -54,15 +57,16 @@ impl Knowledge {
         !self.leading && !self.hears_leader && asker.last_log >= self.last_log
     }
 
-    /// The time from which this node may stand for election if its leader stays silent. The voters take turns: two that
+    /// The time from which this node may stand for election if its leader stays silent, or none is elected. The voters take turns: two that
     /// stand at the same time would split the votes. Witnesses come last: every decision waits for the leader's disk and
     /// its network, and theirs are often slower than those of hosts.
     pub(crate) fn turn(&self, me: u64, witnesses: &BTreeSet<u64>, timing: &Timing) -> Option<Instant> {
-        let (leader, heard) = self.heard?;
+        let silent = self.heard.map(|(leader, at)| (Some(leader), at + timing.lease()));
+        let (leader, first) = silent.or_else(|| self.voted.map(|at| (None, at + timing.election_min)))?;
         let rank = |id: u64| (witnesses.contains(&id), id);
-        let before = self.voters.iter().flatten().filter(|id| **id != leader && rank(**id) < rank(me));
+        let before = self.voters.iter().flatten().filter(|id| Some(**id) != leader && rank(**id) < rank(me));
         let before = before.collect::<BTreeSet<_>>();
-        Some(heard + timing.lease() + timing.heartbeat * u32::try_from(before.len()).unwrap_or(u32::MAX))
+        Some(first + timing.heartbeat * u32::try_from(before.len()).unwrap_or(u32::MAX))
     }
 
     pub(crate) fn is_majority(&self, agreeing: &BTreeSet<u64>) -> bool {
@@ -131,6 +135,7 @@ mod tests {
             leading: false,
             hears_leader: false,
             heard: None,
+            voted: None,
             last_log: Some(LogId::new(CommittedLeaderId::new(1, 1), last)),
             voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
         }
@@ -158,6 +163,14 @@ mod tests {
         };
         assert_eq!((turn(2, &[]), turn(3, &[])), (Some(Duration::ZERO), Some(timing.heartbeat)));
         assert_eq!((turn(2, &[2]), turn(3, &[2])), (Some(timing.heartbeat), Some(Duration::ZERO)));
+    }
+
+    #[test]
+    fn after_an_election_without_a_winner_the_voters_take_turns_again() {
+        let (voted, timing) = (Instant::now(), &Timing::USUAL);
+        let me = Knowledge { voted: Some(voted), ..knows(5, &[&[1, 2, 3]]) };
+        let turn = |id| me.turn(id, &BTreeSet::new(), timing).map(|at| at - voted - timing.election_min);
+        assert_eq!((turn(1), turn(3)), (Some(Duration::ZERO), Some(2 * timing.heartbeat)));
     }
 
     #[test]

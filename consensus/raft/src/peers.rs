@@ -29,11 +29,22 @@ pub(crate) struct Peers {
     /// The message of a peer that no longer admits this node.
     outcast: Arc<watch::Sender<Option<String>>>,
     promises: Arc<Promises>,
+    /// The term in which this leader sends nothing, and the end of that.
+    hushed: Arc<watch::Sender<Option<(u64, Instant)>>>,
 }
 
 impl Peers {
     pub(crate) fn new(network: Arc<dyn Network>, view: watch::Receiver<View>, backoff: Duration) -> Self {
-        Self { network, view, backoff, outcast: Arc::default(), promises: Arc::default() }
+        Self { network, view, backoff, outcast: Arc::default(), promises: Arc::default(), hushed: Arc::default() }
+    }
+
+    /// No entry and no heartbeat of `term` is sent until then.
+    pub(crate) fn hush(&self, term: u64, until: Instant) {
+        self.hushed.send_replace(Some((term, until)));
+    }
+
+    pub(crate) fn is_hushed(&self, term: u64) -> bool {
+        self.hushed.borrow().is_some_and(|(hushed, until)| hushed == term && Instant::now() < until)
     }
 
     /// The message of a peer that does not admit this node: according to the peer's log, this node was removed.
@@ -133,6 +144,10 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failed<openraft::error::Infallible>> {
+        if self.peers.is_hushed(rpc.vote.leader_id.term) {
+            let error = CallError::NotSent("this leader waits for the others to elect another one".to_owned());
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        }
         let asked = Asked::by(&rpc);
         let answer = self.ask::<Append, _>(&rpc, &option).await?;
         match self.peers.promises.heard(self.target, &asked, &answer) {

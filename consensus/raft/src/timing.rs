@@ -7,7 +7,7 @@ use pollux_state::{detector::DOWN_AFTER_MS, limits::LOST_AFTER_MS};
 /// The times that determine how fast a lost leader is noticed and replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval between a leader's heartbeats; also the time limit for the answer to one message.
+    /// Time in which a healthy node answers a message. A leader sends two heartbeats in three times that.
     pub heartbeat: Duration,
     /// Minimum time ...
     pub election_min: Duration,
@@ -39,6 +39,11 @@ impl Timing {
         election_max: Duration::from_millis(1000),
         voter_patience: Duration::from_secs(30),
     };
+
+    /// Time limit for the answer to one message of the leader.
+    pub(crate) fn answer(&self) -> Duration {
+        self.election_min * 4 / 5
+    }
 
     /// Time for which a leader counts as heard after its last sign of life.
     pub(crate) fn lease(&self) -> Duration {

@@ -50,7 +50,7 @@ fn try_disk(dir: &Path) -> io::Result<Disk> {
 }
 
 fn of_disk(dir: &str, found: io::Result<Disk>) -> CheckView {
-    // Nodes wait for so long for each other's answers.
+    // A healthy node answers within that.
     let most = Timing::USUAL.heartbeat;
     let disk = match found {
         Ok(disk) => disk,

@@ -33,6 +33,20 @@ async fn a_dead_leader_is_replaced_within_two_leases() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_with_a_slow_network_decides_or_makes_way() {
+    for (delay_ms, stays) in [(200, true), (700, false)] {
+        let cluster = Cluster::of(3).await;
+        cluster.wires.slow_down(NodeId(1), Duration::from_millis(delay_ms));
+
+        let decided = cluster.node(2).propose(token(41, NodeId(2)), SOON).await;
+
+        assert!(decided.is_ok(), "{delay_ms} ms: {decided:?}");
+        cluster.node(3).linearizable(Duration::from_secs(1)).await.unwrap();
+        assert_eq!(*cluster.node(2).leader().borrow() == Some(NodeId(1)), stays, "{delay_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn all_lose_their_power_at_once_and_nothing_acknowledged_is_lost() {
     let cluster = Cluster::of(3).await;
     for number in 100..120 {

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_state::id::NodeId;
 use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
 
 use crate::{
     Consensus,
@@ -24,13 +25,15 @@ pub(super) struct Wires(Mutex<Inner>);
 struct Inner {
     plugged: BTreeMap<NodeId, Consensus>,
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// A node whose messages take longer, and that time.
+    slow: Option<(NodeId, Duration)>,
     /// Answers to this method get lost, so many times.
     lost_answers: BTreeMap<u16, usize>,
 }
 
 impl Wires {
     pub(super) fn port(self: &Arc<Self>, from: NodeId) -> Arc<dyn Network> {
-        Arc::new(Port { from, wires: Arc::clone(self) })
+        Arc::new(Port { from, wires: Arc::clone(self), late: TaskTracker::new() })
     }
 
     pub(super) fn plug(&self, consensus: Consensus) {
@@ -61,6 +64,15 @@ impl Wires {
         inner.cut.insert((other, one));
     }
 
+    /// The requests and the answers of `node` leave so much later.
+    pub(super) fn slow_down(&self, node: NodeId, by: Duration) {
+        self.0.lock().unwrap().slow = Some((node, by));
+    }
+
+    fn delay(&self, from: NodeId) -> Duration {
+        self.0.lock().unwrap().slow.filter(|(node, _)| *node == from).map_or(Duration::ZERO, |(_, by)| by)
+    }
+
     pub(super) fn heal(&self) {
         self.0.lock().unwrap().cut.clear();
     }
@@ -87,6 +99,8 @@ impl Wires {
 struct Port {
     from: NodeId,
     wires: Arc<Wires>,
+    /// Requests on their way for whose answers nobody waits.
+    late: TaskTracker,
 }
 
 #[async_trait]
@@ -100,7 +114,18 @@ impl Network for Port {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         assert_eq!(address, super::address(node.0), "{node} is called where it does not listen");
-        sleep(Duration::from_millis(1)).await;
+        let (there, back) = (self.wires.delay(self.from), self.wires.delay(node));
+        if there + back > deadline {
+            // It arrives, although nobody waits for the answer any more.
+            let (peer, from) = (self.wires.plugged(node), self.from);
+            self.late.spawn(async move {
+                sleep(there).await;
+                peer?.answer(from, method, &body).await.ok()
+            });
+            sleep(deadline).await;
+            return Err(CallError::Unknown("no answer in time".to_owned()));
+        }
+        sleep(Duration::from_millis(1) + there + back).await;
         if self.wires.is_cut(self.from, node) {
             sleep(deadline).await;
             return Err(CallError::Unknown("no answer in time".to_owned()));
