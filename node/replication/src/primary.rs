@@ -29,7 +29,7 @@ use bytes::Bytes;
 use pollux_hooks::fault_points::{self, Place};
 use pollux_link::{RecvStream, To};
 use pollux_memory::PageSet;
-use pollux_state::vm::Terms;
+use pollux_state::{limits::PAIR_FENCE_MS, vm::Terms};
 use pollux_vm::{
     Event,
     message::{Greeting, Slice, ToSource, ToTarget},
@@ -72,6 +72,8 @@ const ASIDE_PAGES_MAX: u64 = 65_536;
 const ON_THE_WAY_PAGES: u64 = 512;
 /// Silence after which a secondary counts as lost, in milliseconds.
 const SILENCE_MS_MAX: u64 = 1_000;
+/// It also does after this many epochs in a row that it acknowledged too late for the kernel.
+const LATE_MAX: u32 = 3;
 /// Time for a secondary to take over a guest that was offered to it, in milliseconds. No output of the guest leaves
 /// meanwhile.
 const OFFERED_MS_MAX: u64 = 3_000;
@@ -132,6 +134,8 @@ struct Sent {
     /// The device state of the last epoch.
     state: Bytes,
     copies: Copies,
+    /// Number of the last epochs that it acknowledged too late for the kernel.
+    late: u32,
 }
 
 /// One guest in lockstep, on the node that runs it.
@@ -510,6 +514,7 @@ impl Session {
         // The epoch cannot be acknowledged without the next message. If the kernel was told about it before it knew how
         // short such an acknowledgement counts, its output is released with the next epoch.
         let protects = self.protects.load(Ordering::Acquire);
+        let noted = Instant::now();
         self.guest.note_epoch(epoch);
         wire_bytes += self.say_state(number, &said, &state, &there.state, slice).await?;
         there.state = state;
@@ -518,8 +523,16 @@ impl Session {
         self.is_acknowledged(number).await?;
         tracing::trace!(epoch, "acknowledged");
         fault_points::at(Place::EpochAcknowledged).await;
-        if protects && !self.lost.is_cancelled() && !self.guest.release(epoch).await {
-            tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
+        if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
+            there.late = 0;
+            return Ok(Some(wire_bytes));
+        }
+        tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
+        // Otherwise the guest would not be heard for as long as the link is slow.
+        there.late += 1;
+        if there.late >= LATE_MAX {
+            let took = noted.elapsed().as_millis();
+            return Err(format!("the secondary takes {took} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}"));
         }
         Ok(Some(wire_bytes))
     }

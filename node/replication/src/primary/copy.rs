@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_hooks::fault_points::{self, Place};
 use pollux_memory::PageSet;
+use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_vm::message::ToTarget;
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::time::{Instant, timeout};
@@ -34,6 +35,11 @@ const LEFT_PAGES_LEAST: u64 = 256;
 const ROUNDS_MAX: u32 = 16;
 /// Maximum time for the secondary's trial, in milliseconds.
 const TRIAL_MS_MAX: u64 = 60_000;
+/// Maximum round trip to the secondary, in milliseconds: an epoch has to be sent, taken in and acknowledged within the
+/// time of the kernel's fence (safety rule 11).
+const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
+/// Number of round trips of which one has to be short enough.
+const ROUND_TRIPS: u32 = 5;
 
 /// Sends the first copy, within the node's rate limit.
 struct FirstCopy(Arc<Session>);
@@ -96,11 +102,28 @@ impl Session {
         }));
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+        self.is_near().await?;
         let mut copied = Copied { turn, pending, link: Link::default(), brake: None, scanned: Instant::now() };
         self.approach(&mut copied, false).await?;
         self.have_it_tried(&mut copied).await?;
         self.approach(&mut copied, true).await?;
         Ok(copied)
+    }
+
+    /// Refuses a secondary whose acknowledgements would be too late to release any output.
+    async fn is_near(self: &Arc<Self>) -> Result<(), String> {
+        let mut shortest = Duration::MAX;
+        for _ in 0..ROUND_TRIPS {
+            let (mut landed, asked) = (self.landed.subscribe(), Instant::now());
+            self.say(&ToTarget::RoundEnd { frames: 0 }).await?;
+            let _ = landed.changed().await;
+            shortest = shortest.min(asked.elapsed());
+            if shortest <= Duration::from_millis(ROUND_TRIP_MS_MAX) {
+                return Ok(());
+            }
+        }
+        let took = shortest.as_millis();
+        Err(format!("a round trip to the second node takes {took} ms, and lockstep needs {ROUND_TRIP_MS_MAX} at most"))
     }
 
     /// Sends pending pages, and those written meanwhile, until few are left or further rounds do not help. With
