@@ -2,7 +2,7 @@
 # What the chapters of the demo share: a lab of their own that goes away whatever happens, a timeline, and instruments outside
 # the guest. Sourced by deploy/chapters/*, which deploy/demo runs; not a program.
 #
-# In:  POLLUX (the program), PROBE (pollux-probe), GUEST (directory with vmlinuz and initrd.img)
+# In:  POLLUX (the program), PROBE (pollux-probe, with pollux-judge beside it), GUEST (directory with vmlinuz and initrd.img)
 #
 #   stage_open NODES [FLAG...]   brings up a lab with that many nodes; from here on, leaving the script cleans up
 #   tell TEXT                    one line of the timeline, on standard output
@@ -12,6 +12,10 @@
 #   instrument NAME COMMAND...   starts a pollux-probe instrument
 #   mark NAME WINDOW             ends a window of one instrument and prints its report
 #   instrument_end NAME          ends one instrument; its reports are in $stage/NAME.json
+#   total_of NAME PATH           prints one value of the last report of an instrument that has ended
+#   verdict VM [--boot ID]       judges those reports as `pollux chaos run` would
+#   must WHAT IS EXPECTED        one more check of the chapter's own
+#   all_held                     succeeds if neither has failed
 
 set -euo pipefail
 export LC_ALL=C
@@ -149,6 +153,22 @@ instrument_end() {
     exec {out}<&-
     unset "instrument_pid[$1]" "instrument_out[$1]"
 }
+
+total_of() { tail -n 1 "$stage/$1.json" | value "$2"; }
+
+failed=no
+verdict() {
+    local line
+    line=$("$(dirname "$PROBE")/pollux-judge" "$1" "$stage" "${@:2}") || failed=yes
+    tell "$line"
+}
+must() {
+    local what=$1 is=$2 expected=$3
+    [ "$is" != "$expected" ] || return 0
+    tell "FAILED $what: $is, and must be $expected"
+    failed=yes
+}
+all_held() { [ "$failed" = no ]; }
 
 # Instruments that measure time run before everything else, where that is allowed: what is measured is the guest, and not how long
 # the measuring process waited for a processor.

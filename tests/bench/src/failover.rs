@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::{
     lockstep::Vm,
     outage::recorded,
-    outside::Outside,
+    outside::{Outside, held},
     stage::{Stage, WorkspaceHandle},
 };
 
@@ -62,13 +62,14 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure
         outside.mark("before")?;
         let since = Instant::now();
         lab.kill(&owner)?;
-        ensure!(stage.booted()?.boot == boot, "the guest was started anew");
+        stage.booted()?;
         std::thread::sleep(BESIDE);
-        let silent = outside.mark("kill")?.longest_gap_ms;
+        let heard = outside.mark("kill")?;
+        held(&heard, &boot)?;
         let (now, other) = vm.protected(next)?;
         let reprotected = since.elapsed();
         ensure!(now == secondary, "it went on on {now}, and not on {secondary}");
-        let parts = parts(silent, &recorded(&stage, next, |last| last.lockstep, &owner)?, reprotected);
+        let parts = parts(heard.longest_gap_ms, &recorded(&stage, next, |last| last.lockstep, &owner)?, reprotected);
         let told: Vec<String> = parts.iter().map(|(name, ms)| format!("{name} {ms:.0}")).collect();
         eprintln!("bench: {kill}/{} {owner} dies, {case}: {}", wish.kills, told.join("  "));
         seen.entry(case).or_default().push(parts);

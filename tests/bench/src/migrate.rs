@@ -16,7 +16,7 @@ use crate::{
     case::Case,
     figures::{Comparison, Metric, Moved, compare},
     mover::System,
-    outside::Outside,
+    outside::{Outside, held},
     stage::{Stage, WorkspaceHandle},
     wire::Wire,
 };
@@ -79,8 +79,8 @@ fn measure(stage: &Stage, runtime: &Handle, case: Case, system: System) -> Resul
 
 /// It was one guest, it came through, and the gap was its own.
 fn credible(seen: &BlackoutReport, boot: &str) -> Result<()> {
-    ensure!(seen.boot_ids.iter().eq([boot]), "the guest that answered is another one: {seen:?}");
-    ensure!(seen.duplicates == 0 && seen.counter_regressions == 0, "the guest was there twice: {seen:?}");
+    held(seen, boot)?;
+    ensure!(seen.duplicates == 0, "the guest was there twice: {seen:?}");
     ensure!(
         seen.longest_send_gap_ms * 2.0 < seen.longest_gap_ms,
         "the client stood still itself, for {} ms: too much else runs on this machine",

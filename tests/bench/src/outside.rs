@@ -8,7 +8,8 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Stdio},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use pollux_chaos::observed::Observed;
 use pollux_lab::Host;
 use pollux_probe::blackout::BlackoutReport;
 
@@ -48,6 +49,12 @@ impl Outside {
         ensure!(report.window == window, "the probe told about {} and not about {window}", report.window);
         Ok(report)
     }
+}
+
+/// Refuses the figures of a window in which the guest broke a rule, or did not stay the boot `boot`.
+pub(crate) fn held(seen: &BlackoutReport, boot: &str) -> Result<()> {
+    let judged = Observed { datagrams: Some(seen), ..Observed::default() }.judge("the guest", Some(boot));
+    judged.map_err(|(_, why)| anyhow!("{why}: {seen:?}"))
 }
 
 impl Drop for Outside {

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::{
     lockstep::Vm,
-    outside::Outside,
+    outside::{Outside, held},
     stage::{Stage, WorkspaceHandle},
     vm::NAME,
 };
@@ -71,8 +71,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure
         ensure!(wrote.code == 0, "the guest cannot write to its disk: {wrote:?}");
         std::thread::sleep(QUIET);
         let seen = outside.mark("restart")?;
-        ensure!(stage.booted()?.boot == boot, "the guest was started anew");
-        ensure!(seen.counter_regressions == 0, "the guest went back: {seen:?}");
+        held(&seen, &boot)?;
         let how = if leads { "leads" } else { "follows" };
         let (pause, ended) = (seen.longest_gap_ms, ended.as_millis());
         eprintln!(

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use pollux_probe::ledger::LedgerReport;
-
 use crate::{
     deeds::Meanwhile,
     fault::Fault,
     figures::whole_ms,
     guests::GUESTS,
     heard::at_once,
+    observed::forgotten,
     outage,
     record::{Effect, Order, Owners, Silence, Stay},
     standing::Standing,
@@ -99,15 +98,6 @@ impl Case {
             parts: outage::parts(&self.failovers, name, &(from..=from + ms + RECORDED_LATE_MS)),
         }
     }
-}
-
-/// The answers that one boot of a guest has lost, a sentence for each kind.
-#[must_use]
-pub fn forgotten(ledger: &LedgerReport) -> Vec<String> {
-    let answers = ledger.lost_acks.max(ledger.regressions);
-    let answers = (answers > 0).then(|| format!("{answers} acknowledged answers are forgotten"));
-    let broken = (ledger.tcp_resets > 0).then(|| format!("{} of its connections broke", ledger.tcp_resets));
-    answers.into_iter().chain(broken).collect()
 }
 
 /// True if the fault kills the QEMU of this guest.

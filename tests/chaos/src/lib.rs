@@ -34,6 +34,7 @@
 //!   and what was seen into the record, with the parts of each [`outage`].
 //! - [`record`] is all that a run has seen, and [`verdict`] judges it, whoever made it: a new rule goes there. [`page`](mod@page) and [`junit`] make
 //!   reports of it, for people and for CI, and [`report`] is for a terminal, with [`figures`] and a [`tally`].
+//! - [`observed`] is the same verdict for those who make their own faults: system tests, benches and the demo.
 //!
 //! The whole:
 //! - [`round`] plays one round, and [`run`] one after the other until its course or the time is over. [`evidence`] is kept of a lab in which a rule
@@ -72,6 +73,7 @@ pub mod junit;
 pub mod labels;
 mod logbook;
 pub mod nodes;
+pub mod observed;
 pub mod operator;
 pub mod options;
 pub mod outage;

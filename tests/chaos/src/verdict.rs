@@ -93,7 +93,8 @@ pub fn judge_round(record: &Record, round: &Round) -> Judgement {
     judge(&Record { limits, users_own, rounds: vec![round.clone()], ..Record::default() })
 }
 
-fn judge_by(rules: &[Rule], record: &Record) -> Judgement {
+/// Judges a run by some rules.
+pub(crate) fn judge_by(rules: &[Rule], record: &Record) -> Judgement {
     let (mut findings, mut looks) = (Vec::new(), Vec::new());
     for rule in rules {
         let looked = rule.look(record);

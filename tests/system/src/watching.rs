@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pollux_chaos::observed::Observed;
 use pollux_probe::{
     instrument::Instrument,
     ledger::{Ledger, LedgerOptions, LedgerReport},
@@ -80,15 +81,7 @@ impl Seen {
     /// If it is not so.
     #[track_caller]
     pub fn nothing_lost(&self, boot: &str) {
-        let ledger = &self.ledger;
-        assert!(ledger.acked > 0, "nothing was acknowledged, so that nothing could be lost: {ledger:?}");
-        assert_eq!(ledger.lost_acks, 0, "acknowledged requests are forgotten: {ledger:?}");
-        assert_eq!(ledger.regressions, 0, "the guest's memory went back: {ledger:?}");
-        assert_eq!(ledger.unverified, 0, "acknowledged values could not be read back: {ledger:?}");
-        assert_eq!(ledger.tcp_resets, 0, "connections did not live: {ledger:?}");
-        let boots: Vec<&str> = ledger.boot_ids.iter().map(String::as_str).collect();
-        assert_eq!(boots, [boot], "more than one boot answered: {ledger:?}");
-        self.one_owner();
+        self.passes(Observed { ledger: Some(&self.ledger), owners: Some(&self.owners), datagrams: None }, Some(boot));
     }
 
     /// No two nodes emitted frames of the guest at the same time.
@@ -97,6 +90,13 @@ impl Seen {
     /// If they did, or if none ever emitted.
     #[track_caller]
     pub fn one_owner(&self) {
-        assert_eq!(self.owners.owners_max, 1, "{:?}", self.owners);
+        self.passes(Observed { owners: Some(&self.owners), ..Observed::default() }, None);
+    }
+
+    #[track_caller]
+    fn passes(&self, observed: Observed<'_>, boot: Option<&str>) {
+        if let Err((_, why)) = observed.judge("the guest", boot) {
+            panic!("{why}\n{self:?}");
+        }
     }
 }

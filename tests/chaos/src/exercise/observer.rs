@@ -16,7 +16,7 @@ use pollux_probe::{
 };
 
 use crate::{
-    effects::forgotten,
+    observed::{Observed, forgotten},
     watching::{self, PROBE_EVERY, ledger_with, let_go},
 };
 
@@ -91,10 +91,8 @@ impl Drop for Observer {
 
 /// Answers and connections of an earlier boot are gone with its memory.
 fn told(ledger: &LedgerReport, silence: &BlackoutReport, has_booted: bool) -> Told {
-    let (late, older) = (silence.late, silence.counter_regressions);
-    let late = (late > 0).then(|| format!("an earlier boot answered {late} questions after the next one had begun"));
-    let older = (older > 0).then(|| format!("{older} answers came from older memory of the same boot"));
-    Told { answers: ledger.acked, lost: if has_booted { Vec::new() } else { forgotten(ledger) }, twice: late.or(older) }
+    let twice = Observed { datagrams: Some(silence), ..Observed::default() }.twice();
+    Told { answers: ledger.acked, lost: if has_booted { Vec::new() } else { forgotten(ledger) }, twice }
 }
 
 /// True if somebody else asks the guest at this address all the time: it counts the datagrams that it answers.
