@@ -19,11 +19,15 @@ use crate::{
 const SMALL: usize = 9;
 
 /// Commands that a scenario may have an operator carry out, by their first words.
-const COMMANDS: [(&str, Kind); 9] = [
+const COMMANDS: [(&str, Kind); 13] = [
     ("vm migrate", Kind::Migrate),
     ("vm restart", Kind::Restart),
     ("vm protect", Kind::Protect),
+    ("vm nic add", Kind::Nic),
+    ("vm nic remove", Kind::Nic),
     ("snapshot create", Kind::Snapshot),
+    ("volume attach", Kind::Attach),
+    ("volume detach", Kind::Attach),
     ("volume grow", Kind::Grow),
     ("volume move", Kind::MoveVolume),
     ("volume replica add", Kind::AddReplica),
@@ -60,7 +64,7 @@ pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, String>
         | FaultKind::Full
         | FaultKind::IoError
         | FaultKind::IoSlow
-        | FaultKind::Clock) => Fault::Itself { node: node(&victim)?, kind, away },
+        | FaultKind::Clock) => Fault::Itself { node: node(&victim)?, kind, of_log: entry.of_log, away },
         FaultKind::Reset => return Err("a lab shares its host's kernel; `kill` is the nearest to `reset`".to_owned()),
     })
 }

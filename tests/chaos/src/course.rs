@@ -53,6 +53,12 @@ impl Script {
         Self { file, chance, decided: Vec::new(), options: "--lab".to_owned() }
     }
 
+    /// The same, in a lab: the seed chooses among all kinds of faults.
+    #[must_use]
+    pub fn in_lab(self) -> Self {
+        Self { chance: self.chance.of_every_kind(), ..self }
+    }
+
     /// The same, on real hosts: a run with these options repeats it.
     #[must_use]
     pub fn repeated_by(self, options: String) -> Self {

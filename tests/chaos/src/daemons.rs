@@ -3,13 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use pollux_api::{AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, InjectFault, PermissionView};
+use pollux_api::{
+    AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, FaultyStorage, InjectFault, PermissionView,
+};
 use pollux_http::client::Client;
 use pollux_lab::{Cable, DaemonState, Host};
 use pollux_state::chaos::{self, ALLOWED_MS_MAX, FAULTS_MAX};
 use tokio::{runtime, time};
 
 use crate::{
+    facts::EXTRA,
     fault::Fault,
     guests::{GUESTS, node},
     heard::now_ms,
@@ -64,7 +67,7 @@ impl DaemonInjector<'_> {
     fn names(&self) -> Vec<String> {
         let nodes = self.lab.stage.nodes.hosts().iter().map(|host| host.name().to_owned());
         let guests = self.lab.stage.guests.iter().flat_map(|guest| [guest.name.to_owned(), guest.volume()]);
-        nodes.chain(guests).collect()
+        nodes.chain(guests).chain([EXTRA.to_owned()]).collect()
     }
 
     fn give(&self, fault: &Fault, order: &InjectFault) -> Result<(), String> {
@@ -118,7 +121,13 @@ fn order(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         Fault::Pause { with_guests: true, .. } | Fault::Restart { .. } => return None,
     };
     let (peers, for_ms) = (other.into_iter().map(node).collect(), u64::try_from(fault.lasts().as_millis()).ok()?);
-    Some(InjectFault { peers, way, restarted_by_caller: true, ..InjectFault::new(node(victim), kind, for_ms) })
+    let storage = storage(matches!(fault, Fault::Itself { of_log: true, .. }));
+    Some(InjectFault { peers, way, storage, restarted_by_caller: true, ..InjectFault::new(node(victim), kind, for_ms) })
+}
+
+/// The victim of a fault of disks.
+pub(crate) const fn storage(of_log: bool) -> FaultyStorage {
+    if of_log { FaultyStorage::Log } else { FaultyStorage::Pools }
 }
 
 /// A kind of fault as the API has it.

@@ -46,6 +46,8 @@ pub enum Fault {
         node: u8,
         /// The kind.
         kind: FaultKind,
+        /// A fault of disks is one of its log, and not of its pools.
+        of_log: bool,
         /// For how long.
         away: Duration,
     },
@@ -73,7 +75,18 @@ impl Fault {
     /// Its kind in one word.
     #[must_use]
     pub fn kind(&self) -> &'static str {
-        if matches!(self, Self::Pause { with_guests: true, .. }) { "freeze" } else { self.of_log().name() }
+        match *self {
+            Self::Pause { with_guests: true, .. } => "freeze",
+            Self::Itself { kind: FaultKind::Full, of_log: true, .. } => "log-full",
+            Self::Itself { kind: FaultKind::IoError, of_log: true, .. } => "log-error",
+            Self::Itself { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
+            Self::Kill { .. }
+            | Self::Pause { .. }
+            | Self::Cut { .. }
+            | Self::KillVm { .. }
+            | Self::Itself { .. }
+            | Self::Restart { .. } => self.of_log().name(),
+        }
     }
 
     /// Its duration; zero: it is over at once.
@@ -113,7 +126,7 @@ impl Fault {
                 Self::Cut { cable, away }
             }
             Self::KillVm { .. } => self,
-            Self::Itself { kind, away, .. } => Self::Itself { node: number, kind, away },
+            Self::Itself { kind, of_log, away, .. } => Self::Itself { node: number, kind, of_log, away },
             Self::Restart { .. } => Self::Restart { node: number },
         }
     }

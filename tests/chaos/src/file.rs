@@ -81,6 +81,8 @@ pub struct Entry {
     pub after: Option<Duration>,
     /// It is done to the node's VMs, too.
     pub with_vms: bool,
+    /// It is done to the disk of the node's log, and not to its pools.
+    pub of_log: bool,
     /// Words for `pollux`: an operator's work at the same time.
     pub meanwhile: Option<String>,
 }
@@ -101,11 +103,17 @@ pub const fn lasts(fault: FaultKind) -> bool {
     fault.takes_ms_max().is_none()
 }
 
+/// True if the fault is one of disks.
+#[must_use]
+pub const fn is_of_storage(fault: FaultKind) -> bool {
+    matches!(fault, FaultKind::Full | FaultKind::IoError | FaultKind::IoSlow)
+}
+
 impl Entry {
     /// One that leaves everything else open.
     #[must_use]
     pub const fn new(fault: FaultKind) -> Self {
-        Self { fault, on: None, lasts: None, after: None, with_vms: false, meanwhile: None }
+        Self { fault, on: None, lasts: None, after: None, with_vms: false, of_log: false, meanwhile: None }
     }
 
     /// As reports have it: `kill leader 12s`.
@@ -114,7 +122,8 @@ impl Entry {
         let on = self.on.as_ref().map(ToString::to_string);
         let with_vms = self.with_vms.then(|| "with its VMs".to_owned());
         let lasts = self.lasts.map(|time| humantime::format_duration(time).to_string());
-        let words = [Some(self.fault.name().to_owned()), on, with_vms, lasts];
+        let of_log = self.of_log.then(|| "log of".to_owned());
+        let words = [Some(self.fault.name().to_owned()), of_log, on, with_vms, lasts];
         words.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 }

@@ -97,7 +97,7 @@ fn plan(cli: &Cli) -> Result<Plan> {
     // Daemons have directories of their own, where a relative path would mean another place.
     let guest = cli.guest.canonicalize().with_context(|| format!("there is no {}", cli.guest.display()))?;
     let program = env::current_exe().context("this program does not know its own path")?.with_file_name("pollux");
-    let setting = Setting { program, guest, nodes: cli.nodes, at: cli.at.clone(), busy: true };
+    let setting = Setting { program, guest, nodes: cli.nodes, at: cli.at.clone(), busy: true, snapshots: true };
     Ok(Plan {
         setting,
         time: Some(cli.time),

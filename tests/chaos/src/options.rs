@@ -9,12 +9,14 @@ use std::{
 use clap::Args;
 
 use crate::{
+    aim::kind_of,
     course::{Course, Script, misfit},
     evidence::free,
     exercise,
     facts::Facts,
     file::{FileError, ScenarioFile},
     guests::guests,
+    job::Kind,
     run::{Plan, cast},
     stage::Setting,
 };
@@ -29,7 +31,7 @@ const TIME: Duration = Duration::from_secs(300);
 /// Options of a run.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Options {
-    /// Scenario with the faults [default: kill, pause and cut, as the seed has it].
+    /// Scenario with the faults [default: every kind but reset, as the seed has it].
     #[arg(value_name = "FILE")]
     pub scenario: Option<PathBuf>,
     /// Make a lab for the run: a cluster on this machine, with VMs of its own.
@@ -99,7 +101,9 @@ impl Options {
     /// The scenario cannot be read, or not be played in a lab.
     pub fn in_lab(&self, program: PathBuf, guest: PathBuf) -> Result<(Plan, Course), NotBegun> {
         let file = self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile::default()), read)?;
-        let setting = Setting { program, guest, nodes: NODES, at: POOLS_AT.into(), busy: false };
+        let mut commands = file.faults.iter().filter_map(|entry| entry.meanwhile.as_deref());
+        let snapshots = commands.any(|command| kind_of(command) == Ok(Kind::Snapshot));
+        let setting = Setting { program, guest, nodes: NODES, at: POOLS_AT.into(), busy: false, snapshots };
         let (nodes, vms) = cast(&setting);
         if !file.watches.is_empty() {
             return Err(NotBegun::Misfit("a lab watches its own VMs; leave `[[watch]]` out".to_owned()));
@@ -120,7 +124,7 @@ impl Options {
             stop: false,
             verbose: false,
         };
-        Ok((plan, Course::Script(Box::new(Script::new(file, seed, &nodes, &vms)))))
+        Ok((plan, Course::Script(Box::new(Script::new(file, seed, &nodes, &vms).in_lab()))))
     }
 
     /// The scenario of a run on real hosts, with its seed; and everything else that a user decides. `program` is `pollux`, `socket` the path of a
@@ -187,6 +191,16 @@ mod tests {
         let plan = planned(kill, Options { seed, time, ..Options::default() }).unwrap();
         assert_eq!((plan.seed, plan.time, plan.out), (8, time, "chaos-8".into()));
         assert_eq!(planned("", Options::default()).unwrap().time, Some(TIME));
+    }
+
+    #[test]
+    fn pools_can_take_snapshots_if_the_scenario_has_one() {
+        let snapshots = |command: &str| {
+            let text = format!("[[fault]]\ndo = 'kill'\nwhile = '{command}'");
+            planned(&text, Options::default()).unwrap().setting.snapshots
+        };
+        assert!(snapshots("snapshot create c-restart1 before"));
+        assert!(!snapshots("volume attach extra --vm c-restart1"));
     }
 
     #[test]

@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use pollux_lab::Cable;
+use pollux_state::chaos::FaultKind;
 use rand::{Rng, seq::SliceRandom as _};
 
 use crate::{
     fault::Fault,
-    guests::GUESTS,
+    file::is_of_storage,
+    guests::{GUESTS, Protection},
     job::{Job, Kind},
 };
 
@@ -18,6 +20,10 @@ const PAUSE_S_MAX: u64 = 20;
 const CUT_S_MAX: u64 = 30;
 /// Most seconds for which a daemon stays dead.
 const DEAD_S_MAX: u64 = 20;
+/// Faults that only a daemon can do to itself, and the most seconds for which they last.
+const OWN: [FaultKind; 6] =
+    [FaultKind::Slow, FaultKind::Lose, FaultKind::Full, FaultKind::IoError, FaultKind::IoSlow, FaultKind::Clock];
+const OWN_S_MAX: u64 = 20;
 /// The operator's jobs begin within so many milliseconds, and so does the fault: sometimes one is first, sometimes the other.
 const BEGIN_MS_MAX: u64 = 6_000;
 
@@ -64,12 +70,20 @@ impl<R: Rng> Scenario<R> {
 
     fn fault(&mut self) -> Fault {
         let node = self.random.gen_range(1..=self.nodes);
-        match self.random.gen_range(0..6) {
+        match self.random.gen_range(0..6 + OWN.len()) {
             0 => Fault::Kill { node, away: self.seconds(DEAD_S_MAX) },
             1 => Fault::Pause { node, with_guests: self.random.gen_bool(0.5), away: self.seconds(PAUSE_S_MAX) },
             2 | 3 => Fault::Cut { cable: self.cable(node), away: self.seconds(CUT_S_MAX) },
-            4 => Fault::KillVm { guest: self.random.gen_range(0..GUESTS.len()), copy: false },
-            _ => Fault::Restart { node },
+            4 => {
+                let guest = self.random.gen_range(0..GUESTS.len());
+                Fault::KillVm { guest, copy: GUESTS[guest].protection == Protection::Lockstep && self.random.r#gen() }
+            }
+            5 => Fault::Restart { node },
+            own => {
+                let kind = OWN[own - 6];
+                let of_log = is_of_storage(kind) && self.random.gen_ratio(1, 3);
+                Fault::Itself { node, kind, of_log, away: self.seconds(OWN_S_MAX) }
+            }
         }
     }
 
@@ -139,7 +153,8 @@ mod tests {
     fn every_fault_and_every_job_comes_about() {
         let rounds = rounds(1);
         let faults: BTreeSet<&str> = rounds.iter().map(|round| round.fault.kind()).collect();
-        assert_eq!(faults, BTreeSet::from(["cut", "freeze", "kill", "kill-vm", "pause", "restart"]));
+        let of_log = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(FaultKind::name);
+        assert_eq!(faults, of_log.chain(["freeze", "log-error", "log-full", "log-slow"]).collect());
         let jobs: BTreeSet<Kind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
         assert_eq!(jobs.len(), Kind::ALL.len());
     }

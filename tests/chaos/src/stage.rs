@@ -39,8 +39,10 @@ pub struct Setting {
     pub nodes: u8,
     /// Directory for the pools meanwhile, which take up what is written.
     pub at: PathBuf,
-    /// An operator works on it. That takes more guests, and pools with file systems that know snapshots.
+    /// An operator works on it. That takes more guests.
     pub busy: bool,
+    /// Its pools have file systems of their own, which can take snapshots.
+    pub snapshots: bool,
 }
 
 /// All of it. Dropped, nothing is left.
@@ -72,7 +74,7 @@ impl Stage {
     /// Something cannot be made, or does not come up; or somebody wants an end.
     pub fn set_up(setting: &Setting, began: Instant, interrupt: &Interrupt) -> Result<Self> {
         let guests = guests(setting.busy);
-        let disks = Disks::make(&setting.at, setting.nodes, setting.busy)?;
+        let disks = Disks::make(&setting.at, setting.nodes, setting.snapshots)?;
         let lab = OwnLab::up(&setting.program, setting.nodes)?;
         let listener = Listener::start(&lab.switches()).context("cannot start `bridge`; install iproute2")?;
         let hosts: Result<Vec<_>, _> = (1..=setting.nodes).map(|number| lab.host(&node(number))).collect();
@@ -87,9 +89,7 @@ impl Stage {
                 stage.order(via, &words(&["pool", "add", pool, &path.to_string_lossy()]))?;
             }
         }
-        if setting.busy {
-            stage.order(0, &create_volume(EXTRA, EXTRA_SIZE, &[1, 2]))?;
-        }
+        stage.order(0, &create_volume(EXTRA, EXTRA_SIZE, &[1, 2]))?;
         for (number, guest) in guests.iter().enumerate() {
             ensure!(!interrupt.is_set(), "the run was interrupted");
             let watcher = stage.begin(setting, number, guest, began, interrupt);

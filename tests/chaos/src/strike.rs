@@ -52,8 +52,9 @@ pub fn strike(stage: &Stage, fault: &Fault, before: &Facts, journal: &Journal, i
         journal.note(&format!("{} begins", fault.text()));
         let lab = LabInjector { stage, vms: &vms };
         let daemons = DaemonInjector { lab };
-        // Daemons break nothing while something is wrong, and with an operator at work something always is.
-        let injector: &dyn Injector = if stage.is_busy { &lab } else { &daemons };
+        // Daemons take a moment to agree on a fault. One from outside comes in the middle of an operator's work.
+        let from_outside = stage.is_busy && !matches!(fault, Fault::Itself { .. });
+        let injector: &dyn Injector = if from_outside { &lab } else { &daemons };
         let struck = inflict(injector, fault, interrupt);
         journal.note(&format!("{} ended: {struck:?}", fault.text()));
         let again = matches!((fault, &struck), (Fault::KillVm { .. }, Struck::Missed(_)));

@@ -6,7 +6,7 @@ use pollux_state::chaos::{FAULT_MS, FaultKind};
 use super::look::Look;
 use crate::{
     aim::kind_of,
-    daemons::of_api,
+    daemons::{of_api, storage},
     figures::whole_ms,
     file::{Entry, Target},
     job::Kind,
@@ -102,7 +102,7 @@ pub(super) fn aim(number: u32, entry: &Entry, look: &Look, terms: &Terms) -> Res
     let lasts_ms = entry.lasts.map(whole_ms);
     let for_ms = fault.takes_ms_max().or(lasts_ms).unwrap_or(*FAULT_MS.start());
     let order = InjectFault::new(node.clone(), of_api(fault), for_ms);
-    let order = InjectFault { vm, peers, way, accept: terms.accept.clone(), ..order };
+    let order = InjectFault { vm, peers, way, storage: storage(entry.of_log), accept: terms.accept.clone(), ..order };
     let work =
         entry.meanwhile.as_ref().map(|command| Ok::<_, String>((kind_of(command)?, command.clone()))).transpose()?;
     Ok(Aimed { number, entry: entry.clone(), order, node, victims, work })

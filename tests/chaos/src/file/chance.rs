@@ -5,10 +5,10 @@ use std::time::Duration;
 use pollux_state::chaos::FaultKind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::{Entry, Target, lasts};
+use super::{Entry, Target, is_of_storage, lasts};
 use crate::{guests::Protection, record::Vm};
 
-/// Kinds that are chosen: those that can cost a VM its host.
+/// Kinds that are chosen anywhere: those that can cost a VM its host.
 const KINDS: [FaultKind; 3] = [FaultKind::Kill, FaultKind::Pause, FaultKind::Cut];
 /// Most seconds for which a fault lasts.
 const LASTS_S_MAX: u64 = 20;
@@ -19,6 +19,10 @@ const AFTER_MS_MAX: u64 = 6_000;
 #[derive(Clone, Debug)]
 pub struct Chance {
     random: StdRng,
+    /// The kinds that are chosen, each as often as it is here.
+    kinds: Vec<FaultKind>,
+    /// Those of them whose turn has not come yet: a short run has no kind twice before it has the others.
+    left: Vec<FaultKind>,
     nodes: Vec<String>,
     vms: Vec<Vm>,
 }
@@ -27,14 +31,26 @@ impl Chance {
     /// For a cluster of these nodes and VMs.
     #[must_use]
     pub fn new(seed: u64, nodes: &[String], vms: &[Vm]) -> Self {
-        Self { random: StdRng::seed_from_u64(seed), nodes: nodes.to_vec(), vms: vms.to_vec() }
+        let random = StdRng::seed_from_u64(seed);
+        Self { random, kinds: KINDS.to_vec(), left: Vec::new(), nodes: nodes.to_vec(), vms: vms.to_vec() }
+    }
+
+    /// The same for a cluster that nobody depends on: it has every kind of fault but `reset`, too.
+    #[must_use]
+    pub fn of_every_kind(mut self) -> Self {
+        self.kinds.extend(FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset));
+        self
     }
 
     /// A fault of which everything is chosen.
     pub fn fault(&mut self) -> Entry {
-        let fault = KINDS[self.random.gen_range(0..KINDS.len())];
+        if self.left.is_empty() {
+            self.left.clone_from(&self.kinds);
+        }
+        let fault = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
         let with_vms = fault == FaultKind::Pause && self.random.gen_bool(0.5);
-        self.decide(&Entry { with_vms, ..Entry::new(fault) })
+        let of_log = is_of_storage(fault) && self.random.gen_ratio(1, 3);
+        self.decide(&Entry { with_vms, of_log, ..Entry::new(fault) })
     }
 
     /// The same fault with everything chosen that it leaves open. Nothing is thrown for what it says itself.
@@ -51,7 +67,8 @@ impl Chance {
 
     /// In half of all cases the owner of a protected VM: that is what protection is for.
     fn target(&mut self, fault: FaultKind) -> Target {
-        let chosen = match self.random.gen_range(0..6) {
+        // The process of a VM is found by the VM alone.
+        let chosen = match self.random.gen_range(0..if fault == FaultKind::KillVm { 4 } else { 6 }) {
             0..=2 => self.vm(|it| it != Protection::None).map(Target::Owner),
             3 => self.vm(|it| it == Protection::Lockstep).map(Target::Second),
             4 if fault == FaultKind::Cut => self.cable(),

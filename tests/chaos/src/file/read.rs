@@ -15,7 +15,7 @@ use toml::{
 use super::{
     Address, Canary, Entry, Place, ScenarioFile, Target, Url, Watch,
     canary::{bridge, protection},
-    fits, lasts,
+    fits, is_of_storage, lasts,
     target::name,
 };
 use crate::{figures::whole_ms, record::Limits};
@@ -149,7 +149,7 @@ fn address(section: &Section<'_, '_>) -> Result<Address, FileError> {
 }
 
 fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
-    section.allow(&["do", "on", "for", "after", "with-vms", "while"])?;
+    section.allow(&["do", "on", "for", "after", "with-vms", "of", "while"])?;
     let fault = section.parsed("do", kind)?.ok_or_else(|| section.lacks("do", &kinds()))?;
     let word = fault.name();
     let on = section.parsed("on", |text| {
@@ -172,12 +172,18 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
         let what = format!("`with-vms` means nothing for `{word}`");
         return Err(section.error(section.place("with-vms"), what, "leave it out; `pause` has it"));
     }
+    let of_log = section.parsed("of", |text| match text {
+        _ if !is_of_storage(fault) => Err(format!("leave it out: `{word}` is no fault of disks")),
+        "log" | "pools" => Ok(text == "log"),
+        _ => Err("write pools or log".to_owned()),
+    })?;
     Ok(Entry {
         fault,
         on,
         lasts,
         after: section.parsed("after", |text| time(text, Duration::ZERO, FAULT_MAX))?,
         with_vms,
+        of_log: of_log.unwrap_or_default(),
         meanwhile: section.parsed("while", |text| {
             let is_command = !text.trim().is_empty() && !text.chars().any(char::is_control);
             is_command

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
@@ -166,6 +168,7 @@ fn made_up(random: &mut StdRng) -> ScenarioFile {
             lasts: Some(time(random)).filter(|_| lasts(fault)),
             after: Some(time(random)),
             with_vms: fault == FaultKind::Pause && random.gen_bool(0.5),
+            of_log: is_of_storage(fault) && random.gen_bool(0.5),
             meanwhile: maybe(random, words.to_owned()),
         }
     };
@@ -235,7 +238,7 @@ fn chance(seed: u64) -> Chance {
 #[test]
 fn a_seed_repeats_its_choices_and_they_can_be_written_down() {
     let faults = |seed| {
-        let mut chance = chance(seed);
+        let mut chance = chance(seed).of_every_kind();
         (0..300).map(|_| chance.fault()).collect::<Vec<_>>()
     };
     let chosen = faults(7);
@@ -260,4 +263,22 @@ fn chance_hits_protected_vms_and_every_kind_of_victim() {
     }
     assert!(!texts.iter().any(|text| text.contains("cron") || text.contains("second:db")));
     assert!(!texts.iter().any(|text| text.starts_with("reset")), "a host is reset only if somebody wants that");
+}
+
+#[test]
+fn in_a_lab_chance_has_every_kind_before_any_comes_a_third_time() {
+    let kinds = |mut chance: Chance| (0..14).map(|_| chance.fault().fault.name()).collect::<BTreeSet<_>>();
+    let all = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(FaultKind::name);
+    assert_eq!(kinds(chance(1).of_every_kind()), all.collect());
+    assert_eq!(kinds(chance(1)), ["cut", "kill", "pause"].into(), "nobody's disks fail unless the scenario says so");
+}
+
+#[test]
+fn a_fault_of_disks_may_be_one_of_the_log() {
+    let text =
+        |fault: &str| read(&format!("[[fault]]\n{fault}")).map(|file| file.faults[0].text()).map_err(|it| it.todo);
+    assert_eq!(text("do = 'full'\non = 'n1'\nof = 'log'"), Ok("full log of n1".to_owned()));
+    assert_eq!(text("do = 'full'\non = 'n1'\nof = 'pools'"), Ok("full n1".to_owned()));
+    assert_eq!(text("do = 'full'\nof = 'disk'"), Err("write pools or log".to_owned()));
+    assert_eq!(text("do = 'cut'\nof = 'log'"), Err("leave it out: `cut` is no fault of disks".to_owned()));
 }

@@ -55,6 +55,7 @@ impl fmt::Display for Entry {
         if self.with_vms {
             writeln!(f, "with-vms = true")?;
         }
+        text(f, "of", self.of_log.then_some("log"))?;
         text(f, "while", self.meanwhile.as_deref())
     }
 }
