@@ -18,8 +18,9 @@
 //!
 //! [`Scenario`] plays the faults of a file instead, as `pollux chaos run` has them.
 //!
-//! VMs have no volumes here. A replica reads and writes files on threads of its own, which no simulated clock drives, so runs
-//! would neither repeat nor end soon. [`crate::volume`] has the real mirror on simulated disks instead.
+//! In every other run each VM has a volume with a replica on every host, whose pools fail, too. The entries about their in-sync
+//! sets are real, and so is all that follows from them for restarts, pairs, drains and removals. Writers and replicas are models:
+//! real ones work on threads of their own, which no simulated clock drives. [`crate::volume`] has the real mirror instead.
 //!
 //! A seed fixes faults, users, latencies, elections, connection ids, operation ids, machines and clocks. It does not fix the
 //! keys of TLS and with them the lengths of certificates and signatures; the order in which an unbiased `select!` of tokio
@@ -30,6 +31,7 @@
 mod card;
 mod chance;
 mod control;
+mod drive;
 mod fault;
 mod faults;
 mod fence;
@@ -44,11 +46,13 @@ mod milestone;
 mod node;
 mod operator;
 mod recorder;
+mod replicas;
 mod rest;
 pub mod run;
 mod scenario;
 mod service;
 mod socket;
+mod storage;
 mod troubles;
 mod user;
 mod world;

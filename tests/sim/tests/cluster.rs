@@ -21,7 +21,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
     let Outcome { moves, restarts, takeovers, crashes, frames, .. } = total;
     let failovers = restarts >= SEEDS / 4 && takeovers >= SEEDS / 2;
     let busy = moves >= SEEDS && crashes >= SEEDS && total.faults.total() > 3 * SEEDS && frames > 1_000 * SEEDS;
-    assert!(busy && failovers, "too little happened: {total:?}");
+    assert!(busy && failovers && total.writes > 50 * SEEDS, "too little happened: {total:?}");
 }
 
 /// The defect is found by a rule that it breaks. Other seeds may show it otherwise, such as by a cluster that does not come to rest.
@@ -85,6 +85,11 @@ fn with_a_daemon_that_forgets_the_guests_it_was_left_a_rule_breaks() {
     must_break(Control::LeftGuestForgotten, &["boot anew"]);
 }
 
+#[test]
+fn with_a_replica_that_stays_in_sync_without_a_write_a_rule_breaks() {
+    must_break(Control::ReplicaLeftBehind, &["rule 12"]);
+}
+
 /// One of each fault that a scenario has.
 const SCENARIO: &str = r#"
 seed = 7
@@ -123,6 +128,15 @@ fn a_scenario_of_real_faults_is_played_within_its_limits() {
     assert_eq!(outcome.faults.total(), 5, "{outcome:?}");
     assert_eq!(outcome.moves + outcome.failed, 1, "the operator's work: {outcome:?}");
     assert!(outcome.restarts >= 1 && outcome.takeovers >= 2, "{outcome:?}");
+}
+
+#[test]
+fn a_guest_in_lockstep_is_heard_while_a_round_trip_is_too_long_for_the_fence() {
+    let faults = ["second", "owner"].map(|part| format!("{{ do = 'slow', on = '{part}:c-lockstep', for = '15s' }}"));
+    let scenario = scenario(&format!("fault = [{}]", faults.join(", "))).expect("it can be simulated");
+    let settings = Settings { scenario: Some(scenario), ..Settings::default() };
+    let outcome = run(0, &settings).unwrap_or_else(|failure| panic!("{failure}"));
+    assert_eq!((outcome.faults.total(), outcome.restarts), (2, 0), "{outcome:?}");
 }
 
 #[test]

@@ -67,6 +67,10 @@ impl Chance {
                 let leader = world.places.iter().position(|place| place.leads()).filter(|_| self.dice.chance(500));
                 (Fault::Clock(leader.unwrap_or(a), self.dice.pick(&STEPS_MS)), Duration::MAX)
             }
+            (12..24, _) if world.has_volumes() => {
+                let lasts = Duration::from_millis(self.dice.between(LAST_MS.0, LAST_MS.1));
+                (Fault::SpoilPool(by_chance, self.harm()), lasts)
+            }
             _ => self.some(a, &members, faults),
         };
         let is_down = world.places[a].daemon().is_none();

@@ -30,6 +30,8 @@ pub enum Control {
     LevelOverstated,
     /// A daemon does not look for the guests that the one before it has left.
     LeftGuestForgotten,
+    /// A write is acknowledged while a replica that lacks it is still in the in-sync set.
+    ReplicaLeftBehind,
 }
 
 impl Control {
@@ -49,7 +51,8 @@ impl Control {
             | Self::ForgetfulDisk
             | Self::OutputNotHeld
             | Self::ClonedHost
-            | Self::LevelOverstated => None,
+            | Self::LevelOverstated
+            | Self::ReplicaLeftBehind => None,
         }
     }
 

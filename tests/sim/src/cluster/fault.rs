@@ -37,6 +37,8 @@ pub enum FaultKind {
     LogError,
     /// It is slow.
     LogSlow,
+    /// A node's pool is full, fails or is slow.
+    Pool,
     /// A host's wall clock is set.
     Clock,
 }
@@ -70,14 +72,18 @@ pub(super) enum Fault {
     Freeze(usize),
     /// The log of a node cannot be written, or only slowly.
     SpoilLog(usize, LogHarm),
+    /// The same for its pool.
+    SpoilPool(usize, LogHarm),
     /// The wall clock of a host is ahead of the true time, by so many milliseconds more than before.
     Clock(usize, i64),
 }
 
 impl Fault {
-    /// True if both concern the same daemon, log or link: then they may not overlap.
+    /// True if both concern the same daemon, log, pool or link: then they may not overlap.
     pub(super) fn clashes(self, other: Self) -> bool {
-        if let (Self::SpoilLog(a, _), Self::SpoilLog(b, _)) = (self, other) {
+        if let (Self::SpoilLog(a, _), Self::SpoilLog(b, _)) | (Self::SpoilPool(a, _), Self::SpoilPool(b, _)) =
+            (self, other)
+        {
             return a == b;
         }
         if let (Some(a), Some(b)) = (self.ends_daemon(), other.ends_daemon()) {
@@ -106,6 +112,7 @@ impl Fault {
             | Self::Lose(_)
             | Self::Freeze(_)
             | Self::SpoilLog(..)
+            | Self::SpoilPool(..)
             | Self::Clock(..) => None,
         }
     }
@@ -121,6 +128,7 @@ impl Fault {
             | Self::Restart(_)
             | Self::KillVm(..)
             | Self::SpoilLog(..)
+            | Self::SpoilPool(..)
             | Self::Clock(..) => None,
         }
     }
@@ -134,7 +142,7 @@ impl Fault {
         match self {
             Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) | Self::KillVm(_, a) => vec![a],
             Self::Isolate(a) | Self::Drag(a) | Self::Lose(a) | Self::Freeze(a) => vec![a],
-            Self::SpoilLog(a, _) | Self::Clock(a, _) => vec![a],
+            Self::SpoilLog(a, _) | Self::SpoilPool(a, _) | Self::Clock(a, _) => vec![a],
             Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::Crawl(a, b) => vec![a, b],
         }
     }
@@ -146,7 +154,7 @@ impl Fault {
             Self::Restart(_) => Trouble::Restarts,
             Self::KillVm(vm, _) => Trouble::Fails(vm),
             Self::SpoilLog(..) => Trouble::SpoilsLog,
-            Self::Clock(..) => return None,
+            Self::SpoilPool(..) | Self::Clock(..) => return None,
             Self::Cut(..)
             | Self::CutOneWay(..)
             | Self::Hold(..)

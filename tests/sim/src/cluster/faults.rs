@@ -9,6 +9,7 @@ use pollux_raft::LogHarm;
 use pollux_state::{
     level::{IN_VAIN_SINCE, LEVEL},
     vm::{Protection, Vm},
+    volume::Volume,
 };
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
     fault::{Fault, FaultKind},
     node::Place,
     recorder::Recorder,
-    world::World,
+    world::{LATENCY_MIN, World},
 };
 use crate::{Faults as Counted, Rng};
 
@@ -24,6 +25,8 @@ use crate::{Faults as Counted, Rng};
 pub(super) const END_MAX: Duration = Duration::from_secs(20);
 /// The slowest way of a datagram over a link that crawls.
 const CRAWL: Duration = Duration::from_millis(150);
+/// The way of each datagram to and from a node that drags: a round trip takes as long as with `slow` on real hosts.
+const DRAG: Duration = Duration::from_millis(105);
 /// Share of datagrams with which a bad link stops to carry any. It carries every third then, and is well again with that.
 const LOSS: f64 = 0.035;
 
@@ -149,7 +152,7 @@ impl Faults {
                 FaultKind::Isolate
             }
             Fault::Drag(a) => {
-                self.slow_down(a, CRAWL, world);
+                world.others(a).for_each(|b| world.sim.set_link_latency(world.name(a), world.name(b), DRAG));
                 FaultKind::Crawl
             }
             Fault::Lose(a) => {
@@ -161,6 +164,10 @@ impl Faults {
                 FaultKind::Freeze
             }
             Fault::SpoilLog(node, harm) => self.spoil_log(&world.places[node], harm, lasts),
+            Fault::SpoilPool(node, harm) => {
+                world.places[node].disturb_pool(Some(harm));
+                FaultKind::Pool
+            }
             Fault::Clock(node, by_ms) => {
                 if by_ms < 0 && world.places[node].leads() && self.any(Fault::is_crash) {
                     self.recorder.reach(Milestone::LeadersClockWentBack);
@@ -196,11 +203,15 @@ impl Faults {
             Fault::Hold(a, b) => world.sim.release(world.name(a), world.name(b)),
             Fault::Crawl(a, b) => world.sim.set_link_max_message_latency(world.name(a), world.name(b), self.latency),
             Fault::Isolate(a) => world.others(a).for_each(|b| world.sim.repair(world.name(a), world.name(b))),
-            Fault::Drag(a) => self.slow_down(a, self.latency, world),
+            Fault::Drag(a) => world.others(a).for_each(|b| {
+                world.sim.set_link_latency(world.name(a), world.name(b), LATENCY_MIN);
+                world.sim.set_link_max_message_latency(world.name(a), world.name(b), self.latency);
+            }),
             Fault::Lose(a) => world.others(a).for_each(|b| world.break_link((a, b), None)),
             Fault::Freeze(a) => world.others(a).for_each(|b| world.sim.release(world.name(a), world.name(b))),
             // Before its own end, if all faults are over.
             Fault::SpoilLog(node, harm) => world.places[node].disturb_log(harm, Duration::ZERO),
+            Fault::SpoilPool(node, _) => world.places[node].disturb_pool(None),
             Fault::Clock(node, by_ms) => world.places[node].shift_clock(-by_ms),
         }
         trouble.iter().for_each(|number| self.recorder.end_trouble(*number));
@@ -213,10 +224,6 @@ impl Faults {
         if !self.any(|fault| fault.clashes(Fault::Restart(node))) {
             self.begin(Fault::Restart(node), END_MAX, world);
         }
-    }
-
-    fn slow_down(&self, a: usize, latency: Duration, world: &World<'_>) {
-        world.others(a).for_each(|b| world.sim.set_link_max_message_latency(world.name(a), world.name(b), latency));
     }
 
     fn spoil_log(&self, place: &Place, harm: LogHarm, lasts: Duration) -> FaultKind {
@@ -260,7 +267,7 @@ impl Faults {
 }
 
 /// True if a protected VM of a host needs a person if that stays dead: the log does not know whether its owner keeps to a lease, and no second
-/// node can take it over.
+/// node can take it over. Or a volume does: no other host has it in sync.
 fn needs_a_person(world: &World<'_>, host: usize) -> bool {
     let (state, lost) = (world.recorder.newest().state, world.places[host].id);
     let is_lost = |vm: &&Vm| vm.protection != Protection::None && vm.phase.owner().is_some_and(|it| it.node == lost);
@@ -269,5 +276,6 @@ fn needs_a_person(world: &World<'_>, host: usize) -> bool {
         // One that has lost its copy can say so from that level on.
         vm.leased || heir.is_some_and(|heir| state.level >= IN_VAIN_SINCE || world.lives_as(heir))
     };
-    state.vms.values().filter(is_lost).any(|vm| !comes_back(vm))
+    let goes_with_it = |it: &Volume| !it.can_spare(|replica| state.node_of_replica(it, replica) == Some(lost));
+    state.vms.values().filter(is_lost).any(|vm| !comes_back(vm)) || state.volumes.values().any(goes_with_it)
 }

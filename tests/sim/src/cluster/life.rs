@@ -29,6 +29,7 @@ use super::{
     node::{Daemon, Life, Place},
     service::Reception,
     socket::Socket,
+    storage::Storage,
 };
 use crate::Rng;
 
@@ -152,7 +153,8 @@ async fn look_after(
     let me = Owner { node: place.id, incarnation };
     let boot = format!("boot-{}", place.boots.load(Ordering::Relaxed));
     let of_vms = TaskTracker::new();
-    let machines = Arc::new(Machines::new(me, place.clone(), of_vms.clone(), dice.bits()));
+    let storage = Arc::new(Storage::new(place.clone(), consensus.clone(), endpoint.clone(), dice.bits()));
+    let machines = Arc::new(Machines::new(me, storage.clone(), of_vms.clone(), dice.bits()));
     let vms = Vms::start(Shared {
         me,
         host: machines.clone(),
@@ -176,6 +178,9 @@ async fn look_after(
     place.recorder.note(format!("{} lives as {me}", place.name));
     let leading = Leading::new(place.clone(), consensus.clone(), endpoint.clone(), dice.bits());
     tasks.spawn(async move { Box::pin(pollux_leader::lead(&leading)).await });
+    if place.has_pool.load(Ordering::Relaxed) {
+        tasks.spawn(async move { storage.keep().await });
+    }
 
     while let Some(proposal) = asked.recv().await {
         let (place, consensus) = (place.clone(), consensus.clone());

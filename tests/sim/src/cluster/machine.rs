@@ -29,16 +29,20 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Control, Milestone,
     card::{Card, Word},
+    drive::Drive,
     going::Going,
     guest::{Program, Stamps},
     left::LeftGuest,
     node::Place,
     recorder::Recorder,
+    storage::Storage,
 };
 use crate::Rng;
 
 /// A guest does something this often, in milliseconds.
 const BEAT_MS: (u64, u64) = (3, 12);
+/// It writes to its volume this often, in milliseconds.
+const WRITE_MS: (u64, u64) = (20, 200);
 /// Shortest and longest time that orders take, in milliseconds.
 const LAUNCH_MS: (u64, u64) = (20, 120);
 const LOAD_MS: (u64, u64) = (8, 22);
@@ -50,6 +54,7 @@ const FAILING_PERMILLE: u64 = 30;
 pub(super) struct Machines {
     me: Owner,
     place: Arc<Place>,
+    storage: Arc<Storage>,
     tasks: TaskTracker,
     dice: Mutex<Rng>,
     /// The last machine of each VM.
@@ -57,8 +62,15 @@ pub(super) struct Machines {
 }
 
 impl Machines {
-    pub(super) fn new(me: Owner, place: Arc<Place>, tasks: TaskTracker, seed: u64) -> Self {
-        Self { me, place, tasks, dice: Mutex::new(Rng::new(seed)), made: Mutex::default() }
+    pub(super) fn new(me: Owner, storage: Arc<Storage>, tasks: TaskTracker, seed: u64) -> Self {
+        Self {
+            me,
+            place: storage.place.clone(),
+            storage,
+            tasks,
+            dice: Mutex::new(Rng::new(seed)),
+            made: Mutex::default(),
+        }
     }
 
     fn new_dice(&self) -> Rng {
@@ -103,6 +115,11 @@ impl Host for Machines {
             dice: Mutex::new(Rng::new(dice.bits())),
             program: Mutex::new(program),
             card: Mutex::new(Card::new(order.vm, self.me, recorder.clone())),
+            drive: order
+                .spec
+                .disks
+                .first()
+                .map(|disk| Drive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
             going: Going::default(),
             turns: Mutex::default(),
             secondaries: AtomicU64::new(0),
@@ -111,6 +128,7 @@ impl Host for Machines {
             over: CancellationToken::new(),
         });
         self.made.lock().unwrap_or_else(PoisonError::into_inner).insert(order.vm, Arc::downgrade(&machine));
+        self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(write(machine.clone(), self.new_dice())));
         self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(beat(machine.clone(), dice)));
         Ok(machine)
     }
@@ -135,6 +153,7 @@ struct Machine {
     dice: Mutex<Rng>,
     program: Mutex<Program>,
     card: Mutex<Card>,
+    drive: Option<Drive>,
     going: Going,
     /// The current use of the tracker.
     turns: Mutex<Turns>,
@@ -157,6 +176,16 @@ async fn beat(machine: Arc<Machine>, mut dice: Rng) {
             Word { boot: program.boot, counter: program.counter }
         };
         machine.card().send(word);
+    }
+}
+
+async fn write(machine: Arc<Machine>, mut dice: Rng) {
+    let Some(drive) = &machine.drive else { return };
+    loop {
+        sleep(some(&mut dice, WRITE_MS)).await;
+        if machine.going.goes() {
+            drive.write().await;
+        }
     }
 }
 
@@ -205,6 +234,12 @@ impl Guest for Machine {
         let _alone = self.going.begin_resume().await;
         if self.fails() {
             return stands_still("the machine does not go on".into());
+        }
+        if let Some(drive) = &self.drive {
+            let opened = self.over.run_until_cancelled(drive.open(generation)).await;
+            opened
+                .unwrap_or_else(|| Err(GuestError("its process is gone".into())))
+                .map_err(ResumeError::StandsStill)?;
         }
         if let Err(refused) = self.card().open(generation) {
             return stands_still(refused.to_string());

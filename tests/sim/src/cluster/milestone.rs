@@ -33,4 +33,8 @@ pub enum Milestone {
     LeftGuestWentOn,
     /// A guest had to go on elsewhere or in a new daemon, because one trouble alone had come to its host, and did.
     OutlivedOneTrouble,
+    /// The replica on the second node of a guest in lockstep fell behind.
+    SecondaryLostItsReplica,
+    /// A guest began to run on a node that had no working replica in sync.
+    RanOnReplicaOfAnother,
 }

@@ -52,6 +52,10 @@ pub(super) struct Place {
     pub(super) forgot: AtomicBool,
     /// Guests that wait for the next daemon.
     pub(super) left: LeftGuests,
+    /// Its daemons keep a pool.
+    pub(super) has_pool: AtomicBool,
+    /// The fault of that, if it has one.
+    pool_harm: Mutex<Option<LogHarm>>,
     /// Lead of its wall clock over the true time, in milliseconds.
     ahead_ms: AtomicI64,
     /// The highest level that the version installed on it understands.
@@ -114,6 +118,8 @@ impl Place {
             dead: AtomicBool::new(false),
             forgot: AtomicBool::new(false),
             left: LeftGuests::default(),
+            has_pool: AtomicBool::new(false),
+            pool_harm: Mutex::default(),
             ahead_ms: AtomicI64::new(0),
             level: AtomicU32::new(LEVEL),
             daemon: Mutex::default(),
@@ -188,6 +194,15 @@ impl Place {
             // A daemon that is busy with as many faults needs no more of them.
             let _ = daemon.harms.try_send((harm, time));
         }
+    }
+
+    pub(super) fn pool_harm(&self) -> Option<LogHarm> {
+        *self.pool_harm.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has its pool fail or wait as a log does, or work again.
+    pub(super) fn disturb_pool(&self, harm: Option<LogHarm>) {
+        *self.pool_harm.lock().unwrap_or_else(PoisonError::into_inner) = harm;
     }
 
     /// The outcomes of proposals since the last look.

@@ -21,12 +21,13 @@ use pollux_raft::View;
 use pollux_replication::GuestError;
 use pollux_state::{
     ClusterState,
-    id::{Generation, NodeId, Owner, VmId},
+    id::{Generation, NodeId, Owner, VmId, VolumeId},
     operation::OperationResult,
 };
 
 use super::{
     Control, Milestone,
+    replicas::{Replicas, Stamp},
     troubles::{Trouble, Troubles},
 };
 use crate::{Milestones, Rng};
@@ -50,6 +51,7 @@ pub(super) struct Frame {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) frames: u64,
+    pub(super) writes: u64,
     pub(super) boots: u64,
     pub(super) moves: u64,
     pub(super) failed: u64,
@@ -61,6 +63,7 @@ pub(super) struct Seen {
 pub(super) struct Recorder {
     /// The defect of this run, if there is one.
     pub(super) control: Option<Control>,
+    pub(super) replicas: Replicas,
     print: bool,
     calm: AtomicBool,
     inner: Mutex<Inner>,
@@ -92,7 +95,7 @@ struct Inner {
 
 impl Recorder {
     pub(super) fn new(print: bool, control: Option<Control>) -> Self {
-        Self { control, print, calm: AtomicBool::new(false), inner: Mutex::default() }
+        Self { control, replicas: Replicas::default(), print, calm: AtomicBool::new(false), inner: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -268,7 +271,18 @@ impl Recorder {
             return;
         }
         let mut inner = self.lock();
-        if let Err(what) = inner.applied(self.print, host, view) {
+        if let Err(what) = inner.applied(self.print, host, view).and_then(|()| self.replicas.check(&inner.newest.state))
+        {
+            inner.broken(self.print, what);
+        }
+    }
+
+    /// A guest is told that a write to its volume is done.
+    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: Stamp) {
+        self.replicas.acknowledge(volume, stamp);
+        let mut inner = self.lock();
+        inner.seen.writes += 1;
+        if let Err(what) = self.replicas.check(&inner.newest.state) {
             inner.broken(self.print, what);
         }
     }

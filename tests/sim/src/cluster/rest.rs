@@ -91,6 +91,13 @@ impl World<'_> {
         if vm.is_at_risk() {
             return Some(format!("{} is not protected", vm.id));
         }
+        let state = self.recorder.newest().state;
+        for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
+            let is_on = |node| volume.set.iter().any(|replica| state.node_of_replica(volume, *replica) == Some(node));
+            if let Some(node) = state.nodes.keys().find(|node| !lost.contains(node) && !is_on(**node)) {
+                return Some(format!("{} is not in sync on {node}", volume.id));
+            }
+        }
         match self.recorder.last_frame(vm.id) {
             Some((frame, ago)) if ago < SERVED && frame.generation == vm.generation => None,
             last => Some(format!("{} does not answer: {last:?}", vm.id)),

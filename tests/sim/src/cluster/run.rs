@@ -26,6 +26,9 @@ const MEMBERS_CHANGE_PERMILLE: u64 = 500;
 /// Runs of a thousand in which all hosts begin with an older version, and are upgraded one after the other.
 const OLD_PERMILLE: u64 = 300;
 
+/// Runs of a thousand in which the VMs have volumes.
+const VOLUMES_PERMILLE: u64 = 500;
+
 /// The slowest way of a datagram, and the steps in which the simulated world moves, in milliseconds. A step costs the same however long it
 /// is, and delivers what has arrived since the last one.
 const PACES: [[u64; 2]; 3] = [[2, 1], [5, 2], [20, 5]];
@@ -60,6 +63,8 @@ pub struct Outcome {
     pub acknowledged: u64,
     /// Frames that left machines.
     pub frames: u64,
+    /// Writes to volumes that were acknowledged.
+    pub writes: u64,
     /// Starts of guests from nothing.
     pub boots: u64,
     /// Moves that arrived.
@@ -89,6 +94,7 @@ impl Outcome {
         self.entries += other.entries;
         self.acknowledged += other.acknowledged;
         self.frames += other.frames;
+        self.writes += other.writes;
         self.boots += other.boots;
         self.moves += other.moves;
         self.failed += other.failed;
@@ -135,6 +141,7 @@ fn play(seed: u64, settings: &Settings, recorder: &Arc<Recorder>) -> Result<Outc
     let mut faults = Faults::new(Rng::new(dice.bits()), latency, recorder.clone());
     let mut operator = match &settings.scenario {
         Some(scenario) => {
+            world.have_volumes();
             world.found(&mut user, &scenario.vms())?;
             scenario.play(seed, settings.faults, &mut world, &mut user, &mut faults)?;
             Operator::idle()
@@ -154,6 +161,7 @@ fn play(seed: u64, settings: &Settings, recorder: &Arc<Recorder>) -> Result<Outc
         entries: recorder.entries(),
         acknowledged: user.acknowledged.len() as u64,
         frames: seen.frames,
+        writes: seen.writes,
         boots: seen.boots,
         moves: seen.moves,
         failed: seen.failed,
@@ -181,6 +189,9 @@ fn play_by_chance(
     }
     if settings.control == Some(Control::LevelOverstated) || (!alone && dice.chance(OLD_PERMILLE)) {
         world.places.iter().for_each(|place| place.level.store(LEVEL - 1, Ordering::Relaxed));
+    }
+    if settings.control.map_or_else(|| dice.chance(VOLUMES_PERMILLE), |control| control == Control::ReplicaLeftBehind) {
+        world.have_volumes();
     }
     let vms = VMS.map(|(name, protection)| (name.to_owned(), protection));
     world.found(user, &vms)?;

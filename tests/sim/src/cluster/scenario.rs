@@ -1,7 +1,7 @@
 //! The faults of a [scenario file](pollux_chaos::file), as `pollux chaos run` reads it, on simulated nodes: each in a cluster that is well.
 //!
 //! The limits of the file hold here, too, in simulated time. Some things differ. A node that is paused hears nobody and is not heard, but
-//! works on, and so do its VMs. Disks are those of the log, for there are no pools. VMs of which only the file knows are in lockstep, and
+//! works on, and so do its VMs. Each VM has a volume on every node. VMs of which only the file knows are in lockstep, and
 //! every node has every label. No address is asked: the recorder hears every frame of every VM. A host that is reset boots within seconds.
 
 use std::{fs, path::Path, time::Duration};
@@ -222,6 +222,7 @@ fn aim(entry: &Entry, number: usize, state: &ClusterState, world: &World<'_>) ->
         }
     };
     let node = is_there(victim)?;
+    let spoil = if entry.of_log { Fault::SpoilLog } else { Fault::SpoilPool };
     let fault = match entry.fault {
         FaultKind::KillVm => {
             let Some(Target::Owner(vm) | Target::Second(vm)) = &entry.on else {
@@ -237,9 +238,9 @@ fn aim(entry: &Entry, number: usize, state: &ClusterState, world: &World<'_>) ->
         FaultKind::Cut => Fault::Isolate(node),
         FaultKind::Slow => Fault::Drag(node),
         FaultKind::Lose => Fault::Lose(node),
-        FaultKind::Full => Fault::SpoilLog(node, LogHarm::Full),
-        FaultKind::IoError => Fault::SpoilLog(node, LogHarm::Fails),
-        FaultKind::IoSlow => Fault::SpoilLog(node, LogHarm::Slow(SLOW)),
+        FaultKind::Full => spoil(node, LogHarm::Full),
+        FaultKind::IoError => spoil(node, LogHarm::Fails),
+        FaultKind::IoSlow => spoil(node, LogHarm::Slow(SLOW)),
     };
     Ok((fault, lasts))
 }

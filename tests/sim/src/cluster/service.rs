@@ -9,11 +9,11 @@ use pollux_state::id::NodeId;
 use pollux_wire::{
     fault,
     limits::Limit,
-    method::{CONSENSUS, FORWARD, VM_CONTROL, VM_PAGES},
+    method::{CONSENSUS, FORWARD, REPLICA, VM_CONTROL, VM_PAGES},
     record,
 };
 
-use super::{Control, node::Place};
+use super::{Control, node::Place, replicas::Write, storage::take};
 
 /// The service of one life of a node. It finds the daemon in its place, from where a crash takes it.
 pub(super) struct Reception(pub(super) Arc<Place>);
@@ -22,7 +22,7 @@ pub(super) struct Reception(pub(super) Arc<Place>);
 impl Service for Reception {
     fn allowed(&self, method: u16) -> Roles {
         match method {
-            FORWARD => Roles::Members,
+            FORWARD | REPLICA => Roles::Members,
             _ if CONSENSUS.contains(&method) => Roles::All,
             _ => Roles::None,
         }
@@ -43,6 +43,10 @@ impl Service for Reception {
         let recorder = &self.0.recorder;
         if recorder.control == Some(Control::FailedLogUnheard) && recorder.spoils_log(peer.node) {
             return Err(Fault::new(fault::BUSY, "nobody listens to you"));
+        }
+        if method == REPLICA {
+            let taken = take(&self.0, Write::decode(&body)).await;
+            return if taken { Ok(Bytes::new()) } else { Err(Fault::new(fault::BUSY, "the replica has not taken it")) };
         }
         match self.0.daemon() {
             // Another node asks whether this one takes a guest.

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pollux_state::{
     Applied, Command, Proposal, VmCommand,
-    id::{NodeId, OpId, VmId},
-    vm::{Desired, Phase, Protection, Terms},
+    id::{NodeId, OpId, VmId, VolumeId},
+    vm::{Desired, Disk, DiskRole, Phase, Protection, Terms, VmSpec},
 };
 
 use super::{leading::begin_move, node::Place, recorder::Recorder};
@@ -113,8 +113,9 @@ fn moves_percent(protection: Protection) -> u64 {
 }
 
 /// The user's wish for a VM.
-pub(super) fn create(name: &str, home: NodeId) -> Command {
-    Command::CreateVm { spec: small_vm(name), home, desired: Desired::Running }
+pub(super) fn create(name: &str, home: NodeId, volume: Option<VolumeId>) -> Command {
+    let disks = volume.into_iter().map(|volume| Disk { volume, role: DiskRole::Data }).collect();
+    Command::CreateVm { spec: VmSpec { disks, ..small_vm(name) }, home, desired: Desired::Running }
 }
 
 /// The user's wish for its protection.

@@ -1,12 +1,17 @@
 //! The simulated network with its nodes, and the founding of their cluster.
 
-use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use pollux_link::{Authority, Fingerprint, Role as Part};
 use pollux_raft::{Retention, Role, Status};
 use pollux_state::{
     Command, Outcome, Proposal,
-    id::{ClusterId, NodeId, OpId, Owner, VmId},
+    id::{ClusterId, NodeId, OpId, Owner, VmId, VolumeId},
     vm::Protection,
 };
 use turmoil::{Builder, Sim};
@@ -23,6 +28,8 @@ use crate::{Rng, panics};
 
 /// Nodes that found the cluster. One more may join.
 pub(super) const NODES: u64 = 3;
+/// The fastest way of a datagram.
+pub(super) const LATENCY_MIN: Duration = Duration::from_micros(200);
 /// Longest wait for a step of the founding, or for an answer to a user.
 const STEP_MAX: Duration = Duration::from_secs(60);
 /// A leader has heard a majority so recently, in milliseconds.
@@ -58,7 +65,7 @@ impl World<'_> {
             .rng_seed(dice.bits())
             .tick_duration(tick)
             .simulation_duration(Duration::MAX)
-            .min_message_latency(Duration::from_micros(200))
+            .min_message_latency(LATENCY_MIN)
             .max_message_latency(latency)
             // Broken by chance, a link carries every third datagram again.
             .repair_rate(0.3)
@@ -211,7 +218,8 @@ impl World<'_> {
         }
         for (number, (name, protection)) in vms.iter().enumerate() {
             let home = self.places[number % self.places.len()].id;
-            let created = self.decide(user, 0, user::create(name, home))?;
+            let volume = self.has_volumes().then(|| self.make_volume(user, name)).transpose()?;
+            let created = self.decide(user, 0, user::create(name, home, volume))?;
             let Outcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
             if *protection != Protection::None {
                 self.decide(user, 0, user::protect(vm, *protection))?;
@@ -224,6 +232,25 @@ impl World<'_> {
         })?;
         let heard = |world: &Self, vm: &VmId| world.recorder.last_frame(*vm).is_some();
         self.until("starting the VMs", |world| world.recorder.newest().state.vms.keys().all(|vm| heard(world, vm)))
+    }
+
+    /// Before the founding: each VM gets a volume.
+    pub(super) fn have_volumes(&self) {
+        self.places.iter().chain([&self.newcomer]).for_each(|place| place.has_pool.store(true, Ordering::Relaxed));
+    }
+
+    pub(super) fn has_volumes(&self) -> bool {
+        self.newcomer.has_pool.load(Ordering::Relaxed)
+    }
+
+    /// A volume with a replica on every host.
+    fn make_volume(&mut self, user: &mut User, name: &str) -> Result<VolumeId, String> {
+        self.until("adding pools", |world| world.recorder.newest().state.pools.len() == world.places.len())?;
+        let pools = self.recorder.newest().state.pools.keys().copied().collect();
+        let created = self.decide(user, 0, Command::CreateVolume { name: name.to_owned(), size: 1 << 20, pools })?;
+        let Outcome::VolumeCreated(volume) = created else { return Err(format!("{name} got no volume: {created:?}")) };
+        self.until("making replicas", |world| world.recorder.newest().state.why_not_ready(volume).is_none())?;
+        Ok(volume)
     }
 
     fn lives(&self, number: usize) -> bool {

@@ -56,6 +56,13 @@ impl Inner {
         if state.level > before.level && state.vms.values().any(Vm::has_heir) {
             self.milestones.reach(Milestone::LevelRoseInLockstep);
         }
+        for (id, volume) in
+            state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.set != it.set))
+        {
+            let places: Vec<String> =
+                volume.set.iter().map(|replica| state.place_of_replica(volume, *replica)).collect();
+            self.note(print, format!("entry {applied}: {id} is in sync in {}", places.join(", ")));
+        }
         for (id, vm) in &state.vms {
             let old = before.vms.get(id);
             let (was, is) = (old.map(|old| (old.generation, old.phase.owner())), (vm.generation, vm.phase.owner()));

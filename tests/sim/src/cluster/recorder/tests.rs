@@ -42,7 +42,7 @@ impl History {
         history.decide(ONE, Command::AddToken { secret_hash, node_name, expires: u64::MAX, witness: false });
         history.decide(ONE, Command::Join { secret_hash, name, address: address(TWO), key: [2; 32] });
         history.decide(TWO, start(TWO));
-        history.decide(ONE, create("web", ONE.node));
+        history.decide(ONE, create("web", ONE.node, None));
         let (expect, incarnation) = (history.generation(), ONE.incarnation);
         history.decide(ONE, VmCommand::Claim { vm: VM, expect, incarnation }.into());
         history

@@ -1,0 +1,126 @@
+//! The disk of a model guest: a writer that keeps to safety rule 12 by the real entries of the log.
+//!
+//! ```text
+//!   write to all replicas -> a member failed: LeaveSet, and again -> acknowledged -> one outside has it: JoinSet
+//! ```
+//! The guest does not wait for its writes, and a takeover undoes none of them.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use pollux_replication::GuestError;
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{Generation, Owner, ReplicaId, VmId, VolumeId},
+    volume::Volume,
+};
+use tokio::time::sleep;
+
+use super::{
+    Control, Milestone,
+    replicas::{Stamp, Write},
+    storage::Storage,
+};
+
+/// Pause before a volume is tried again that could not be opened.
+const AGAIN: Duration = Duration::from_millis(10);
+
+pub(super) struct Drive {
+    storage: Arc<Storage>,
+    me: Owner,
+    vm: VmId,
+    volume: VolumeId,
+    /// The last write; `None`: it was never opened.
+    last: Mutex<Option<Stamp>>,
+}
+
+impl Drive {
+    pub(super) fn new(storage: Arc<Storage>, me: Owner, vm: VmId, volume: VolumeId) -> Self {
+        Self { storage, me, vm, volume, last: Mutex::default() }
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<Stamp>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The volume, if this daemon may write to it.
+    fn own<'a>(&self, state: &'a ClusterState) -> Option<&'a Volume> {
+        state.volumes.get(&self.volume).filter(|volume| state.writer(volume) == Some(self.me))
+    }
+
+    /// Waits until a member of the set refuses earlier writers, for a guest that is to run under `generation`.
+    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
+        loop {
+            let state = self.storage.state();
+            // The core may know of its right before this node has applied the entry.
+            if state.vms.get(&self.vm).is_none_or(|vm| vm.generation >= generation) {
+                let volume = self.own(&state).ok_or_else(|| GuestError("another node writes to its volume".into()))?;
+                if self.last().is_some_and(|last| last.generation == volume.generation)
+                    || self.fence(&state, volume).await
+                {
+                    return Ok(());
+                }
+            }
+            sleep(AGAIN).await;
+        }
+    }
+
+    async fn fence(&self, state: &ClusterState, volume: &Volume) -> bool {
+        let stamp = Stamp { generation: volume.generation, number: 0 };
+        let is_far = |replica: &ReplicaId| state.node_of_replica(volume, *replica) != Some(self.me.node);
+        let mut members: Vec<ReplicaId> = volume.set.iter().copied().collect();
+        members.sort_by_key(is_far);
+        for replica in members {
+            if self.storage.write(state, volume, Write { replica, stamp }).await {
+                *self.last() = Some(stamp);
+                if is_far(&replica) {
+                    self.storage.place.recorder.reach(Milestone::RanOnReplicaOfAnother);
+                }
+                return true;
+            }
+        }
+        false
+    }
+
+    /// One write of the guest, and the entry that it makes necessary.
+    pub(super) async fn write(&self) {
+        let (state, recorder) = (self.storage.state(), &self.storage.place.recorder);
+        let Some(volume) = self.own(&state) else { return };
+        let Some(stamp) = self.next(volume.generation) else { return };
+        let made = volume.replicas.iter().filter(|(_, replica)| replica.made).map(|(id, _)| *id);
+        let write =
+            async |replica| self.storage.write(&state, volume, Write { replica, stamp }).await.then_some(replica);
+        let taken: Vec<ReplicaId> = join_all(made.map(write)).await.into_iter().flatten().collect();
+        if !taken.iter().any(|replica| volume.set.contains(replica)) {
+            return;
+        }
+        let (id, generation, version) = (volume.id, volume.generation, volume.version);
+        let behind = volume.set.iter().copied().find(|member| !taken.contains(member));
+        if let Some(replica) = behind.filter(|_| recorder.control != Some(Control::ReplicaLeftBehind)) {
+            let heir = state.vms.get(&self.vm).and_then(|vm| vm.pair.as_ref()).filter(|pair| pair.protects);
+            if heir.is_some_and(|pair| state.node_of_replica(volume, replica) == Some(pair.secondary.node)) {
+                recorder.reach(Milestone::SecondaryLostItsReplica);
+            }
+            let why = "it did not take a write".into();
+            let leave = VolumeCommand::LeaveSet { volume: id, replica, generation, version, why };
+            return self.storage.decide(Command::Volume(leave)).await;
+        }
+        recorder.acknowledge(id, stamp);
+        if let Some(replica) = taken.into_iter().find(|replica| !volume.set.contains(replica)) {
+            // Nothing is acknowledged until the log has said whether it is a member.
+            let join = VolumeCommand::JoinSet { volume: id, replica, generation, version };
+            self.storage.decide(Command::Volume(join)).await;
+        }
+    }
+
+    /// The stamp of the next write, if the volume was opened under this generation.
+    fn next(&self, generation: Generation) -> Option<Stamp> {
+        let mut last = self.last();
+        let last = last.as_mut().filter(|last| last.generation == generation)?;
+        last.number += 1;
+        Some(*last)
+    }
+}
