@@ -70,6 +70,11 @@ impl Services {
     fn sent_bytes(&self, to: &To) -> u64 {
         self.endpoint.path(to.node, Class::Bulk).map_or(0, |path| path.sent_bytes)
     }
+
+    /// The mean time of the last round trips over that connection.
+    fn round_trip(&self, to: &To) -> Duration {
+        Duration::from_micros(self.endpoint.path(to.node, Class::Bulk).map_or(0, |path| path.rtt_us))
+    }
 }
 
 /// The duration in whole milliseconds.

@@ -72,8 +72,11 @@ const ASIDE_PAGES_MAX: u64 = 65_536;
 const ON_THE_WAY_PAGES: u64 = 512;
 /// Silence after which a secondary counts as lost, in milliseconds.
 const SILENCE_MS_MAX: u64 = 1_000;
-/// It also does after this many epochs in a row that it acknowledged too late for the kernel.
+/// It also does after this many epochs in a row that it acknowledged too late for the kernel. A busy moment of a host
+/// passes before.
 const LATE_MAX: u32 = 3;
+/// One less will do if the link is to blame: its mean round trip has grown to this.
+const SLOW_LINK: Duration = Duration::from_millis(PAIR_FENCE_MS / 2);
 /// Time for a secondary to take over a guest that was offered to it, in milliseconds. No output of the guest leaves
 /// meanwhile.
 const OFFERED_MS_MAX: u64 = 3_000;
@@ -530,7 +533,7 @@ impl Session {
         tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
         // Otherwise the guest would not be heard for as long as the link is slow.
         there.late += 1;
-        if there.late >= LATE_MAX {
+        if there.late + u32::from(self.services.round_trip(&self.to) >= SLOW_LINK) >= LATE_MAX {
             let took = noted.elapsed().as_millis();
             return Err(format!("the secondary takes {took} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}"));
         }
