@@ -92,7 +92,7 @@ impl View {
                 leased: vm.leased,
                 gives_way: gives_way(state, vm),
                 taken: vm.taken,
-                may_resign: state.level >= IN_VAIN_SINCE && vm.phase.owner().is_some_and(|owner| state.lives(owner)),
+                may_resign: state.level >= IN_VAIN_SINCE,
             }
         });
         Self { index, vm: seen }

@@ -278,10 +278,8 @@ impl Step<'_> {
         let vm = self.vm_at(id, expect)?;
         let pair = paired_by(vm, op)?.clone();
         let resigns = pair.protects && by == pair.secondary.node && self.state.level >= IN_VAIN_SINCE;
-        if resigns {
-            // The next incarnation of the owner's node knows best what is left of the guest.
-            vm.phase.owner().map_or(Ok(()), |owner| self.current_life(vm, owner))?;
-        } else if pair.protects || by != pair.secondary.node {
+        // Also if the owner's daemon was restarted: that may have died, too, before it said what is left of the guest.
+        if !resigns && (pair.protects || by != pair.secondary.node) {
             self.is_owner(vm, by)?;
         }
         let name = vm.spec.name.clone();

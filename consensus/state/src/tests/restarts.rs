@@ -139,10 +139,11 @@ fn a_vm_that_nobody_can_take_over_is_started_elsewhere() {
     assert_eq!(world.last_event(), "VM web has no second node any more: no answer");
     assert_eq!(world.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
 
-    // The owner's daemon was restarted, too, and may have left the guest.
+    // The owner's daemon was restarted, too, and its host died before that said anything of the guest.
     let (mut world, op) = paired();
     world.accept(N1, start_with(N1, SECOND_LIFE, Facts::default().with_level(LEVEL)));
-    world.refuse(N2, end_pair(op, 2));
+    assert_eq!(world.accept(N2, end_pair(op, 2)), Outcome::Owned(Generation(3)));
+    assert_eq!(world.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
 
     let (mut world, op) = paired();
     world.state.level = IN_VAIN_SINCE - 1;
