@@ -58,6 +58,23 @@ pub fn installer(at: &Path) {
     assert!(made.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/installer failed: {made:?}");
 }
 
+/// Puts a raw disk there whose file system has Debian's package of this program.
+///
+/// # Panics
+/// If it cannot be made.
+pub fn package_disk(at: &Path, program: &Path) {
+    let dir = at.with_extension("files");
+    let mut package = Command::new(repository().join("deploy/package"));
+    // An emulated processor has to unpack it.
+    package.arg(&dir).arg("--program").arg(program).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    let mut disk = Command::new("mke2fs");
+    disk.args(["-q", "-t", "ext4", "-d"]).arg(&dir).arg(at).arg("512M");
+    for mut command in [package, disk] {
+        let made = command.output();
+        assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{command:?} failed: {made:?}");
+    }
+}
+
 fn repository() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.ancestors().nth(2).unwrap_or(here).to_owned()

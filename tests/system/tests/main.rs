@@ -29,6 +29,7 @@ mod pair_table;
 mod plugged;
 mod pools;
 mod reach;
+mod real_host;
 mod recovery;
 mod released;
 mod removed;
