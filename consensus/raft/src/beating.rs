@@ -11,10 +11,18 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::join_all;
 use openraft::ServerState;
+use pollux_state::id::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::{consensus::Consensus, knowledge::CoreState, leader::hears_a_majority, liveness::HEARTBEAT_EVERY_MS};
+use crate::{
+    consensus::Consensus,
+    knowledge::CoreState,
+    leader::hears_a_majority,
+    liveness::HEARTBEAT_EVERY_MS,
+    message::{Beat, Heartbeat},
+};
 
 /// Sends heartbeats while this node leads, until the consensus layer stops.
 pub(crate) async fn run(consensus: Consensus) {
@@ -30,7 +38,8 @@ pub(crate) async fn run(consensus: Consensus) {
         let is_late = |term: &u64| !consensus.peers().is_hushed(*term) && is_heard_late(&consensus, *term);
         late_since = term.filter(is_late).map(|_| late_since.unwrap_or_else(Instant::now));
         let Some(term) = term else { continue };
-        if late_since.is_some_and(|since: Instant| since.elapsed() >= timing.election_min) {
+        let is_due = late_since.take_if(|since: &mut Instant| since.elapsed() >= timing.election_min).is_some();
+        if is_due && !is_near(&consensus).await {
             tracing::warn!(
                 "the other nodes live, and their answers come too late: this node lets them elect another leader"
             );
@@ -50,4 +59,18 @@ fn is_heard_late(consensus: &Consensus, term: u64) -> bool {
     let reporting = health.iter().filter(|it| it.silent_ms <= 2 * HEARTBEAT_EVERY_MS && it.node != consensus.node());
     let reporting: BTreeSet<u64> = reporting.map(|it| it.node.0).collect();
     matches!(&*consensus.core().borrow(), CoreState::Known(knowledge) if knowledge.is_majority(&reporting))
+}
+
+/// True if a majority answers in time where no disk is needed for that: then their disks are slow, and another leader
+/// would be no better.
+async fn is_near(consensus: &Consensus) -> bool {
+    let core = consensus.core().borrow().clone();
+    let (CoreState::Known(knowledge), Some(incarnation)) = (core, consensus.incarnation()) else { return true };
+    let (me, beat) = (consensus.node().0, Beat { incarnation, log: consensus.log_health() });
+    let answers = async |voter| {
+        let asked = consensus.peers().ask::<Heartbeat>(NodeId(voter), None, &beat, consensus.timing().answer());
+        (voter == me || asked.await.is_ok()).then_some(voter)
+    };
+    let near = join_all(knowledge.voters.iter().flatten().copied().map(answers)).await;
+    knowledge.is_majority(&near.into_iter().flatten().collect())
 }

@@ -54,7 +54,7 @@ pub(crate) async fn run(consensus: Consensus) {
             CoreState::Known(_) | CoreState::Unknown | CoreState::Ended => None,
         };
         // The core may not have told yet that this node stands.
-        let again = stood.is_none_or(|at| at.elapsed() > timing.election_min);
+        let again = stood.is_none_or(|at| at.elapsed() > timing.election_max);
         if open && again && turn.is_some_and(|at| at <= Instant::now()) {
             stood = Some(Instant::now());
             tracing::info!("the leader is silent: this node stands for election");

@@ -62,7 +62,8 @@ impl Knowledge {
     /// its network, and theirs are often slower than those of hosts.
     pub(crate) fn turn(&self, me: u64, witnesses: &BTreeSet<u64>, timing: &Timing) -> Option<Instant> {
         let silent = self.heard.map(|(leader, at)| (Some(leader), at + timing.lease()));
-        let (leader, first) = silent.or_else(|| self.voted.map(|at| (None, at + timing.election_min)))?;
+        // A winner with a slow disk needs its time to be heard.
+        let (leader, first) = silent.or_else(|| self.voted.map(|at| (None, at + timing.election_max)))?;
         let rank = |id: u64| (witnesses.contains(&id), id);
         let before = self.voters.iter().flatten().filter(|id| Some(**id) != leader && rank(**id) < rank(me));
         let before = before.collect::<BTreeSet<_>>();
@@ -169,7 +170,7 @@ mod tests {
     fn after_an_election_without_a_winner_the_voters_take_turns_again() {
         let (voted, timing) = (Instant::now(), &Timing::USUAL);
         let me = Knowledge { voted: Some(voted), ..knows(5, &[&[1, 2, 3]]) };
-        let turn = |id| me.turn(id, &BTreeSet::new(), timing).map(|at| at - voted - timing.election_min);
+        let turn = |id| me.turn(id, &BTreeSet::new(), timing).map(|at| at - voted - timing.election_max);
         assert_eq!((turn(1), turn(3)), (Some(Duration::ZERO), Some(2 * timing.heartbeat)));
     }
 

@@ -65,7 +65,7 @@ fn of_disk(dir: &str, found: io::Result<Disk>) -> CheckView {
     }
     let took = format!("a flush in {dir} takes {:.1} ms", disk.flush.as_secs_f64() * 1e3);
     if disk.flush >= most {
-        let found = format!("{took}, and nodes wait {} ms for each other", most.as_millis());
+        let found = format!("{took}, and a node has to answer within {} ms", most.as_millis());
         return view(
             "disk",
             CheckState::Missing,

@@ -47,6 +47,21 @@ async fn a_leader_with_a_slow_network_decides_or_makes_way() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_does_not_fall_silent_for_the_disks_of_the_others() {
+    let cluster = Cluster::of(3).await;
+    let (leader, until) = (cluster.node(1), tokio::time::Instant::now() + Duration::from_secs(3));
+    let term = leader.leadership().borrow().vote.leader_id.term;
+    for follower in [2, 3] {
+        cluster.node(follower).disturb_log(crate::LogHarm::Slow(Duration::from_secs(3)), until);
+    }
+
+    let waits = leader.propose(token(41, NodeId(1)), Duration::from_millis(2_500)).await;
+
+    assert!(waits.is_err(), "{waits:?}");
+    assert!(!leader.peers().is_hushed(term));
+}
+
+#[tokio::test(start_paused = true)]
 async fn all_lose_their_power_at_once_and_nothing_acknowledged_is_lost() {
     let cluster = Cluster::of(3).await;
     for number in 100..120 {
