@@ -81,6 +81,7 @@ async fn granted_before_a_suspension(clock: Clock) -> Effects {
         gives_way: false,
         taken: None,
         may_resign: true,
+        owners_daemon: None,
     };
     let asked = core.on(clock.now(), Event::Decided(View { index: 100, vm: Some(seen) }));
     let ticket =

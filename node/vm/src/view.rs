@@ -2,7 +2,7 @@
 
 use pollux_state::{
     ClusterState,
-    id::{Generation, NodeId, OpId, Owner, VmId},
+    id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     level::{IN_VAIN_SINCE, LEASES_IN_MOVES_SINCE, LEASES_SINCE},
     operation::{MoveWishes, OperationKind},
     vm::{Desired, Pair, Phase, Protection, Taken, Vm},
@@ -58,6 +58,8 @@ pub struct Seen {
     pub taken: Option<Taken>,
     /// True if the secondary may end a pair that protects, because it has lost its copy.
     pub may_resign: bool,
+    /// The newest incarnation of the daemon of its owner's node.
+    pub owners_daemon: Option<Incarnation>,
 }
 
 impl View {
@@ -93,6 +95,7 @@ impl View {
                 gives_way: gives_way(state, vm),
                 taken: vm.taken,
                 may_resign: state.level >= IN_VAIN_SINCE,
+                owners_daemon: vm.phase.owner().and_then(|it| state.nodes.get(&it.node)).map(|node| node.incarnation),
             }
         });
         Self { index, vm: seen }

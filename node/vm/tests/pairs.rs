@@ -96,6 +96,19 @@ fn a_secondary_that_has_lost_its_copy_ends_the_pair_if_the_owner_does_not() {
 }
 
 #[test]
+fn a_secondary_without_a_copy_waits_anew_for_the_owners_next_daemon() {
+    let mut desk = holding();
+    desk.hear(Event::MachineEnded("signal 9".into()));
+    desk.hear(Event::Gone);
+    desk.wait(2 * LIMITS.take_over_ms - 1);
+
+    desk.seen.owners_daemon = Some(pollux_state::id::Incarnation(9));
+    assert!(desk.told().is_empty());
+    assert!(desk.wait(2 * LIMITS.take_over_ms - 1).is_empty(), "it may go on with a guest that was left to it");
+    assert!(ends_pair(&desk.wait(1)));
+}
+
+#[test]
 fn a_guest_whose_qemu_ends_goes_on_at_its_secondary() {
     let mut desk = protected();
     let fx = desk.hear(Event::MachineEnded("signal 9".into()));

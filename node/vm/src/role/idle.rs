@@ -1,10 +1,11 @@
 //! Nothing of the VM is on this node. Begins new work, or clears up after an earlier incarnation of the daemon.
 
 use alloc::string::String;
+use core::mem;
 
 use pollux_state::{
     Command, VmCommand,
-    id::{OpId, Owner},
+    id::{Incarnation, OpId, Owner},
     vm::{Desired, Pair, Phase, StopCause, Taken},
 };
 
@@ -32,11 +33,13 @@ pub(crate) struct Idle {
     gave_way: Option<Millis>,
     /// The time at which it first saw that this node had taken the VM over in vain.
     in_vain: Option<Millis>,
+    /// The daemon of the owner's node for which it waits, as a secondary without a copy.
+    awaited: Option<Incarnation>,
 }
 
 impl Idle {
     pub(crate) fn new(since: Millis) -> Self {
-        Self { since, moving: None, gave_way: None, in_vain: None }
+        Self { since, moving: None, gave_way: None, in_vain: None, awaited: None }
     }
 
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
@@ -133,6 +136,10 @@ impl Idle {
             // The copy of an earlier incarnation, or of this one, is lost: the owner notices, and continues alone. If it
             // does not, the VM can only be started elsewhere, once the log knows that nobody takes it over. By then, nothing
             // that was acknowledged here can leave the owner's host any more.
+            if mem::replace(&mut self.awaited, seen.owners_daemon) != seen.owners_daemon {
+                // A new daemon there gets the whole time, to go on with a guest that was left to it.
+                self.moving = None;
+            }
             self.moving.get_or_insert(core.now);
             if seen.may_resign && core.now >= self.waits_for_owner(core) {
                 core.end_pair(fx, pair.op, seen.generation, "the copy was lost, and its owner is silent");

@@ -82,6 +82,7 @@ impl Desk {
             gives_way: false,
             taken: None,
             may_resign: true,
+            owners_daemon: None,
         };
         Self { core: VmCore::new(ME, VM, LIMITS, remains), seen, now: 10_000, index: 100 }
     }
