@@ -510,8 +510,9 @@ impl Session {
             pages = set.len();
             wire_bytes += self.send(epoch, set, Arc::new(aside), Arc::new(Epochs(self.clone()))).await?;
         }
-        if pages > ON_THE_WAY_PAGES {
-            // The kernel counts the time from the next message on, and would not allow for these pages.
+        if pages > ON_THE_WAY_PAGES || there.late > 0 {
+            // The kernel counts the time from the next message on, and would not allow for these pages. On a thin link
+            // it does not for fewer, either.
             self.has_landed().await?;
         }
         // The epoch cannot be acknowledged without the next message. If the kernel was told about it before it knew how
