@@ -31,6 +31,8 @@ lab=demo$$
 lab_is_up=no
 begin=$EPOCHREALTIME
 declare -A instrument_pid=() instrument_in=() instrument_out=()
+# Options of pollux-judge, one for each instrument that was started.
+reports=()
 
 elapsed() { awk -v a="$begin" -v b="$EPOCHREALTIME" 'BEGIN { printf "%7.2f s", b - a }'; }
 tell() { printf '[%s] %s\n' "$(elapsed)" "$*"; }
@@ -120,6 +122,7 @@ instrument() {
         exec "$@" < "$stage/$name.in" > "$stage/$name.out"
     ) &
     instrument_pid[$name]=$!
+    reports+=("--$name" "$stage/$name.json")
     exec {in}> "$stage/$name.in" {out}< "$stage/$name.out"
     instrument_in[$name]=$in
     instrument_out[$name]=$out
@@ -159,7 +162,7 @@ total_of() { tail -n 1 "$stage/$1.json" | value "$2"; }
 failed=no
 verdict() {
     local line
-    line=$("$(dirname "$PROBE")/pollux-judge" "$1" "$stage" "${@:2}") || failed=yes
+    line=$("$(dirname "$PROBE")/pollux-judge" "$@" "${reports[@]}") || failed=yes
     tell "$line"
 }
 must() {

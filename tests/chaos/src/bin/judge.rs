@@ -19,8 +19,15 @@ use serde::de::DeserializeOwned;
 struct Cli {
     /// Name of the VM.
     vm: String,
-    /// Directory with ledger.json, blackout.json and owners.json, as far as they were written. The last line of each counts.
-    dir: PathBuf,
+    /// Reports of `pollux-probe ledger`. Of each file the last line counts.
+    #[arg(long, value_name = "FILE")]
+    ledger: Option<PathBuf>,
+    /// Reports of `pollux-probe blackout`.
+    #[arg(long, value_name = "FILE")]
+    blackout: Option<PathBuf>,
+    /// Reports of `pollux-probe owners`.
+    #[arg(long, value_name = "FILE")]
+    owners: Option<PathBuf>,
     /// The boot that it had to stay [default: it may boot anew].
     #[arg(long)]
     boot: Option<String>,
@@ -33,20 +40,18 @@ fn main() -> ExitCode {
     ExitCode::from(verdict.exit_code())
 }
 
-fn judge(Cli { vm, dir, boot }: &Cli) -> Result<(Verdict, String)> {
-    let (ledger, datagrams, owners) = (total(dir, "ledger")?, total(dir, "blackout")?, total(dir, "owners")?);
+fn judge(Cli { vm, ledger, blackout, owners, boot }: &Cli) -> Result<(Verdict, String)> {
+    let (ledger, datagrams, owners) =
+        (total(ledger.as_deref())?, total(blackout.as_deref())?, total(owners.as_deref())?);
     let observed = Observed { ledger: ledger.as_ref(), datagrams: datagrams.as_ref(), owners: owners.as_ref() };
     let passed = || (Verdict::Pass, format!("{}  {vm} broke no rule", Verdict::Pass.word()));
     Ok(observed.judge(vm, boot.as_deref()).err().unwrap_or_else(passed))
 }
 
 /// The last report of an instrument; `None`: it did not run.
-fn total<T: DeserializeOwned>(dir: &Path, instrument: &str) -> Result<Option<T>> {
-    let path = dir.join(instrument).with_extension("json");
-    if !path.exists() {
-        return Ok(None);
-    }
-    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+fn total<T: DeserializeOwned>(path: Option<&Path>) -> Result<Option<T>> {
+    let Some(path) = path else { return Ok(None) };
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let last = text.lines().next_back().unwrap_or_default();
     serde_json::from_str(last).map(Some).with_context(|| format!("{} ends with no report", path.display()))
 }
