@@ -368,8 +368,7 @@ fn check_pair(old: &Vm, new: &Vm, Between { after, proposal, .. }: Between<'_>) 
             same && !was.protects && is.protects && by_owner && after.lives(is.secondary)
         }
         (Some(was), None, Command::Vm(VmCommand::EndPair { op, .. })) => {
-            let owner_lives = new.phase.owner().is_some_and(|owner| after.lives(owner));
-            was.op == *op && (by_owner || (by == was.secondary.node && (!was.protects || owner_lives)))
+            was.op == *op && (by_owner || by == was.secondary.node)
         }
         // The pair ends with the right to run the VM.
         (Some(_), None, _) if old.phase.owner() != new.phase.owner() => true,
