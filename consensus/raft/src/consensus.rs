@@ -21,7 +21,6 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    beating,
     counts::{Counting, Counts},
     elections,
     engine::{Engine, SharedParts},
@@ -174,7 +173,7 @@ impl Consensus {
         tasks.spawn(log_care::run(self.clone()));
         tasks.spawn(knowledge::run(self.clone()));
         tasks.spawn(elections::run(self.clone()));
-        tasks.spawn(beating::run(self.clone()));
+        tasks.spawn(leader::beating::run(self.clone()));
         tasks.spawn(members::run(self.clone()));
         tasks.spawn(liveness::run(self.clone()));
         tasks.spawn(leader::run(self.clone()));
@@ -400,7 +399,7 @@ pub(crate) fn openraft_config(config: &Config) -> Result<openraft::Config, Start
     let Config { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
-        // `beating` sends them.
+        // `leader::beating` sends them.
         enable_heartbeat: false,
         heartbeat_interval: millis(timing.answer()),
         election_timeout_min: millis(timing.election_min),

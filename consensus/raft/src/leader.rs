@@ -6,6 +6,8 @@
 //!
 //! One task per node, from start to shutdown.
 
+pub(crate) mod beating;
+
 use pollux_state::id::NodeId;
 
 use crate::{

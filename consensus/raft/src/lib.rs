@@ -12,7 +12,7 @@
 //! ```
 //! Tasks of a node, all from start to shutdown: openraft's own; [`log_care`] (restarts openraft when the log is
 //! writable again), [`knowledge`] (the core's knowledge of the leadership), [`elections`] (pre-vote), [`leader`]
-//! (publishes the leader), [`beating`] (the leader's signs of life), [`members`] (the leader adds joined nodes, replaces dead voters and drops removed nodes),
+//! (publishes the leader, and sends its signs of life), [`members`] (the leader adds joined nodes, replaces dead voters and drops removed nodes),
 //! [`liveness`] (heartbeats and the leader's failure detector).
 //!
 //! This package ensures safety rules 2 (an unknown outcome is not a "no": [`propose`]), 3 (read before acting: [`read`])
@@ -21,7 +21,6 @@
 //!
 //! The meaning of an entry is up to [`pollux_state`]. This package must never depend on those that do a node's work.
 
-mod beating;
 mod consensus;
 mod counts;
 mod elections;
