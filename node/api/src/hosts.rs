@@ -45,7 +45,7 @@ pub struct DrainPlan {
     /// Limitations of the cluster while the node is away.
     pub notes: Vec<String>,
     /// Remedy, if the node is down and cannot let its VMs go; otherwise empty.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default)]
     pub todo: String,
 }
 
