@@ -34,7 +34,8 @@ const UNSEEN: &str = "
 - **Several machines.** The nodes of a lab share one kernel, one clock, one disk and one memory, and so does whoever watches them. Networks, disks and
   power supplies that fail by themselves are only simulated.
 - **Other guests.** Those of a lab are small, and write little. Whole Debian guests have their own tests (`deploy/test --all`), without random faults.
-- **Nodes of two versions** in one cluster. An upgrade host by host has its own tests, too.
+- **The fault `reset`**, which would take all nodes of a lab along. A test does it to a host with a kernel of its own (`tests/system/tests/real_host.rs`).
+- **Nodes of two versions** in one lab. Simulated nodes have two levels, and an upgrade host by host has its own tests.
 - **Malice.** Each node does what its program says.
 - **Every order of things.** A seed repeats the faults of a lab, but not what happens at the same moment. Simulations repeat that, too; those of whole
   nodes in most cases.
@@ -161,7 +162,9 @@ fn about(work: Work) -> String {
     let what = match work {
         Work::Protocol => "moves, lockstep, restarts: real state machine and VM cores; modelled log, links and guests",
         Work::Volume => "a mirrored volume: real mirror and marks; modelled disks, links and guest",
-        Work::Cluster => "whole nodes: real consensus, QUIC and VM actors; modelled network, disks and machines",
+        Work::Cluster => {
+            "whole nodes: real consensus, QUIC and VM actors; modelled network, disks, replicas and machines"
+        }
         Work::Chaos => "faults on purpose: real state machine; nodes whose clocks differ",
         Work::Lab(_) => "real daemons, QEMU and guests on one machine, while an operator works",
     };

@@ -20,6 +20,8 @@ const LAB_MIN: Duration = Duration::from_secs(5 * 60);
 pub enum Only {
     /// Simulations alone.
     Simulations,
+    /// The simulation of the protocol alone, which has the most faults in a minute.
+    Protocol,
     /// Labs alone.
     Labs,
 }
@@ -50,7 +52,10 @@ impl Turns {
                 (None, true) if left >= LAB_MIN => LAB,
                 (Some(Only::Labs), true) => LAB_ALONE,
                 (None | Some(Only::Simulations), false) => SIMULATED,
-                (None | Some(Only::Simulations), true) | (Some(Only::Labs), false) => continue,
+                (Some(Only::Protocol), _) if work == Work::Protocol => SIMULATED,
+                (None | Some(Only::Simulations), true) | (Some(Only::Labs), false) | (Some(Only::Protocol), _) => {
+                    continue;
+                }
             };
             if !left.is_zero() && !self.without.contains(&work) {
                 return Some((work, left.min(longest)));
@@ -87,6 +92,7 @@ mod tests {
     fn one_part_can_be_had_alone() {
         assert_eq!(slices(Some(Only::Labs), 123), [("lab", 120), ("lab", 3)]);
         assert!(slices(Some(Only::Simulations), 9).iter().all(|(name, _)| *name != "lab"));
+        assert_eq!(slices(Some(Only::Protocol), 2), [("protocol", 1); 2]);
         assert_eq!(slices(None, 0), []);
     }
 
