@@ -404,9 +404,14 @@ impl VmCore {
                     && seen.decide(self.me, *generation, &ask.command)
                 {
                     self.view.index = index;
-                    // From the time of the first attempt: the answer to a repeated proposal describes the time at which
-                    // that took effect.
-                    self.be_sure(ask.since, ticket);
+                    // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
+                    // from following this entry (safety rule 7).
+                    let is_new = ask.command.compares().is_some_and(|(_, expect)| expect != *generation);
+                    if is_new || !self.needs_lease() {
+                        // From the time of the first attempt: the answer to a repeated proposal describes the time at
+                        // which that took effect.
+                        self.be_sure(ask.since, ticket);
+                    }
                 }
             }
             Outcome::Refused(_) => self.hold_until = self.now + REFUSED_PAUSE_MS,

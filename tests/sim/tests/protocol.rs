@@ -271,3 +271,9 @@ fn with_an_announcement_that_is_not_held_in_lockstep_a_rule_breaks() {
     assert!(failure.what.contains("is announced where it is not"), "{failure}");
     run(failure.seed, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+/// An owner wakes while its VM is being started elsewhere, aborts a move just before that entry, and is answered after it.
+#[test]
+fn an_answer_that_a_restart_has_overtaken_is_no_lease() {
+    run(36_416, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
