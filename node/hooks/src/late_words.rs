@@ -10,8 +10,8 @@ use std::time::Duration;
 pub fn pause() -> Option<Duration> {
     use std::{env, sync::LazyLock};
 
-    /// Long enough for a guest to have booted meanwhile, and to be missed.
-    const PAUSE: Duration = Duration::from_secs(15);
+    /// Long enough for a guest to have booted meanwhile, also on a busy machine, and for the fault to be over that excuses a boot.
+    const PAUSE: Duration = Duration::from_secs(45);
     static ARE_ON: LazyLock<bool> = LazyLock::new(|| env::var_os("POLLUX_LATE_WORDS").is_some());
 
     ARE_ON.then_some(PAUSE)

@@ -10,24 +10,18 @@ use pollux_system_tests::built;
 const PASS: i32 = 0;
 const FAIL: i32 = 11;
 
-/// Each protection, with faults that do harm without it.
-const NEEDED: [(Protection, &str); 5] = [
+/// Each protection, with faults that do harm without it, and the number of times that they are played.
+const NEEDED: [(Protection, &str, usize); 5] = [
     // The daemon wakes with frames of a guest that was started elsewhere meanwhile.
-    (Fence, r#"{ do = "pause", on = "owner:c-restart1", for = "30s" }"#),
+    (Fence, r#"{ do = "pause", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Its guest runs on while the cluster starts it elsewhere.
-    (Leases, r#"{ do = "cut", on = "owner:c-restart1", for = "30s" }"#),
+    (Leases, r#"{ do = "cut", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Clients have answers that the secondary does not know of,
-    (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#),
-    // or its disk has writes that it does not.
-    (
-        Undoing,
-        r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }, { do = "kill", on = "owner:c-lockstep", for = "1s" }"#,
-    ),
+    (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#, 1),
+    // or its disk has writes that it does not, if the guest dies between one of them and the next epoch.
+    (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 12),
     // That its process died is said again once the guest runs anew, and while the second fault lasts.
-    (
-        Generations,
-        r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "slow", on = "second:c-lockstep", for = "20s" }"#,
-    ),
+    (Generations, r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "clock", on = "leader", for = "50s" }"#, 1),
 ];
 
 /// Plays faults in a lab: the exit code, and what was told.
@@ -52,7 +46,7 @@ fn play(faults: &str, without: Option<Protection>) -> (Option<i32>, String) {
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
 fn with_all_protections_the_faults_are_harmless() {
-    let faults: Vec<&str> = NEEDED.iter().map(|(_, faults)| *faults).collect();
+    let faults: Vec<&str> = NEEDED.iter().map(|(_, faults, _)| *faults).collect();
     let (code, told) = play(&faults.join(", "), None);
     assert_eq!(code, Some(PASS), "{told}");
 }
@@ -61,8 +55,8 @@ fn with_all_protections_the_faults_are_harmless() {
 #[ignore = "takes minutes: deploy/test --all"]
 fn without_one_of_them_a_run_fails() {
     let mut unseen = Vec::new();
-    for (protection, faults) in NEEDED {
-        let (code, told) = play(faults, Some(protection));
+    for (protection, faults, times) in NEEDED {
+        let (code, told) = play(&vec![faults; times].join(", "), Some(protection));
         println!("without {}: {code:?}\n{told}", protection.name());
         if code != Some(FAIL) {
             unseen.push(protection.name());
