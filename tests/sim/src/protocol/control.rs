@@ -78,10 +78,11 @@ impl Control {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 3_000;
 
-    /// The first of those seeds. One defect shows in one run of some ten thousand.
+    /// The first of those seeds. Some defects show in one run of thousands: their search begins where it ended last.
     #[must_use]
     pub fn first_seed(self) -> u64 {
-        if self == Self::AnnouncementNotHeld { 21_070 } else { 0 }
+        let rare = [(Self::AnnouncementNotHeld, 21_070), (Self::HastySecondary, 2_096), (Self::NeverInVain, 4_042)];
+        rare.into_iter().find(|(control, _)| *control == self).map_or(0, |(_, seed)| seed)
     }
 
     /// Its name on the command line.
