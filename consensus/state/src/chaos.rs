@@ -96,6 +96,12 @@ impl FaultKind {
         matches!(self, Self::Reset)
     }
 
+    /// True if it is a fault of disks: of a node's pools, or of its log.
+    #[must_use]
+    pub const fn is_of_storage(self) -> bool {
+        matches!(self, Self::Full | Self::IoError | Self::IoSlow)
+    }
+
     /// Longest time in milliseconds that it takes, if it is over as soon as it has happened. `None`: it lasts for as long as
     /// users want.
     #[must_use]

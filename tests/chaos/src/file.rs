@@ -103,12 +103,6 @@ pub const fn lasts(fault: FaultKind) -> bool {
     fault.takes_ms_max().is_none()
 }
 
-/// True if the fault is one of disks.
-#[must_use]
-pub const fn is_of_storage(fault: FaultKind) -> bool {
-    matches!(fault, FaultKind::Full | FaultKind::IoError | FaultKind::IoSlow)
-}
-
 impl Entry {
     /// One that leaves everything else open.
     #[must_use]

@@ -9,7 +9,6 @@ use rand::{Rng, seq::SliceRandom as _};
 
 use crate::{
     fault::Fault,
-    file::is_of_storage,
     guests::{GUESTS, Protection},
     job::{Job, Kind},
 };
@@ -81,7 +80,7 @@ impl<R: Rng> Scenario<R> {
             5 => Fault::Restart { node },
             own => {
                 let kind = OWN[own - 6];
-                let of_log = is_of_storage(kind) && self.random.gen_ratio(1, 3);
+                let of_log = kind.is_of_storage() && self.random.gen_ratio(1, 3);
                 Fault::Itself { node, kind, of_log, away: self.seconds(OWN_S_MAX) }
             }
         }

@@ -20,7 +20,7 @@ const LAB_MIN: Duration = Duration::from_secs(5 * 60);
 pub enum Only {
     /// Simulations alone.
     Simulations,
-    /// The simulation of the protocol alone, which has the most faults in a minute.
+    /// The simulation of the protocol alone.
     Protocol,
     /// Labs alone.
     Labs,

@@ -43,8 +43,7 @@ pub(crate) async fn check(daemon: &Daemon, order: &FaultOrder) -> Result<(), Api
     if order.kind == FaultKind::Reset {
         return reset::check(name, daemon.reset_by.as_deref()).await;
     }
-    let of_storage = matches!(order.kind, FaultKind::Full | FaultKind::IoError | FaultKind::IoSlow);
-    if of_storage && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
+    if order.kind.is_of_storage() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
         let todo = "nothing was done; choose another node, or this node's log";
         return Err(ApiError::conflict(format!("{name} has no pools")).todo(todo));
     }

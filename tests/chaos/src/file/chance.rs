@@ -5,7 +5,7 @@ use std::time::Duration;
 use pollux_state::chaos::FaultKind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::{Entry, Target, is_of_storage, lasts};
+use super::{Entry, Target, lasts};
 use crate::{guests::Protection, record::Vm};
 
 /// Kinds that are chosen anywhere: those that can cost a VM its host.
@@ -21,7 +21,7 @@ pub struct Chance {
     random: StdRng,
     /// The kinds that are chosen, each as often as it is here.
     kinds: Vec<FaultKind>,
-    /// Those of them whose turn has not come yet: a short run has no kind twice before it has the others.
+    /// Those of them whose turn has not come yet: all are used up before any is dealt again.
     left: Vec<FaultKind>,
     nodes: Vec<String>,
     vms: Vec<Vm>,
@@ -49,7 +49,7 @@ impl Chance {
         }
         let fault = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
         let with_vms = fault == FaultKind::Pause && self.random.gen_bool(0.5);
-        let of_log = is_of_storage(fault) && self.random.gen_ratio(1, 3);
+        let of_log = fault.is_of_storage() && self.random.gen_ratio(1, 3);
         self.decide(&Entry { with_vms, of_log, ..Entry::new(fault) })
     }
 

@@ -15,7 +15,7 @@ use toml::{
 use super::{
     Address, Canary, Entry, Place, ScenarioFile, Target, Url, Watch,
     canary::{bridge, protection},
-    fits, is_of_storage, lasts,
+    fits, lasts,
     target::name,
 };
 use crate::{figures::whole_ms, record::Limits};
@@ -173,7 +173,7 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
         return Err(section.error(section.place("with-vms"), what, "leave it out; `pause` has it"));
     }
     let of_log = section.parsed("of", |text| match text {
-        _ if !is_of_storage(fault) => Err(format!("leave it out: `{word}` is no fault of disks")),
+        _ if !fault.is_of_storage() => Err(format!("leave it out: `{word}` is no fault of disks")),
         "log" | "pools" => Ok(text == "log"),
         _ => Err("write pools or log".to_owned()),
     })?;

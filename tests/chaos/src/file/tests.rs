@@ -168,7 +168,7 @@ fn made_up(random: &mut StdRng) -> ScenarioFile {
             lasts: Some(time(random)).filter(|_| lasts(fault)),
             after: Some(time(random)),
             with_vms: fault == FaultKind::Pause && random.gen_bool(0.5),
-            of_log: is_of_storage(fault) && random.gen_bool(0.5),
+            of_log: fault.is_of_storage() && random.gen_bool(0.5),
             meanwhile: maybe(random, words.to_owned()),
         }
     };
