@@ -41,7 +41,7 @@ impl Case {
     #[must_use]
     pub fn effect(&self, fault: &Fault, guest: usize, began_ms: u64) -> Effect {
         let (protection, excuse) = self.was.held(self.meanwhile);
-        let hit = fault.touches(&self.was.node) || kills(fault, guest);
+        let hit = fault.hits(guest, &self.was.node);
         Effect {
             vm: GUESTS[guest].name.to_owned(),
             protection,
@@ -53,7 +53,7 @@ impl Case {
             lost: self.lost(),
             order: Order { answers: self.seen.registers.answers, misfits: self.seen.registers.misfits.clone() },
             boots: u32::try_from(self.seen.workload.boots.len()).unwrap_or(u32::MAX),
-            may_boot: self.was.may_boot(fault.of_log(), hit, self.meanwhile),
+            may_boot: self.was.may_boot(fault.nearest_kind(), hit, self.meanwhile),
             silence: Some(self.silence(GUESTS[guest].name, began_ms)),
         }
     }
@@ -98,11 +98,6 @@ impl Case {
             parts: outage::parts(&self.failovers, name, &(from..=from + ms + RECORDED_LATE_MS)),
         }
     }
-}
-
-/// True if the fault kills the QEMU of this guest.
-fn kills(fault: &Fault, guest: usize) -> bool {
-    matches!(fault, Fault::KillVm { guest: killed, copy: false } if *killed == guest)
 }
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ pub enum Fault {
 impl Fault {
     /// The nearest kind that the log knows.
     #[must_use]
-    pub const fn of_log(&self) -> FaultKind {
+    pub const fn nearest_kind(&self) -> FaultKind {
         match self {
             Self::Kill { .. } => FaultKind::Kill,
             Self::Pause { .. } => FaultKind::Pause,
@@ -85,7 +85,7 @@ impl Fault {
             | Self::Cut { .. }
             | Self::KillVm { .. }
             | Self::Itself { .. }
-            | Self::Restart { .. } => self.of_log().name(),
+            | Self::Restart { .. } => self.nearest_kind().name(),
         }
     }
 
@@ -146,6 +146,12 @@ impl Fault {
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
             Self::Restart { node: of } => format!("{kind} {}", node(*of)),
         }
+    }
+
+    /// It is done to the guest with this number, or to the node that runs it.
+    #[must_use]
+    pub fn hits(&self, guest: usize, node: &str) -> bool {
+        self.touches(node) || *self == Self::KillVm { guest, copy: false }
     }
 
     /// It is done to this node's daemon, or to one of its cables.

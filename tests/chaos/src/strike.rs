@@ -11,6 +11,7 @@ use crate::{
     journal::Journal,
     stage::Stage,
     standing::Standing,
+    workload::STEP_EVERY,
 };
 
 /// A guest may be between two machines at this moment; for so long one is looked for.
@@ -45,6 +46,7 @@ pub struct Strike {
 /// Looks at the guests, does the fault, waits for as long as it lasts, and ends it.
 #[must_use]
 pub fn strike(stage: &Stage, fault: &Fault, before: &Facts, journal: &Journal, interrupt: &Interrupt) -> Strike {
+    hurry(stage, fault, before, interrupt);
     let began = Instant::now();
     loop {
         let from = journal.now();
@@ -65,6 +67,18 @@ pub fn strike(stage: &Stage, fault: &Fault, before: &Facts, journal: &Journal, i
         }
         interrupt.sleep(LOOK_EVERY);
     }
+}
+
+/// Has the guests that the fault will hit write meanwhile. Few of their usual writes are under way at any one moment, and those are the ones
+/// that a fault can tear or lose.
+fn hurry(stage: &Stage, fault: &Fault, before: &Facts, interrupt: &Interrupt) {
+    let standings = Standing::all(stage.guests, &before.vms);
+    for (guest, (was, watcher)) in standings.iter().zip(&stage.watchers).enumerate() {
+        if fault.hits(guest, &was.node) {
+            watcher.hurry();
+        }
+    }
+    interrupt.sleep(STEP_EVERY);
 }
 
 /// Begins a fault, and ends it when its time is over or somebody wants an end.

@@ -41,6 +41,9 @@ const ANSWER: Duration = Duration::from_secs(60);
 /// Longest time for one look whether a guest answers.
 const LOOK: Duration = Duration::from_secs(2);
 
+/// Time for which a guest writes as fast as it can when a fault is about to hit it.
+const HURRY: Duration = Duration::from_millis(800);
+
 /// The instruments of one guest, running.
 #[derive(Debug)]
 pub struct Watcher {
@@ -127,6 +130,12 @@ impl Watcher {
     /// Forgets how long the guest was silent so far. It stands still while its protection begins, which is no outage by a fault.
     pub fn forget_silence(&self) {
         drop(self.silence.mark("beginning"));
+    }
+
+    /// Has the guest write to its disk as fast as it can, for a moment. One that does not answer now writes as before.
+    pub fn hurry(&self) {
+        let hurry = format!("DISKHURRY {}", HURRY.as_millis());
+        let _ = self.lan.within(|| Guest::connect((self.address, TCP_PORT).into(), LOOK)?.ask(&hurry));
     }
 
     /// Reads back everything that was acknowledged since the last boot; how much of it is lost, or cannot be read.

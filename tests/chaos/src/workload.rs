@@ -19,6 +19,8 @@ use pollux_probe::guest::Guest;
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
 const BLOCKS: u32 = 512;
 const RATE: u32 = 8;
+/// Time between two of these steps.
+pub(crate) const STEP_EVERY: Duration = Duration::from_millis(1_000 / RATE as u64);
 /// MiB of memory that are rewritten all the time, and how many of them in a second.
 const MEMORY_MIB: u32 = 8;
 const MEMORY_RATE: u32 = 1;

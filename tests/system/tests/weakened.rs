@@ -19,7 +19,7 @@ const NEEDED: [(Protection, &str, usize); 5] = [
     // Clients have answers that the secondary does not know of,
     (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#, 1),
     // or its disk has writes that it does not, if the guest dies between one of them and the next epoch.
-    (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 12),
+    (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 3),
     // That its process died is said again once the guest runs anew, and while the second fault lasts.
     (Generations, r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "clock", on = "leader", for = "50s" }"#, 1),
 ];

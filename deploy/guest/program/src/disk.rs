@@ -29,6 +29,9 @@ const BLOCKS_MAX: usize = 262_144;
 /// Of so many writes, the last ones, it is remembered how long they took.
 const REMEMBERED_MAX: usize = 65_536;
 
+/// Pause between two steps in a hurry: enough for other threads to get a word in.
+const HURRIED_PAUSE: Duration = Duration::from_millis(2);
+
 /// Direct I/O needs memory at a multiple of this.
 #[repr(C, align(4096))]
 struct Block([u8; BLOCK_BYTES]);
@@ -47,6 +50,8 @@ struct State {
     running: bool,
     /// A flush follows each write.
     flushes_each: bool,
+    /// Until then the rate does not hold the work back.
+    hurries_until: Option<Instant>,
     /// Tells a thread that goes on after its work was replaced that it is not meant any more.
     turn: u64,
     writes: u64,
@@ -92,6 +97,12 @@ impl DiskWork {
                 .map_err(|error| error.to_string())?;
         }
         Ok(format!("OK {blocks}"))
+    }
+
+    /// Does the work that was started as fast as it goes, from its next step on and for this long.
+    pub(crate) fn hurry(&self, time: Duration) -> Result<String, String> {
+        self.state().hurries_until = Some(Instant::now().checked_add(time).ok_or("that is too long")?);
+        Ok("OK".to_owned())
     }
 
     /// Reports the work done, with its errors and times; or the first thing that was not as it must be.
@@ -237,7 +248,7 @@ fn work(shared: &Mutex<State>, file: &File, turn: u64, blocks: usize, rate: u64)
         seed ^= seed >> 7;
         seed ^= seed << 17;
         let block = usize::try_from(seed >> 16).unwrap_or(0) % blocks;
-        {
+        let is_hurried = {
             // Held all through: whoever checks sees no half of it.
             let mut state = shared.lock().unwrap_or_else(PoisonError::into_inner);
             if state.turn != turn || !state.running {
@@ -246,9 +257,10 @@ fn work(shared: &Mutex<State>, file: &File, turn: u64, blocks: usize, rate: u64)
             let began = Instant::now();
             step(&mut state, file, block, round);
             state.longest = state.longest.max(began.elapsed());
-        }
+            state.hurries_until.is_some_and(|until| began < until)
+        };
         round += 1;
-        next += pause;
+        next = if is_hurried { Instant::now() + HURRIED_PAUSE.min(pause) } else { next + pause };
         match next.checked_duration_since(Instant::now()) {
             Some(left) => thread::sleep(left),
             // What could not be done in time is forgone.

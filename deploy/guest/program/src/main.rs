@@ -18,6 +18,7 @@
 //! | `CHECK` | `OK <pages>` | reads the whole buffer and compares every word with what must be there |
 //! | `DISK /dev/vdX <blocks> <per second>` | `OK <blocks>` | writes, flushes and reads back the disk's first blocks; a rate of 0 stops |
 //! | `DISK` | `OK writes <n> reads <n> flushes <n> errors <n> longest_ms <n> p99_us <n>` | what came of it; the longest of all, and of the writes what 99 in a hundred did not exceed, since the rate was set |
+//! | `DISKHURRY <ms>` | `OK` | does that as fast as it goes, for so long |
 //! | `DISKCHECK` | `OK <blocks>` | reads all of them and compares every word with what must be there |
 //! | `DISKFLUSH` | `OK <sum>` | puts all on stable storage and tells the sum of the blocks' numbers, which never falls |
 //! | `DISKFLUSH each` | `OK <n> <n> ...` | the same, with the number of each block; from then on a flush follows each write |

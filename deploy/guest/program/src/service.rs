@@ -111,6 +111,7 @@ impl Service {
             ["CHECK"] => self.memory.check().map(pages),
             ["DISK", device, blocks, rate] => self.work_on(device, blocks, rate),
             ["DISK"] => self.disk.report(),
+            ["DISKHURRY", ms] => number(ms).and_then(|ms| self.disk.hurry(Duration::from_millis(ms as u64))),
             ["DISKCHECK"] => self.disk.check(),
             ["DISKFLUSH"] => self.disk.flushed(),
             ["DISKFLUSH", "each"] => self.disk.flushed_each(),
