@@ -144,14 +144,17 @@ impl Watcher {
         read_back(self.ledger.take())
     }
 
-    /// Waits until the workload runs in the guest that answers, and has that read its disk and its memory. What is not as it must be.
+    /// Waits until the workload runs in the guest that answers, has the ledger ask for its last answers, and has it read its disk and its memory. What is not as it must be.
     #[must_use]
     pub fn examine(&self, size_bytes_min: u64, interrupt: &Interrupt) -> Vec<String> {
         let met = |hello: &Hello| self.workload.boots().last() == Some(&hello.boot);
         if let Err(why) = answers(&self.lan, self.address, interrupt, met) {
             return vec![why];
         }
-        let examined = self.lan.within(|| examine((self.address, TCP_PORT).into(), size_bytes_min));
+        let examined = self.lan.within(|| {
+            self.ledger.iter().try_for_each(|ledger| ledger.audit(ANSWER))?;
+            examine((self.address, TCP_PORT).into(), size_bytes_min)
+        });
         examined
             .map_err(io::Error::other)
             .flatten()

@@ -22,6 +22,8 @@ use crate::{
 
 /// Longest wait for an answer before a connection counts as lost: a VM may be silent for its whole limit.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// Longest wait for an answer to the ledger at the end of a round.
+const AUDIT: Duration = Duration::from_secs(2);
 /// Time in which a client of another run is noticed, and the number of its questions from which on it counts.
 const NOTICED: Duration = Duration::from_secs(1);
 const QUESTIONS_MIN: u64 = 5;
@@ -65,6 +67,8 @@ impl Observer {
 
     /// Ends a window. A guest that booted anew in it gets a new ledger: what the former boot acknowledged is gone with that.
     pub(super) fn mark(&mut self) -> Told {
+        // Whether it may be silent now is for others to judge.
+        let _ = self.ledger.iter().try_for_each(|ledger| ledger.audit(AUDIT));
         let ledger = self.ledger.as_ref().map(|ledger| ledger.mark("round")).unwrap_or_default();
         let silence = self.silence.mark("round");
         let known = self.boots.len();

@@ -101,6 +101,8 @@ pub(super) struct Book {
     version: Rising,
     /// The acknowledged value of each key.
     values: BTreeMap<String, String>,
+    /// The key that each connection has written last.
+    last: BTreeMap<usize, String>,
     /// Since when each connection has been waiting for an answer.
     waiting: Vec<Option<Instant>>,
     open: u64,
@@ -114,6 +116,7 @@ impl Book {
             counter: Rising::default(),
             version: Rising::default(),
             values: BTreeMap::new(),
+            last: BTreeMap::new(),
             waiting: vec![None; connections],
             open: 0,
         }
@@ -189,6 +192,24 @@ impl Book {
         self.values.insert(key.to_owned(), value);
     }
 
+    /// This connection has written this key last.
+    pub(super) fn was_last(&mut self, connection: usize, key: String) {
+        self.last.insert(connection, key);
+    }
+
+    /// These keys, with their values.
+    pub(super) fn last_keys(&self) -> Vec<(String, String)> {
+        self.last.values().filter_map(|key| Some((key.clone(), self.values.get(key)?.clone()))).collect()
+    }
+
+    /// Somebody else has read one of them, which `had` this value before. That counts if its writer is still where it was: nothing
+    /// orders the two otherwise.
+    pub(super) fn last_value_read(&mut self, key: &str, had: &str, value: Option<&str>) {
+        if self.last_keys().iter().any(|last| (last.0.as_str(), last.1.as_str()) == (key, had)) {
+            self.value_read(key, value);
+        }
+    }
+
     /// `PUT` of the key may have happened or not: nobody will ever know for sure.
     pub(super) fn put_unknown(&mut self, key: &str) {
         self.values.remove(key);
@@ -262,6 +283,22 @@ mod tests {
         book.incremented(after, 10);
         let report = book.close_window("w", Instant::now());
         assert_eq!((report.lost_acks, report.regressions), (3, 1));
+    }
+
+    #[test]
+    fn a_last_value_is_missed_by_another_reader_unless_its_writer_has_gone_on() {
+        for (goes_on, lost) in [(false, 1), (true, 0)] {
+            let mut book = Book::new(1);
+            book.put(book.put_sent(), 1, "a", "v1".into());
+            book.was_last(0, "a".into());
+            assert_eq!(book.last_keys(), [("a".into(), "v1".into())]);
+            if goes_on {
+                book.put(book.put_sent(), 2, "b", "v2".into());
+                book.was_last(0, "b".into());
+            }
+            book.last_value_read("a", "v1", None);
+            assert_eq!(book.close_window("w", Instant::now()).lost_acks, lost);
+        }
     }
 
     #[test]

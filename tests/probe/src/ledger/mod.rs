@@ -42,7 +42,10 @@ pub struct LedgerOptions {
 
 /// The running instrument. Dropping it stops its threads, too.
 #[derive(Debug)]
-pub struct Ledger(Threads<Book>);
+pub struct Ledger {
+    connections: Threads<Book>,
+    target: SocketAddr,
+}
 
 impl Ledger {
     /// Starts the connections. They try until the guest answers.
@@ -51,7 +54,30 @@ impl Ledger {
         for number in 0..options.connections {
             connections.spawn(move |book| Connection { options, number, life: 0, book, keys: Vec::new() }.run());
         }
-        Self(connections)
+        Self { connections, target: options.target }
+    }
+
+    /// Asks for the counter and for each connection's last value, over a new connection. A guest that has forgotten answers has
+    /// forgotten their bytes, too, so the old connections hang and would tell only when their patience is over.
+    ///
+    /// # Errors
+    /// The guest does not answer within `patience`.
+    pub fn audit(&self, patience: Duration) -> io::Result<()> {
+        let mut guest = Guest::reach(self.target, patience)?;
+        let boot = guest.hello()?.boot;
+        let (sent, keys) = {
+            let mut book = self.connections.lock();
+            book.booted(boot);
+            (book.counter_sent(), book.last_keys())
+        };
+        let answer = guest.ask("GET")?;
+        let number = answer.parse().map_err(|_| not_understood("GET", &answer))?;
+        self.connections.lock().counter_read(sent, number);
+        for (key, value) in keys {
+            let answer = guest.ask(&format!("GET {key}"))?;
+            self.connections.lock().last_value_read(&key, &value, value_in(&answer));
+        }
+        Ok(())
     }
 }
 
@@ -59,16 +85,21 @@ impl Instrument for Ledger {
     type Report = LedgerReport;
 
     fn mark(&self, name: &str) -> LedgerReport {
-        self.0.lock().close_window(name, Instant::now())
+        self.connections.lock().close_window(name, Instant::now())
     }
 
     /// Reads everything back first; that takes at most twice the patience where the guest is silent.
     fn finish(mut self) -> LedgerReport {
-        self.0.stop();
-        let mut book = self.0.lock();
+        self.connections.stop();
+        let mut book = self.connections.lock();
         book.close_window("rest", Instant::now());
         book.total()
     }
+}
+
+/// The value in an answer to `GET`, unless there is no such key.
+fn value_in(answer: &str) -> Option<&str> {
+    (!answer.starts_with("ERR ")).then_some(answer)
 }
 
 /// One thread's connection, over all its lives.
@@ -186,6 +217,7 @@ impl Connection<'_> {
             self.keys.push(key.clone());
         }
         book.put(sent, version, &key, value);
+        book.was_last(self.number, key);
         Ok(())
     }
 
@@ -202,8 +234,7 @@ impl Connection<'_> {
 
     fn read_back(&self, guest: &mut Guest, key: &str) -> io::Result<()> {
         let answer = self.ask(guest, &format!("GET {key}"))?;
-        let value = (!answer.starts_with("ERR ")).then_some(answer.as_str());
-        self.book.lock().value_read(key, value);
+        self.book.lock().value_read(key, value_in(&answer));
         Ok(())
     }
 
