@@ -32,9 +32,9 @@ impl Log for ClusterLog {
         let applied = self.0.insist(proposal.clone()).await;
         let refused = matches!(applied.outcome, Outcome::Refused(_));
         metrics::proposed(asked.elapsed(), if refused { Proposed::Refused } else { Proposed::Applied });
-        if let Some(pause) = late_words::pause().filter(|_| !refused) {
+        if !refused && !late_words::pauses().is_empty() {
             #[expect(clippy::disallowed_methods, reason = "nobody waits for what a test has said again")]
-            tokio::spawn(say_again(self.0.clone(), proposal, pause));
+            tokio::spawn(say_again(self.0.clone(), proposal));
         }
         applied
     }
@@ -48,10 +48,12 @@ impl Log for ClusterLog {
     }
 }
 
-/// For tests: says it once more, under another id, by which the log cannot know it.
-async fn say_again(log: Consensus, mut proposal: Proposal, pause: Duration) {
-    tokio::time::sleep(pause).await;
-    proposal.id.0[0] = proposal.id.0[0].wrapping_add(1);
-    let outcome = log.insist(proposal.clone()).await.outcome;
-    tracing::info!(?proposal.command, ?outcome, "said again on purpose");
+/// For tests: says it again, under other ids, by which the log cannot know it.
+async fn say_again(log: Consensus, mut proposal: Proposal) {
+    for pause in late_words::pauses() {
+        tokio::time::sleep(*pause).await;
+        proposal.id.0[0] = proposal.id.0[0].wrapping_add(1);
+        let outcome = log.insist(proposal.clone()).await.outcome;
+        tracing::info!(?proposal.command, ?outcome, "said again on purpose");
+    }
 }

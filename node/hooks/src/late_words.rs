@@ -1,25 +1,26 @@
-//! Words to the log that are said again seconds later, as if a slow network had carried them twice.
+//! Words to the log that are said again seconds later, as if a slow network had carried them several times.
 //!
 //! The environment variable `POLLUX_LATE_WORDS` switches them on. With the log's comparisons they change nothing.
 
 use std::time::Duration;
 
-/// The time after which a daemon says once more what the log has accepted from it.
+/// The pauses after each of which a daemon says once more what the log has accepted from it.
 #[cfg(feature = "for-tests")]
 #[must_use]
-pub fn pause() -> Option<Duration> {
+pub fn pauses() -> &'static [Duration] {
     use std::{env, sync::LazyLock};
 
-    /// Long enough for a guest to have booted meanwhile, also on a busy machine, and for the fault to be over that excuses a boot.
-    const PAUSE: Duration = Duration::from_secs(45);
+    /// Such a word does harm once a guest has booted, and shows only if the fault is over that excuses a boot. Both take longer on a
+    /// busy machine.
+    const PAUSES: [Duration; 3] = [Duration::from_secs(20), Duration::from_secs(30), Duration::from_secs(45)];
     static ARE_ON: LazyLock<bool> = LazyLock::new(|| env::var_os("POLLUX_LATE_WORDS").is_some());
 
-    ARE_ON.then_some(PAUSE)
+    if *ARE_ON { &PAUSES } else { &[] }
 }
 
 /// None in this build.
 #[cfg(not(feature = "for-tests"))]
 #[must_use]
-pub const fn pause() -> Option<Duration> {
-    None
+pub const fn pauses() -> &'static [Duration] {
+    &[]
 }

@@ -6,13 +6,16 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use pollux_hooks::fault_points::{self, Place};
+use pollux_hooks::{
+    fault_points::{self, Place},
+    protections::{self, Protection},
+};
 use pollux_memory::PageSet;
 use pollux_replication::{
     Compared, ConsoleLog, Costs, GuestError, GuestState, Memory, Took,
     turns::{Purpose, Turn},
 };
-use pollux_state::id::NodeId;
+use pollux_state::{id::NodeId, limits::PAIR_FENCE_MS};
 use pollux_vm::Ticket;
 use pollux_wire::fault::in_words;
 use tokio::time::Instant;
@@ -216,6 +219,10 @@ impl GuestState for QemuGuest {
     }
 
     async fn output_waits(&self) {
+        if protections::is_off(Protection::HeldOutput) {
+            // Without epochs the kernel's fence would close, and hide most of the harm.
+            return tokio::time::sleep(Duration::from_millis(PAIR_FENCE_MS / 4)).await;
+        }
         let mut held = self.cards.held().await;
         held.push(self.machine.console().held());
         let mut waiting: FuturesUnordered<_> =
