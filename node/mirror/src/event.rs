@@ -55,6 +55,13 @@ pub enum Event {
     /// This many more bytes may be copied or compared. A piece begins while credit is positive; the debt that it leaves
     /// is paid off before the next one.
     Credit(u64),
+    /// A piece was read for a copy, or compared. Holes cost little credit, and pieces grow while they have nothing else.
+    Holes {
+        /// The length of the piece, in bytes.
+        of_bytes: u64,
+        /// The part of it that was holes.
+        bytes: u64,
+    },
     /// Time has passed.
     Tick,
     /// The guest is paused, has all of its answers, and is about to continue elsewhere. Answer: [`Effect::Sealed`] or
@@ -188,6 +195,8 @@ pub enum Effect {
         /// Members that differ from the authority; or, if the authority is not in the set, from another member, and
         /// then nothing is repaired. The error is the reason why the piece was not compared, for people.
         outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        /// The digest that counts, if the piece was compared.
+        digest: Option<Digest>,
     },
     /// No requests are made and none succeeds from here on.
     Over {

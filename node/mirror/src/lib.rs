@@ -22,7 +22,8 @@
 //! - [`Mirror`], where the guest runs: decides which replicas get a request, and when it is acknowledged (safety rule 12;
 //!   `mirror/io.rs`).
 //! - [`Marks`], beside each replica: the extents that may differ from other replicas, and the data that each replica
-//!   outside the set lacks (rule 14). They are on disk before they become true.
+//!   outside the set lacks (rule 14). They are on disk before they become true. [`Ahead`] adds some for
+//!   a writer that goes forward.
 //! - [`reunite`]: after a crash, or when a replica returns: determines the data to copy, and its source (rules 14 and
 //!   15). [`take_over`]: after an orderly end, when the guest continues with another mirror; with a [`Seal`] nothing
 //!   has to be copied.
@@ -37,6 +38,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod ahead;
 mod conflict;
 mod event;
 mod grains;
@@ -48,11 +50,12 @@ mod reunite;
 mod seal;
 mod tail;
 
+pub use ahead::Ahead;
 pub use event::{Effect, Event, Over, ReplicaStatus, Status};
 pub use grains::{EXTENT_BYTES, Extents, GRAIN_BYTES, Grains};
 pub use marks::{Marks, MarksError, Record};
 pub use mirror::{Limits, Mirror};
-pub use request::{Answer, Change, Digest, Failure, Kind, Part, Request, RequestId, Tag};
+pub use request::{Answer, Change, Digest, Failure, Hash, Kind, Part, Request, RequestId, Tag};
 pub use reunite::{Plan, Report, reunite};
 pub use seal::{Seal, Unfit, take_over};
 pub use tail::{Epoch, TAIL_BYTES_MAX, Tail, TailError, Undo};

@@ -27,12 +27,18 @@ use crate::{
     event::{Effect, Event, Over, ReplicaStatus, Status},
     grains::{Extents, Grains},
     heat::Heat,
-    request::{Failure, Part, Request, RequestId, Tag},
+    request::{Failure, Hash, Part, Request, RequestId, Tag},
 };
 
 /// Maximum time between two events that counts as elapsed, in milliseconds. [`Event::Tick`] comes more often, so a
 /// longer gap means that the process slept.
 const AWAKE_MS: Millis = 1_000;
+
+/// Copying or comparing a hole costs this many times less than data of the same length: a few messages, without disk
+/// access. The cost is not zero, so that a large and empty volume leaves room for the guest as well.
+const HOLE_SHARE: u64 = 32;
+/// Pieces grow to this many times their usual size in a hole. Where it ends, two of them may be data.
+const HOLE_PIECES: u64 = 8;
 
 /// The limits of a mirror. Every wait and every number in it has one (safety rule 20).
 #[derive(Debug, Clone, Copy)]
@@ -47,9 +53,9 @@ pub struct Limits {
     /// Maximum number of active extents, and so the maximum to copy after a crash, in units of [`crate::EXTENT_BYTES`].
     /// If there are more, the least recently written ones settle; meanwhile there may be twice as many.
     pub hot_max: usize,
-    /// Maximum number of copies in flight.
+    /// Maximum number of copies in flight, and of pieces that are being compared.
     pub copies_max: usize,
-    /// Size of one copy, in bytes. Writes to its range wait while it is in flight.
+    /// Size of one copy of data, in bytes. Writes to its range wait while it is in flight.
     pub copy_bytes: u64,
 }
 
@@ -123,7 +129,10 @@ pub struct Mirror {
     /// it can become negative, and nothing begins until credit has made up for it. That keeps to the rate however small
     /// the credit and however long a piece.
     credit: i64,
+    /// Size of the next piece to copy or compare, in bytes.
+    piece_bytes: u64,
     comparing: Option<Comparing>,
+    hash: Hash,
     /// Requests with news.
     touched: Vec<RequestId>,
     review_all: bool,
@@ -248,7 +257,9 @@ impl Mirror {
             copies: BTreeMap::new(),
             last_copy: 0,
             credit: 0,
+            piece_bytes: limits.copy_bytes,
             comparing: None,
+            hash: Hash::Blake3,
             touched: Vec::new(),
             review_all: false,
             freed: false,
@@ -297,6 +308,7 @@ impl Mirror {
                 let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
                 self.credit = self.credit.saturating_add(bytes).min(i64::try_from(most).unwrap_or(i64::MAX).max(bytes));
             }
+            Event::Holes { of_bytes, bytes } => self.holes(of_bytes, bytes),
             Event::Tick => self.tick(&mut fx),
             Event::Seal { generation } => self.seal(generation, &mut fx),
             Event::Unseal => self.unseal(&mut fx),
@@ -421,6 +433,17 @@ impl Mirror {
     /// Charges bytes that are being copied or compared.
     fn pay(&mut self, bytes: u64) {
         self.credit = self.credit.saturating_sub_unsigned(bytes);
+    }
+
+    fn holes(&mut self, of_bytes: u64, bytes: u64) {
+        self.credit = self.credit.saturating_add_unsigned(bytes - bytes / HOLE_SHARE);
+        let usual = self.limits.copy_bytes;
+        self.piece_bytes = if bytes < of_bytes { usual } else { (self.piece_bytes * 2).min(usual * HOLE_PIECES) };
+    }
+
+    /// Maximum number of pieces that are copied at once, or compared.
+    fn pieces_max(&self) -> usize {
+        if self.piece_bytes > self.limits.copy_bytes { self.limits.copies_max.min(2) } else { self.limits.copies_max }
     }
 
     fn end_for_good(&mut self, why: Over, fx: &mut Vec<Effect>) {

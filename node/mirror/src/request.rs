@@ -33,6 +33,15 @@ pub struct Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Digest(pub [u8; 32]);
 
+/// The function by which a [`Digest`] is computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hash {
+    /// Every version knows it.
+    Sha256,
+    /// More than twice as fast.
+    Blake3,
+}
+
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -98,7 +107,7 @@ pub enum Part {
     /// ([`crate::Marks::note`]).
     Lacks(ReplicaId, Grains),
     /// Return the digest of a range; holes count as zeros. Ends with [`crate::Event::Digest`].
-    Digest,
+    Digest(Hash),
     /// Later requests belong to the next epoch of a guest in lockstep; `None`: lockstep has ended. It does not come
     /// from a mirror: the shell sends it between two requests of the guest.
     Epoch(Option<Epoch>),

@@ -67,6 +67,11 @@ pub trait ReplicaClient: Send {
     fn is_far(&self) -> bool {
         false
     }
+
+    /// False if its node has an older version, which computes digests by SHA-256 alone.
+    fn knows_blake3(&self) -> bool {
+        true
+    }
 }
 
 impl<S: ReplicaClient + ?Sized> ReplicaClient for Box<S> {
@@ -80,5 +85,9 @@ impl<S: ReplicaClient + ?Sized> ReplicaClient for Box<S> {
 
     fn is_far(&self) -> bool {
         (**self).is_far()
+    }
+
+    fn knows_blake3(&self) -> bool {
+        (**self).knows_blake3()
     }
 }

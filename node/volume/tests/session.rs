@@ -50,7 +50,7 @@ async fn every_part_passes() {
 
     let mut digests = Vec::new();
     for range in [0..4096, 4096..8192, 8192..16384, 0..16384, 16384..24576] {
-        digests.push(ask(&mut client, none(Part::Digest), range).await.unwrap());
+        digests.push(ask(&mut client, none(Part::Digest(pollux_mirror::Hash::Blake3)), range).await.unwrap());
     }
     assert_eq!(digests[0], digests[1], "a hole and zeros");
     assert!(digests[1..].windows(2).all(|pair| pair[0] != pair[1]), "{digests:?}");

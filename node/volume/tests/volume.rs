@@ -74,7 +74,7 @@ struct Cuttable {
 
 impl ReplicaClient for Cuttable {
     fn submit(&mut self, ask: pollux_volume::Ask) {
-        if ask.part == Part::Digest {
+        if matches!(ask.part, Part::Digest(_)) {
             self.digests.fetch_add(1, Ordering::Relaxed);
         }
         if self.full.borrow().contains(&self.id) && matches!(ask.part, Part::Change { .. } | Part::Copy { .. }) {

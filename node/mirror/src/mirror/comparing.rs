@@ -1,12 +1,12 @@
 //! Compares the members of the set, by a digest of each piece, while the guest continues.
 //!
-//! While a piece is compared nothing is written to it, as for a copy. A write of the guest does not wait for long: the
+//! A few consecutive pieces are compared at once, and reported in order. While a piece is compared nothing is written to it, as for a copy. A write of the guest does not wait for long: the
 //! comparison gives way and then tries half as much. If the guest writes there all the time, its writes are finally
 //! held back for a moment, for one grain at a time; otherwise the comparison would never end. With `repair`, a member
 //! that differs counts as lacking the piece, which is then copied to it.
 
 use alloc::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     vec::Vec,
 };
 use core::ops::Range;
@@ -19,7 +19,7 @@ use crate::{
     conflict::overlap,
     event::Effect,
     grains::{Extents, GRAIN_BYTES},
-    request::{Digest, Part, Tag},
+    request::{Digest, Hash, Part, Tag},
 };
 
 /// Time without success after which writes to a busy grain are held back, in milliseconds.
@@ -51,7 +51,8 @@ pub(super) struct Comparing {
     /// Maximum time for which changes are held back once the digests are requested, and the number of failed attempts.
     kept_back_ms: Millis,
     kept_back_times: u32,
-    round: Option<Round>,
+    /// The pieces with which `rest` begins, as far as their digests were requested.
+    rounds: VecDeque<Round>,
 }
 
 /// The range in which changes are held back.
@@ -67,6 +68,7 @@ struct KeptBack {
 #[derive(Debug)]
 struct Round {
     range: Range<u64>,
+    /// Once this is empty, the piece may be written again.
     asked: BTreeSet<Tag>,
     digests: BTreeMap<ReplicaId, Digest>,
 }
@@ -89,37 +91,29 @@ impl Mirror {
                 kept_back: None,
                 kept_back_ms: KEPT_BACK_MS,
                 kept_back_times: 0,
-                round: None,
+                rounds: VecDeque::new(),
             });
         }
     }
 
     fn piece_bytes_max(&self) -> u64 {
-        (self.limits.copy_bytes - self.limits.copy_bytes % GRAIN_BYTES).max(GRAIN_BYTES)
+        (self.piece_bytes - self.piece_bytes % GRAIN_BYTES).max(GRAIN_BYTES)
     }
 
     /// Stops the comparison. Answers to its requests are ignored.
     pub(super) fn stop_comparing(&mut self) {
-        let Some(comparing) = self.comparing.take() else { return };
-        self.freed = true;
-        if let Some(round) = comparing.round {
-            self.leave_piece(&round);
-        }
+        self.leave_rounds(0);
+        self.comparing = None;
+    }
+
+    /// Digests that are requested from here on are of this kind.
+    pub fn compare_by(&mut self, hash: Hash) {
+        self.hash = hash;
     }
 
     /// True if a piece is being compared.
     pub(super) fn is_comparing_a_piece(&self) -> bool {
-        self.comparing.as_ref().is_some_and(|comparing| comparing.round.is_some())
-    }
-
-    fn leave_piece(&mut self, round: &Round) {
-        self.freed = true;
-        self.ranges.leave(&round.range, false);
-        for tag in &round.asked {
-            if let Some(asked) = self.asked.get_mut(tag) {
-                asked.purpose = Purpose::Aside;
-            }
-        }
+        self.comparing.as_ref().is_some_and(|comparing| !comparing.rounds.is_empty())
     }
 
     /// True if changes of this range are held back for a comparison.
@@ -146,29 +140,38 @@ impl Mirror {
             comparing.kept_back_times += 1;
             let in_vain = comparing.kept_back_times >= KEPT_BACK_TIMES_MAX;
             (comparing.kept_back, comparing.since) = (None, now);
-            self.leave_round();
+            self.leave_rounds(0);
             if in_vain {
                 let why = match asked {
                     Some(_) => "a replica did not send its digest in time",
                     None => "requests of the guest there took too long",
                 };
-                self.compared(piece, Err(why), fx);
+                self.compared(piece, Err(why), None, fx);
             }
             return true;
         }
-        let Some(round) = comparing.round.as_ref().filter(|round| overlap(&round.range, range)) else { return false };
-        let bytes = round.range.end - round.range.start;
-        comparing.insists |= bytes <= GRAIN_BYTES;
-        comparing.piece_bytes = (bytes / 2).next_multiple_of(GRAIN_BYTES);
-        self.leave_round();
+        let is_in_the_way = |round: &Round| !round.asked.is_empty() && overlap(&round.range, range);
+        let Some(first) = comparing.rounds.iter().position(is_in_the_way) else { return false };
+        if first == 0 {
+            let bytes = comparing.rounds[0].range.end - comparing.rounds[0].range.start;
+            comparing.insists |= bytes <= GRAIN_BYTES;
+            comparing.piece_bytes = (bytes / 2).next_multiple_of(GRAIN_BYTES);
+        }
+        self.leave_rounds(first);
         true
     }
 
-    /// Abandons the current piece; it is compared again if it still has to be.
-    fn leave_round(&mut self) {
+    /// Abandons the pieces from the `first` on; they are compared again if they still have to be.
+    fn leave_rounds(&mut self, first: usize) {
+        let Some(comparing) = &mut self.comparing else { return };
         self.freed = true;
-        if let Some(round) = self.comparing.as_mut().and_then(|comparing| comparing.round.take()) {
-            self.leave_piece(&round);
+        for round in comparing.rounds.drain(first..).filter(|round| !round.asked.is_empty()) {
+            self.ranges.leave(&round.range, false);
+            for tag in &round.asked {
+                if let Some(asked) = self.asked.get_mut(tag) {
+                    asked.purpose = Purpose::Aside;
+                }
+            }
         }
     }
 
@@ -179,9 +182,28 @@ impl Mirror {
         }
     }
 
-    /// Begins with the next piece, if that is possible now.
+    /// Begins with as many pieces as is possible now.
     pub(super) fn compare_next(&mut self, fx: &mut Vec<Effect>) {
-        let Some(comparing) = self.comparing.as_mut().filter(|comparing| comparing.round.is_none()) else { return };
+        self.compare_first(fx);
+        while let Some(range) = self.further_piece() {
+            self.begin_round(range, fx);
+        }
+    }
+
+    /// A piece behind those that are under way. It insists on nothing: one that is busy waits until it is the first.
+    fn further_piece(&self) -> Option<Range<u64>> {
+        let comparing = self.comparing.as_ref()?;
+        let start = comparing.rounds.back()?.range.end;
+        let range = start..comparing.rest.end.min(start + comparing.piece_bytes.min(self.piece_bytes_max()));
+        let goes_well = !comparing.insists && comparing.piece_bytes >= self.limits.copy_bytes;
+        let may = self.credit > 0 && self.finishing.is_none() && comparing.rounds.len() < self.pieces_max();
+        let is_free = || !self.ranges.conflicts(&range, false) && self.known_to_differ(&range).is_empty();
+        (goes_well && may && !range.is_empty() && is_free()).then_some(range)
+    }
+
+    /// Begins with the first piece, unless it is under way or that is impossible now.
+    fn compare_first(&mut self, fx: &mut Vec<Effect>) {
+        let Some(comparing) = self.comparing.as_mut().filter(|comparing| comparing.rounds.is_empty()) else { return };
         if self.credit <= 0 || self.finishing.is_some() {
             comparing.since = self.now;
             // The right moment may be far off, so nothing waits for it.
@@ -197,21 +219,32 @@ impl Mirror {
         }
         let (rest, bytes) =
             if comparing.insists { (first, GRAIN_BYTES) } else { (comparing.rest.clone(), comparing.piece_bytes) };
-        let Some(range) = self.undisturbed(&rest, bytes) else { return };
-        let members = self.sound();
-        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.lacks.touches(&range));
-        let lacking: Vec<ReplicaId> = members.iter().copied().filter(lacks).collect();
+        let Some(range) = self.undisturbed(&rest, bytes.min(self.piece_bytes_max())) else { return };
+        let lacking = self.known_to_differ(&range);
         if !lacking.is_empty() {
-            // They are known to differ.
             lacking.into_iter().for_each(|id| self.copy_at_once(id, &range, fx));
             return self.keep_nothing_back();
         }
-        self.ranges.enter(&range, false);
+        self.begin_round(range, fx);
+    }
+
+    /// The members that lack data in this range.
+    fn known_to_differ(&self, range: &Range<u64>) -> Vec<ReplicaId> {
+        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.lacks.touches(range));
+        self.sound().into_iter().filter(lacks).collect()
+    }
+
+    /// Asks every member for the digest of a piece.
+    fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<Effect>) {
         self.pay(range.end - range.start);
-        let ask = |id| self.ask(id, Purpose::Digest, None, Part::Digest, range.clone(), fx);
-        let asked = members.into_iter().map(ask).collect();
+        let (members, part) = (self.sound(), Part::Digest(self.hash));
+        let ask = |id| self.ask(id, Purpose::Digest, None, part.clone(), range.clone(), fx);
+        let asked: BTreeSet<Tag> = members.into_iter().map(ask).collect();
+        if !asked.is_empty() {
+            self.ranges.enter(&range, false);
+        }
         if let Some(comparing) = &mut self.comparing {
-            comparing.round = Some(Round { range, asked, digests: BTreeMap::new() });
+            comparing.rounds.push_back(Round { range, asked, digests: BTreeMap::new() });
             if let Some(kept_back) = &mut comparing.kept_back {
                 kept_back.asked = Some(self.now);
             }
@@ -244,17 +277,16 @@ impl Mirror {
 
     /// A digest has arrived, or will not.
     pub(super) fn digested(&mut self, replica: ReplicaId, tag: Tag, digest: Option<Digest>, fx: &mut Vec<Effect>) {
-        let Some(round) = self.comparing.as_mut().and_then(|comparing| comparing.round.as_mut()) else { return };
-        if !round.asked.remove(&tag) {
-            return;
+        let mut rounds = self.comparing.iter_mut().flat_map(|comparing| &mut comparing.rounds);
+        let Some(round) = rounds.find(|round| round.asked.contains(&tag)) else { return };
+        round.asked.remove(&tag);
+        round.digests.extend(digest.map(|digest| (replica, digest)));
+        if round.asked.is_empty() {
+            self.freed = true;
+            self.ranges.leave(&round.range, false);
         }
-        if let Some(digest) = digest {
-            round.digests.insert(replica, digest);
-        }
-        if round.asked.is_empty()
-            && let Some(round) = self.comparing.as_mut().and_then(|comparing| comparing.round.take())
-        {
-            self.leave_piece(&round);
+        let is_over = |round: &mut Round| round.asked.is_empty();
+        while let Some(round) = self.comparing.as_mut().and_then(|comparing| comparing.rounds.pop_front_if(is_over)) {
             self.judge(round, fx);
         }
     }
@@ -265,7 +297,7 @@ impl Mirror {
         let Some((authority, repair)) = self.comparing.as_ref().map(|it| (it.authority, it.repair)) else { return };
         let counts = digests.get(&authority).or(digests.values().next()).copied();
         let Some(counts) = counts else {
-            return self.compared(range, Err("no in-sync replica sent its digest"), fx);
+            return self.compared(range, Err("no in-sync replica sent its digest"), None, fx);
         };
         let differs = digests.iter().filter(|(_, digest)| **digest != counts).map(|(id, _)| *id);
         let differs: BTreeSet<ReplicaId> = differs.collect();
@@ -283,7 +315,7 @@ impl Mirror {
             }
             differs.iter().for_each(|id| self.copy_at_once(*id, &range, fx));
         }
-        self.compared(range, Ok(differs), fx);
+        self.compared(range, Ok(differs), Some(counts), fx);
     }
 
     /// A piece is complete, or skipped.
@@ -291,6 +323,7 @@ impl Mirror {
         &mut self,
         range: Range<u64>,
         outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        digest: Option<Digest>,
         fx: &mut Vec<Effect>,
     ) {
         self.keep_nothing_back();
@@ -304,12 +337,12 @@ impl Mirror {
                 self.comparing = None;
             }
         }
-        fx.push(Effect::Compared { range, outcome });
+        fx.push(Effect::Compared { range, outcome, digest });
     }
 
     /// True if another member has answered and this one has not.
     pub(super) fn is_behind_with_a_digest(&self, tag: Tag) -> bool {
-        let round = self.comparing.as_ref().and_then(|comparing| comparing.round.as_ref());
-        round.is_some_and(|round| round.asked.contains(&tag) && !round.digests.is_empty())
+        let mut rounds = self.comparing.iter().flat_map(|comparing| &comparing.rounds);
+        rounds.any(|round| round.asked.contains(&tag) && !round.digests.is_empty())
     }
 }

@@ -55,10 +55,10 @@ impl Mirror {
         for to in lacking {
             let mut from = 0;
             for _ in 0..LOOKS_MAX {
-                if self.credit <= 0 || self.copies.len() >= self.limits.copies_max {
+                if self.credit <= 0 || self.copies.len() >= self.pieces_max() {
                     return;
                 }
-                let Some(run) = self.lacking(to, from).filter(|run| run.end > from) else { break };
+                let Some(run) = self.lacking(to, from, self.piece_bytes).filter(|run| run.end > from) else { break };
                 from = run.end;
                 if self.copy(to, &run, fx) {
                     self.pay(run.end - run.start);
@@ -71,14 +71,15 @@ impl Mirror {
     /// credit.
     pub(super) fn copy_at_once(&mut self, to: ReplicaId, range: &Range<u64>, fx: &mut Vec<Effect>) {
         let mut from = range.start;
-        while let Some(run) = self.lacking(to, from).filter(|run| run.start < range.end && from < range.end) {
+        let most = self.limits.copy_bytes;
+        while let Some(run) = self.lacking(to, from, most).filter(|run| run.start < range.end && from < range.end) {
             from = run.end;
             self.copy(to, &run, fx);
         }
     }
 
-    fn lacking(&self, to: ReplicaId, from: u64) -> Option<Range<u64>> {
-        let run = self.peers.get(&to)?.lacks.run(from, self.limits.copy_bytes)?;
+    fn lacking(&self, to: ReplicaId, from: u64, most: u64) -> Option<Range<u64>> {
+        let run = self.peers.get(&to)?.lacks.run(from, most)?;
         Some(run.start..run.end.min(self.size))
     }
 

@@ -115,7 +115,7 @@ impl Mirror {
             | Event::Forgot { .. }
             | Event::Catch { .. } => {}
             Event::Compare { .. } | Event::Fenced => {}
-            Event::Credit(_) | Event::Tick | Event::Finish | Event::Release { .. } => {}
+            Event::Credit(_) | Event::Holes { .. } | Event::Tick | Event::Finish | Event::Release { .. } => {}
             Event::Added { replica } => self.added(replica),
             Event::Removed { replica } => self.removed(replica, fx),
             Event::Prefer(prefer) => self.prefer = prefer,

@@ -5,12 +5,15 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{Digest, EXTENT_BYTES, Effect, Event, GRAIN_BYTES, Grains, Kind, Limits, Part, RequestId, Tag};
+use pollux_mirror::{
+    Digest, EXTENT_BYTES, Effect, Event, GRAIN_BYTES, Grains, Hash, Kind, Limits, Part, RequestId, Tag,
+};
 use pollux_wire::id::ReplicaId;
 
 use crate::world::{R1, R2, R3, SIZE, World, broken};
 
 const COPY: u64 = 512 * 1024;
+const DIGEST: Part = Part::Digest(Hash::Blake3);
 
 type Differs = Result<BTreeSet<ReplicaId>, &'static str>;
 
@@ -22,7 +25,7 @@ impl World {
 
     /// A replica tells what it holds where it was asked.
     fn holds(&mut self, replica: ReplicaId, what: u8) -> Range<u64> {
-        let asked = self.asked.iter().position(|(whom, _, part, _)| *whom == replica && *part == Part::Digest);
+        let asked = self.asked.iter().position(|(whom, _, part, _)| *whom == replica && *part == DIGEST);
         let (_, tag, _, range) = self.asked.remove(asked.expect("it is asked for a digest"));
         self.tell(Event::Digest { tag, digest: Digest([what; 32]) });
         range
@@ -31,7 +34,7 @@ impl World {
     fn compared(&mut self) -> Vec<(Range<u64>, Differs)> {
         let mut compared = Vec::new();
         self.others.retain(|effect| {
-            let Effect::Compared { range, outcome } = effect else { return true };
+            let Effect::Compared { range, outcome, .. } = effect else { return true };
             compared.push((range.clone(), outcome.clone()));
             false
         });
@@ -53,6 +56,65 @@ fn all_members_are_compared_piece_by_piece() {
     assert!(world.asked.is_empty(), "it is over, and nothing is repaired: {:?}", world.asked);
 }
 
+/// The pieces of which a replica's digest is awaited, by their numbers.
+fn pieces(world: &World) -> Vec<u64> {
+    world.asked.iter().filter(|asked| asked.2 == DIGEST).map(|asked| asked.3.start / COPY).collect()
+}
+
+#[test]
+fn several_pieces_are_compared_at_once_and_reported_in_order() {
+    let mut world = World::new(&[R1], &[]);
+    world.compares(0..SIZE, R1, false);
+    assert_eq!(pieces(&world), [0, 1, 2, 3]);
+
+    world.asked.swap(0, 1);
+    assert_eq!(world.holds(R1, 7), COPY..2 * COPY);
+    assert!(world.compared().is_empty(), "the first one is not over");
+    world.write(COPY..COPY + 4_096);
+    assert!(world.is_asked(R1, |part| matches!(part, Part::Change { .. })), "the second one may be written again");
+
+    world.holds(R1, 7);
+    assert_eq!(world.compared(), [(0..COPY, Ok(BTreeSet::new())), (COPY..2 * COPY, Ok(BTreeSet::new()))]);
+    assert_eq!(pieces(&world), [2, 3, 4, 5]);
+}
+
+#[test]
+fn a_later_piece_gives_way_to_a_guest_and_the_earlier_ones_count() {
+    let mut world = World::new(&[R1], &[]);
+    world.compares(0..4 * COPY, R1, false);
+    world.write(2 * COPY..2 * COPY + 4_096);
+    assert!(!world.is_asked(R1, |part| matches!(part, Part::Change { .. })));
+    world.now += 50;
+    world.tell(Event::Tick);
+    assert!(world.is_asked(R1, |part| matches!(part, Part::Change { .. })));
+
+    for _ in 0..4 {
+        world.holds(R1, 7);
+    }
+    assert_eq!(world.compared().last().map(|(range, _)| range.end), Some(2 * COPY), "the others came too late");
+}
+
+#[test]
+fn pieces_grow_in_a_hole_and_cost_little_there() {
+    let mut world = World::cool(&[R1], 8);
+    world.tell(Event::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
+    world.tell(Event::Credit(4 * COPY));
+    let mut next = |is_hole| {
+        let piece = world.holds(R1, 0);
+        let of_bytes = piece.end - piece.start;
+        world.tell(Event::Holes { of_bytes, bytes: if is_hole { of_bytes } else { 0 } });
+        of_bytes / COPY
+    };
+    let lengths: Vec<u64> = (0..10).map(|_| next(true)).collect();
+    assert_eq!((lengths[0], lengths[9]), (1, 8), "{lengths:?}");
+    assert!(lengths.iter().sum::<u64>() > 8 * 4, "on credit for four: {lengths:?}");
+
+    next(false);
+    world.tell(Event::Credit(u64::MAX));
+    let last = world.asked.last().map(|asked| asked.3.end - asked.3.start);
+    assert_eq!(last, Some(COPY), "data comes in small pieces again");
+}
+
 #[test]
 fn it_goes_no_faster_than_credit_allows() {
     let mut world = World::new(&[R1], &[]);
@@ -64,7 +126,7 @@ fn it_goes_no_faster_than_credit_allows() {
     for came in 1..=60 {
         world.tell(Event::Credit(20_000));
         let paid_for = 1 + came * 20_000;
-        if world.is_asked(R1, |part| *part == Part::Digest) {
+        if world.is_asked(R1, |part| *part == DIGEST) {
             let compared = world.holds(R1, 7).start;
             assert!((paid_for - 20_000..paid_for).contains(&compared), "{compared} of {paid_for} bytes");
         }
@@ -140,7 +202,7 @@ impl Hot {
             let (_, tag, ..) = self.world.asked.remove(at);
             self.world.tell(Event::Done { tag, outcome: Ok(()) });
         }
-        let told: Vec<Tag> = self.world.asked.iter().filter(|asked| asked.2 == Part::Digest).map(|it| it.1).collect();
+        let told: Vec<Tag> = self.world.asked.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
         for tag in told {
             let since = *digests.entry(tag).or_insert(self.world.now);
             if digest_ms.is_some_and(|takes| self.world.now - since >= takes) {
@@ -242,7 +304,7 @@ fn pieces_are_cut_on_grains() {
     world.now += 50;
     // Of five grains the half is no whole number of them. Three are not to be had beside the write; their half is none either.
     world.tell(Event::Tick);
-    world.asked.retain(|(_, _, part, range)| *part != Part::Digest || range.end < 5 * GRAIN_BYTES);
+    world.asked.retain(|(_, _, part, range)| *part != DIGEST || range.end < 5 * GRAIN_BYTES);
     assert_eq!(world.holds(R1, 7), 0..2 * GRAIN_BYTES);
     assert_eq!(world.compared(), [(0..2 * GRAIN_BYTES, Ok(BTreeSet::new()))]);
 }
@@ -260,7 +322,7 @@ fn a_comparison_that_is_called_off_keeps_nobody_back() {
     let mut digests = BTreeMap::new();
     hot.passes(None, &mut digests);
     hot.world.tell(Event::Compare { range: 0..COPY, authority: R1, repair: false });
-    while !hot.world.is_asked(R1, |part| *part == Part::Digest) {
+    while !hot.world.is_asked(R1, |part| *part == DIGEST) {
         assert!(hot.world.now < 3_000, "it is never asked for a digest");
         hot.passes(None, &mut digests);
     }
@@ -351,7 +413,7 @@ fn what_is_known_to_lack_is_copied_first() {
     assert!(world.answers[&write].is_err());
     world.asked.clear();
     world.compares(0..EXTENT_BYTES, R1, true);
-    assert!(world.is_asked(R1, |part| *part == Part::Read) && !world.is_asked(R1, |part| *part == Part::Digest));
+    assert!(world.is_asked(R1, |part| *part == Part::Read) && !world.is_asked(R1, |part| *part == DIGEST));
 }
 
 #[test]

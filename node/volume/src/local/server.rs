@@ -12,7 +12,7 @@ use std::{
 };
 
 use pollux_disk::{Completion, Disk, DiskError, Operation, Outcome, Piece, TRANSFER_BYTES_MAX, Tag as DiskTag};
-use pollux_mirror::{Change, Failure, Marks, MarksError, Part, Record, Tag, TailError, Undo};
+use pollux_mirror::{Change, Failure, Hash, Marks, MarksError, Part, Record, Tag, TailError, Undo};
 use pollux_wire::id::Generation;
 use slab::Slab;
 use tokio::task::JoinHandle;
@@ -57,7 +57,7 @@ enum Waits {
     /// Waits for its disk operations.
     Disk,
     /// Waits for the data of which it will return the digest.
-    Digest,
+    Digest(Hash),
     /// Waits for its disk operations, after which everything that had completed before is on stable storage.
     Stable,
     /// Not begun: waits for its extents to be marked.
@@ -125,12 +125,13 @@ impl ReplicaServer {
             self.ledger.grow(self.size);
         }
         match &ask.part {
-            Part::Read | Part::Digest => {
+            Part::Read | Part::Digest(_) => {
                 if let Err(failure) = self.check(&ask.range) {
                     return done.push(answer(Err(failure)));
                 }
                 let bytes = u32::try_from(ask.range.end - ask.range.start).unwrap_or(u32::MAX);
-                let who = self.insert(tag, if ask.part == Part::Read { Waits::Disk } else { Waits::Digest });
+                let who =
+                    self.insert(tag, if let Part::Digest(hash) = ask.part { Waits::Digest(hash) } else { Waits::Disk });
                 self.operation(who, Operation::Read { offset: ask.range.start, bytes });
             }
             Part::Change { .. } | Part::Copy { .. } => {
@@ -158,8 +159,14 @@ impl ReplicaServer {
                 Err(failure) => done.push(answer(Err(failure))),
             },
             Part::Returned(replica) => self.tell(Record::Returned(*replica), tag, done),
-            Part::Welcome(hot) => self.tell(Record::Welcome(hot.clone()), tag, done),
-            Part::Settled(extents) => self.tell(self.ledger.marks().settle(extents), tag, done),
+            Part::Welcome(hot) => {
+                let record = self.ledger.welcome(hot.clone());
+                self.tell(record, tag, done);
+            }
+            Part::Settled(extents) => {
+                let record = self.ledger.settle(extents);
+                self.tell(record, tag, done);
+            }
         }
     }
 
@@ -251,7 +258,7 @@ impl ReplicaServer {
             | Part::Settled(_)
             | Part::Lacks(..)
             | Part::Epoch(_)
-            | Part::Digest => unreachable!("nothing is changed by it"),
+            | Part::Digest(_) => unreachable!("nothing is changed by it"),
         }
     }
 
@@ -310,7 +317,7 @@ impl ReplicaServer {
         }
         match std::mem::replace(&mut open.waits, Waits::Disk) {
             Waits::Before(ask, at) if open.failure.is_none() => return self.have_before(who, ask, at, done),
-            Waits::Digest => open.pieces = digest::of(&open.pieces),
+            Waits::Digest(hash) => open.pieces = digest::of(hash, &open.pieces),
             Waits::Stable if open.failure.is_none() => self.memory.tail.lock().is_stable(),
             Waits::Disk | Waits::Stable | Waits::Mark(_) | Waits::Before(..) | Waits::Note => {}
         }
@@ -388,7 +395,10 @@ impl ReplicaServer {
         for who in self.ledger.ended(end) {
             match (failure, std::mem::replace(&mut self.open[who].waits, Waits::Disk)) {
                 (None, Waits::Mark(ask)) => self.change(who, ask),
-                (_, Waits::Disk | Waits::Digest | Waits::Stable | Waits::Note | Waits::Mark(_) | Waits::Before(..)) => {
+                (
+                    _,
+                    Waits::Disk | Waits::Digest(_) | Waits::Stable | Waits::Note | Waits::Mark(_) | Waits::Before(..),
+                ) => {
                     let Open { tag, .. } = self.open.remove(who);
                     done.push(Done { tag, outcome: failure.map_or(Ok(Vec::new()), |failure| Err(failure.clone())) });
                 }
@@ -439,7 +449,7 @@ fn check_data(ask: &Ask) -> Result<(), Failure> {
         | Part::Settled(_)
         | Part::Lacks(..)
         | Part::Epoch(_)
-        | Part::Digest => 0,
+        | Part::Digest(_) => 0,
     };
     let bytes: u64 = ask.data.iter().map(|piece| u64::from(piece.bytes())).sum();
     if bytes == wanted { Ok(()) } else { Err(Failure::Io(format!("{bytes} bytes of data for a range of {wanted}"))) }

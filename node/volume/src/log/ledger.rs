@@ -15,7 +15,7 @@
 
 use std::ops::Range;
 
-use pollux_mirror::{EXTENT_BYTES, Extents, Grains, Marks, Record};
+use pollux_mirror::{Ahead, EXTENT_BYTES, Extents, Grains, Marks, Record};
 use pollux_wire::{codec::EncodeError, id::Generation, limits::Limit};
 
 use super::{
@@ -39,6 +39,7 @@ pub(crate) type Waiter = usize;
 pub(crate) struct Ledger {
     size: u64,
     marks: Marks,
+    ahead: Ahead,
     fence: Generation,
     covers: Bits,
     file: File,
@@ -112,6 +113,7 @@ impl Ledger {
             covers: Bits::new(size),
             file: File { end, capacity, stable: 0, records },
             marks,
+            ahead: Ahead::default(),
             fence,
             next: Batch::default(),
             writing: None,
@@ -140,6 +142,11 @@ impl Ledger {
     /// Asks to change `range`, which must not be empty and must be within the volume. `true`: the change may begin.
     /// Otherwise `who` waits, and asks again.
     pub(crate) fn change(&mut self, range: &Range<u64>, who: Waiter) -> bool {
+        if let Some(ahead) = self.ahead.change(range, &self.marks, self.size) {
+            self.next.active.union(&ahead);
+            self.next.sync = true;
+            self.record(Record::Active(ahead));
+        }
         if self.covers.all(range) {
             // Without missing data it would not change anything else.
             if !self.marks.missing().is_empty() {
@@ -172,6 +179,16 @@ impl Ledger {
             }
         }
         false
+    }
+
+    /// The record for extents that have settled, to be told at once.
+    pub(crate) fn settle(&mut self, extents: &Extents) -> Record {
+        self.ahead.settle(extents, &self.marks)
+    }
+
+    /// The record by which the replica joins the set, to be told at once.
+    pub(crate) fn welcome(&mut self, hot: Extents) -> Record {
+        self.ahead.welcome(hot)
     }
 
     /// Appends a record; `who` waits until it is on stable storage.

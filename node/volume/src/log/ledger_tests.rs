@@ -128,7 +128,7 @@ impl World {
             Act::Settle { extent } => {
                 let extents = Extents::touching(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
                 if self.is_quiet(&extents) {
-                    let record = self.ledger.marks().settle(&extents);
+                    let record = self.ledger.settle(&extents);
                     assert!(self.ledger.tell(record, who));
                     self.begun.subtract(&extents);
                 }
@@ -370,7 +370,7 @@ fn a_log_that_is_full_is_begun_anew_with_all_there_is() {
             world.waiting.insert(1, Act::Change { grain: range.start / GRAIN_BYTES });
             world.work(End::Done);
         }
-        let record = world.ledger.marks().settle(&Extents::touching(&range));
+        let record = world.ledger.settle(&Extents::touching(&range));
         world.ledger.tell(record, 2);
         world.begun = Extents::default();
     }

@@ -4,7 +4,8 @@
 //! Ask, 32 bytes                                   End, 16 bytes
 //!  0  1 read, 2 write, 3 zeros, 4 zeros that       0  1 done, 2 no room, 3 failed: a text, 4 fenced,
 //!     may become a hole, 5 trim, 6 copy,              5 the session is over: a text, 6 a digest
-//!     7 flush, 8 note: a Note, 9 digest            1  zero
+//!     7 flush, 8 note: a Note, 9 SHA-256,          1  zero
+//!     10 BLAKE3
 //!  1  1: durable                                   2  number of pieces
 //!  2  number of pieces                             4  length of the data, text or digest, bytes
 //!  4  length of the data or note, bytes            8  tag
@@ -22,7 +23,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use bytes::{Bytes, BytesMut};
 use pollux_disk::{Buffer, Buffers, Piece, SECTOR_BYTES, TRANSFER_BYTES_MAX};
-use pollux_mirror::{Change, Digest, Epoch, Extents, Failure, Grains, Part, Tag};
+use pollux_mirror::{Change, Digest, Epoch, Extents, Failure, Grains, Hash, Part, Tag};
 use pollux_wire::{id::ReplicaId, limits::Limit, record};
 use serde::{Deserialize, Serialize};
 use zerocopy::{
@@ -93,7 +94,8 @@ const TRIM: u8 = 5;
 const COPY: u8 = 6;
 const FLUSH: u8 = 7;
 const NOTED: u8 = 8;
-const DIGEST: u8 = 9;
+const SHA256: u8 = 9;
+const BLAKE3: u8 = 10;
 
 const DONE: u8 = 1;
 const NO_SPACE: u8 = 2;
@@ -153,7 +155,8 @@ impl Header for AskHeader {
             TRIM => change(Change::Trim),
             COPY => Part::Copy { read: Tag(0) },
             FLUSH => Part::Flush,
-            DIGEST => Part::Digest,
+            SHA256 => Part::Digest(Hash::Sha256),
+            BLAKE3 => Part::Digest(Hash::Blake3),
             NOTED => match record::decode(body, NOTE).map_err(|_| Malformed("a malformed note"))? {
                 Note::Miss(replica) => Part::Miss(replica),
                 Note::Regained(replica) => Part::Regained(replica),
@@ -169,7 +172,7 @@ impl Header for AskHeader {
         if length(&data) != written {
             return Err(Malformed("data that is not as long as its range"));
         }
-        if matches!(self.kind, READ | DIGEST) && bytes > u64::from(TRANSFER_BYTES_MAX) {
+        if matches!(self.kind, READ | SHA256 | BLAKE3) && bytes > u64::from(TRANSFER_BYTES_MAX) {
             return Err(Malformed("a read above the maximum length"));
         }
         Ok(Ask { tag: Tag(self.tag.get()), part, range: start..end, data })
@@ -285,7 +288,8 @@ impl Encoder {
             }
             Part::Copy { .. } => COPY,
             Part::Flush => FLUSH,
-            Part::Digest => DIGEST,
+            Part::Digest(Hash::Sha256) => SHA256,
+            Part::Digest(Hash::Blake3) => BLAKE3,
             Part::Miss(replica) => noted(Note::Miss(replica)),
             Part::Regained(replica) => noted(Note::Regained(replica)),
             Part::Returned(replica) => noted(Note::Returned(replica)),

@@ -62,6 +62,9 @@ enum Answer {
         boot: String,
         #[serde(default)]
         written: Option<Generation>,
+        /// The replica's node computes digests by BLAKE3, too.
+        #[serde(default)]
+        blake3: bool,
     },
     Refused(Refusal),
 }

@@ -101,6 +101,7 @@ pub struct Remote {
     /// The reason why the session has ended, until it is reported.
     broken: Option<String>,
     over: bool,
+    blake3: bool,
 }
 
 impl Remote {
@@ -121,7 +122,7 @@ impl Remote {
         let answer = record::decode::<Answer>(&answer, Limit::State);
         match answer.map_err(|source| RemoteError::Malformed { replica, node, source })? {
             Answer::Refused(refusal) => Err(RemoteError::Refused { node, refusal }),
-            Answer::Opened { report, boot, written } => {
+            Answer::Opened { report, boot, written, blake3 } => {
                 let client = Self {
                     node,
                     replica,
@@ -134,6 +135,7 @@ impl Remote {
                     failed: Vec::new(),
                     broken: None,
                     over: false,
+                    blake3,
                 };
                 Ok(Opened { client, report, boot, written })
             }
@@ -170,11 +172,15 @@ impl ReplicaClient for Remote {
         true
     }
 
+    fn knows_blake3(&self) -> bool {
+        self.blake3
+    }
+
     fn submit(&mut self, ask: Ask) {
         let (tag, range) = (ask.tag, ask.range.clone());
         let bytes = match ask.part {
             Part::Read => range.end.saturating_sub(range.start),
-            Part::Digest => DIGEST_BYTES as u64,
+            Part::Digest(_) => DIGEST_BYTES as u64,
             Part::Change { .. } | Part::Copy { .. } | Part::Flush => 0,
             Part::Miss(_) | Part::Regained(_) | Part::Returned(_) => 0,
             Part::Welcome(_) | Part::Settled(_) | Part::Lacks(..) | Part::Epoch(_) => 0,

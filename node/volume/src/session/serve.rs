@@ -70,7 +70,7 @@ pub async fn serve(
     });
     match opened {
         Ok(Opened { client, report, boot, written }) => {
-            if let Err(error) = say(&mut send, &Answer::Opened { report, boot, written }).await {
+            if let Err(error) = say(&mut send, &Answer::Opened { report, boot, written, blake3: true }).await {
                 return SessionEnd::Stream(error);
             }
             let mut session = Session::new(client, send, recv);
@@ -176,7 +176,7 @@ impl Session {
     }
 
     fn submit(&mut self, ask: Ask) -> Result<(), SessionEnd> {
-        let read = if matches!(ask.part, Part::Read | Part::Digest) { ask.range.end - ask.range.start } else { 0 };
+        let read = if matches!(ask.part, Part::Read | Part::Digest(_)) { ask.range.end - ask.range.start } else { 0 };
         let bytes = usize::try_from(length(&ask.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
         if self.in_flight.insert(ask.tag, bytes).is_some() {
             return Err(SessionEnd::Malformed(format!("ask {} came twice", ask.tag.0)));

@@ -5,11 +5,11 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::Event;
+use pollux_mirror::{Digest, Event};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::watch;
 
-use super::{Volume, VolumeHandle, copies, handle::Wish};
+use super::{Volume, VolumeHandle, handle::Wish};
 use crate::digest;
 
 /// Maximum number of recorded differences of one replica.
@@ -173,18 +173,18 @@ impl Volume {
     }
 
     /// A piece was compared.
-    pub(super) fn compared(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, &'static str>) {
+    pub(super) fn compared(
+        &mut self,
+        range: &Range<u64>,
+        outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        digest: Option<Digest>,
+    ) {
         let Some((end, found)) = &self.comparing else { return };
         let over = range.end >= *end;
         let bytes = range.end - range.start;
-        let digest = self.digest.take();
-        // All digests are equal, so the last one received holds for all.
-        if outcome.as_ref().is_ok_and(BTreeSet::is_empty)
-            && let (Ok(length), Some(digest)) = (u32::try_from(bytes), digest)
-            && digest == digest::of_zeroes(length)
-        {
-            self.todo.push_back(Event::Credit(copies::back_for_a_hole(bytes)));
-        }
+        let zeroes = u32::try_from(bytes).ok().map(|length| digest::of_zeroes(self.peers.hash(), length));
+        let is_hole = outcome.as_ref().is_ok_and(BTreeSet::is_empty) && digest == zeroes;
+        self.todo.push_back(Event::Holes { of_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
         if let Err(why) = &outcome {
             tracing::debug!(volume = self.name, ?range, why, "a piece was not compared");
         }

@@ -1,10 +1,10 @@
 //! The rate at which replicas are brought up to date or compared, without slowing the guest down.
 //!
-//! The capacity of disks and links is unknown, so it is measured. While the guest uses the volume, copying may be busy
-//! for at most half of the time, and otherwise nearly all of the time; the rate rises until that is reached, and the
-//! next tick lowers a rate that was too high. It never falls below a floor that any disk and link can carry, so that
-//! copying always finishes. Data that goes over a link also needs the node's permission
-//! ([`super::ReplicaConnector::may_send`]).
+//! The capacity of disks and links is unknown, so it is measured. Copying may be busy all the time while the guest's
+//! requests are answered quickly, or it makes none. Once one has waited, copying gets at most half of the time for a while;
+//! the rate rises until that is reached, and the next tick lowers a rate that was too high. It never falls below a floor
+//! that any disk and link can carry, so that copying always finishes. Data that goes over a link also needs the node's
+//! permission ([`super::ReplicaConnector::may_send`]).
 
 use std::time::Duration;
 
@@ -21,16 +21,15 @@ pub(super) const BUSY_BYTES_S: u64 = 64 << 20;
 pub(super) const IDLE_BYTES_S: u64 = 256 << 20;
 /// Maximum rate, in bytes per second.
 const BYTES_S_MAX: u64 = 2 << 30;
-/// Maximum part of the time for which copying may be busy while the guest uses the volume, in percent; and while it
-/// does not.
-const BUSY_PERCENT: u64 = 50;
-const IDLE_PERCENT: u64 = 90;
+/// A read or write of the guest that takes this long has waited: as long as a spinning disk needs for a seek. Flushes say
+/// nothing, for they take longer on any disk that is written to.
+const WAITED: Duration = Duration::from_millis(10);
+/// Maximum part of the time for which copying may be busy after that, in percent, and the duration of that limit.
+const SHARED_PERCENT: u64 = 50;
+const SHARED_MS: Millis = 10 * TICK_MS;
 /// Maximum time that one tick pays for, in milliseconds. What a late one left unused is lost: all of it at once would flood the disk, and copy
 /// everything before it is known which replicas are far.
 const PAID_MS_MAX: Millis = 3 * TICK_MS;
-/// Copying or comparing a hole costs this many times less than data of the same length: a few messages, without disk
-/// access. The cost is not zero, so that a large and empty volume leaves room for the guest as well.
-pub(super) const HOLE_SHARE: u64 = 16;
 
 /// See the module's text.
 pub(super) struct Copying {
@@ -48,12 +47,21 @@ pub(super) struct Copying {
     since: Option<Instant>,
     /// Time for which copying was busy since the last tick.
     worked: Duration,
+    /// Remaining time in which copying leaves the guest its share.
+    shares_ms: Millis,
 }
 
 impl Copying {
     pub(super) fn new() -> Self {
         let (rate, worked) = (BUSY_BYTES_S, Duration::ZERO);
-        Self { most: None, owed: 0, leave: None, rate, seen: 0, since: None, worked }
+        Self { most: None, owed: 0, leave: None, rate, seen: 0, since: None, worked, shares_ms: 0 }
+    }
+
+    /// A read or write of the guest has taken this long, or has so far.
+    pub(super) fn guest_waited(&mut self, time: Duration) {
+        if time >= WAITED {
+            self.shares_ms = SHARED_MS;
+        }
     }
 
     /// Call this with the new state whenever copying may have begun or ended.
@@ -77,12 +85,16 @@ impl Copying {
         }
         let worked = std::mem::take(&mut self.worked);
         let busy = std::mem::replace(&mut self.seen, requests) != requests;
-        let (least, percent) = if busy { (BUSY_BYTES_S, BUSY_PERCENT) } else { (IDLE_BYTES_S, IDLE_PERCENT) };
+        let least = if busy { BUSY_BYTES_S } else { IDLE_BYTES_S };
+        let shares = self.shares_ms > 0;
+        self.shares_ms = self.shares_ms.saturating_sub(passed);
         let worked_percent = u64::try_from(worked.as_micros()).unwrap_or(u64::MAX) / 10 / passed.max(1);
         self.rate = match worked_percent {
             0 => self.rate,
             // At most halved at a time: the measurement is a single tick and may be an outlier.
-            too_much if too_much > percent => self.rate / 100 * (percent * 100 / too_much).max(50),
+            too_much if shares && too_much > SHARED_PERCENT => {
+                self.rate / 100 * (SHARED_PERCENT * 100 / too_much).max(50)
+            }
             _ => self.rate / 4 * 5,
         };
         self.rate = self.rate.clamp(least, BYTES_S_MAX);
@@ -90,29 +102,25 @@ impl Copying {
     }
 }
 
-/// The part of the credit for this many bytes of data that is returned if they were a hole.
-pub(super) fn back_for_a_hole(bytes: u64) -> u64 {
-    bytes - bytes / HOLE_SHARE
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A tick of 20 ms, of which copying was busy for `percent`. `asks`: the guest made a request.
-    async fn tick(copying: &mut Copying, percent: u64, asks: bool) -> u64 {
+    /// A tick of 20 ms, of which copying was busy for `percent`. The guest made a request that took `ms`, if any.
+    async fn tick(copying: &mut Copying, percent: u64, ms: Option<u64>) -> u64 {
+        copying.guest_waited(Duration::from_millis(ms.unwrap_or_default()));
         copying.is_under_way(true);
         tokio::time::advance(Duration::from_micros(200 * percent)).await;
         copying.is_under_way(false);
         tokio::time::advance(Duration::from_micros(200 * (100 - percent))).await;
-        let requests = copying.seen + u64::from(asks);
+        let requests = copying.seen + u64::from(ms.is_some());
         copying.credit(20, requests) * 50
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_copies_nothing_has_the_floor_and_what_a_person_allows_is_the_most() {
         let mut copying = Copying::new();
-        assert_eq!(tick(&mut copying, 0, true).await, BUSY_BYTES_S / 50 * 50);
+        assert_eq!(tick(&mut copying, 0, Some(30)).await, BUSY_BYTES_S / 50 * 50);
         assert_eq!(copying.credit(20, 1), IDLE_BYTES_S / 50, "it has asked for nothing since");
         copying.most = Some(1_000);
         assert_eq!(copying.credit(20, 9), 20);
@@ -127,40 +135,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn beside_a_busy_guest_the_rate_rises_until_half_of_the_time_is_taken() {
+    async fn beside_a_guest_that_waits_the_rate_rises_until_half_of_the_time_is_taken() {
         let mut copying = Copying::new();
         // A disk and a link that carry 400 MiB a second.
         let carries = 400 << 20;
         let mut rate = BUSY_BYTES_S;
         for _ in 0..50 {
-            rate = tick(&mut copying, (rate * 100 / carries).min(100), true).await;
+            rate = tick(&mut copying, (rate * 100 / carries).min(100), Some(30)).await;
         }
         assert!((carries / 3..carries * 2 / 3).contains(&rate), "{} MiB/s", rate >> 20);
 
         // From here on they carry less, and in the end only the floor.
         for _ in 0..50 {
-            rate = tick(&mut copying, 100, true).await;
+            rate = tick(&mut copying, 100, Some(30)).await;
         }
         assert_eq!(rate, BUSY_BYTES_S / 50 * 50);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn beside_an_idle_guest_it_takes_nearly_all_and_gives_it_back_when_the_guest_returns() {
+    async fn beside_a_guest_that_is_served_quickly_it_takes_all_and_gives_it_back_when_the_guest_waits() {
         let mut copying = Copying::new();
         let carries = 1_000 << 20;
         let mut rate = IDLE_BYTES_S;
         for _ in 0..50 {
-            rate = tick(&mut copying, (rate * 100 / carries).min(100), false).await;
+            rate = tick(&mut copying, (rate * 100 / carries).min(100), Some(2)).await;
         }
-        assert!(rate > carries * 2 / 3, "{} MiB/s", rate >> 20);
+        assert!(rate >= carries, "{} MiB/s", rate >> 20);
         for _ in 0..5 {
-            rate = tick(&mut copying, (rate * 100 / carries).min(100), true).await;
+            rate = tick(&mut copying, (rate * 100 / carries).min(100), Some(30)).await;
         }
         assert!(rate < carries * 2 / 3, "{} MiB/s", rate >> 20);
-    }
-
-    #[test]
-    fn a_hole_costs_little_and_not_nothing() {
-        assert_eq!(back_for_a_hole(1 << 20), (1 << 20) - (1 << 16));
     }
 }

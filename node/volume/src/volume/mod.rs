@@ -28,7 +28,7 @@ use std::{
 
 use pollux_disk::{Completion, Disk, DiskError, Extent, Operation, Outcome, Piece};
 use pollux_mirror::{
-    Answer, Change, Digest, Effect, Event, Failure, Kind, Millis, Mirror, Over, Part, Request, RequestId, Tag,
+    Answer, Change, Effect, Event, Failure, Kind, Millis, Mirror, Over, Part, Request, RequestId, Tag,
 };
 use pollux_wire::id::{Generation, ReplicaId};
 use rustix::io::Errno;
@@ -70,8 +70,6 @@ pub struct Volume {
     copying: Copying,
     /// The end of the range to compare, and the receiver of the results.
     comparing: Option<(u64, watch::Sender<Comparison>)>,
-    /// The last digest received.
-    digest: Option<Digest>,
     /// A new size that not all replicas have yet.
     growing: Option<Growing>,
 
@@ -116,6 +114,8 @@ struct Open {
     tag: pollux_disk::Tag,
     operation: Operation,
     read: Vec<Piece>,
+    /// The time at which it came, unless it waits for stable storage.
+    since: Option<Instant>,
 }
 
 impl Volume {
@@ -129,6 +129,9 @@ impl Volume {
     }
 
     fn apply(&mut self, event: Event) {
+        if self.comparing.is_some() {
+            self.mirror.compare_by(self.peers.hash());
+        }
         let effects = self.mirror.on(self.now(), event);
         for effect in effects {
             self.carry_out(effect);
@@ -155,7 +158,7 @@ impl Volume {
                     | Part::Regained(_)
                     | Part::Returned(_)
                     | Part::Lacks(..)
-                    | Part::Digest
+                    | Part::Digest(_)
                     | Part::Epoch(_)
                     | Part::Welcome(_)
                     | Part::Settled(_) => Vec::new(),
@@ -181,7 +184,7 @@ impl Volume {
             }
             Effect::Sealed(seal) => self.sealed(Some(seal)),
             Effect::NotSealed { why } => self.not_sealed(why),
-            Effect::Compared { range, outcome } => self.compared(&range, outcome),
+            Effect::Compared { range, outcome, digest } => self.compared(&range, outcome, digest),
             Effect::Finished { settled } => self.finished(settled),
             Effect::Over { why } => {
                 if self.settled == Some(true) {
@@ -214,7 +217,10 @@ impl Volume {
             let _ = done.send(answer.is_ok());
             return;
         }
-        let Some(Open { tag, operation, read }) = self.open.remove(&request) else { return };
+        let Some(Open { tag, operation, read, since }) = self.open.remove(&request) else { return };
+        if let Some(since) = since {
+            self.copying.guest_waited(since.elapsed());
+        }
         let result = match answer {
             Ok(()) if matches!(operation, Operation::Read { .. }) => Ok(Outcome::Read(read)),
             Ok(()) => Ok(Outcome::Done),
@@ -232,11 +238,9 @@ impl Volume {
 
     fn part_done(&mut self, Done { tag, outcome }: Done) {
         if let Some(digest) = outcome.as_ref().ok().and_then(|pieces| digest::read(pieces)) {
-            self.digest = Some(digest);
             return self.apply(Event::Digest { tag, digest });
         }
         let of = self.reads.remove(&tag);
-        let mut hole_bytes = 0;
         let outcome = match (outcome, of) {
             (Ok(pieces), Some(Some(request))) => {
                 if let Some(open) = self.open.get_mut(&request) {
@@ -245,7 +249,8 @@ impl Volume {
                 Ok(())
             }
             (Ok(pieces), Some(None)) => {
-                hole_bytes = pieces.iter().map(Piece::hole_bytes).sum();
+                let of_bytes = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
+                self.todo.push_back(Event::Holes { of_bytes, bytes: pieces.iter().map(Piece::hole_bytes).sum() });
                 self.read.insert(tag, pieces);
                 Ok(())
             }
@@ -255,9 +260,6 @@ impl Volume {
         self.apply(Event::Done { tag, outcome });
         // The mirror asks for the copy at once, or never.
         self.read.remove(&tag);
-        if hole_bytes > 0 {
-            self.apply(Event::Credit(copies::back_for_a_hole(hole_bytes)));
-        }
     }
 
     /// Handles everything that may have arrived. `true` if there was anything.
@@ -308,6 +310,9 @@ impl Volume {
             return false;
         }
         let now = self.now();
+        if let Some(oldest) = self.open.values().find_map(|open| open.since) {
+            self.copying.guest_waited(oldest.elapsed());
+        }
         let credit = self.copying.credit(now.saturating_sub(self.ticked), self.last_request);
         self.ticked = now;
         self.compare_for_somebody();
@@ -371,7 +376,8 @@ impl Disk for Volume {
         self.settled = None;
         self.last_request += 1;
         let id = RequestId(self.last_request);
-        self.open.insert(id, Open { tag, operation, read: Vec::new() });
+        let since = matches!(kind, Kind::Read | Kind::Change { durable: false, .. }).then(Instant::now);
+        self.open.insert(id, Open { tag, operation, read: Vec::new(), since });
         self.todo.push_back(Event::Request(Request { id, kind, range }));
     }
 

@@ -13,7 +13,7 @@ use futures::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use pollux_disk::Piece;
-use pollux_mirror::{Epoch, Event, Grains, Millis, Mirror, Part, Tag};
+use pollux_mirror::{Epoch, Event, Grains, Hash, Millis, Mirror, Part, Tag};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::oneshot;
 
@@ -163,6 +163,12 @@ impl Peers {
     pub(super) fn copies_far(&self, mirror: &Mirror) -> bool {
         let far = |peer: &Peer| peer.client.as_ref().is_some_and(|client| client.is_far());
         self.all.iter().any(|(id, peer)| far(peer) && !mirror.is_sound(*id))
+    }
+
+    /// The fastest digest that all replicas with a session compute.
+    pub(super) fn hash(&self) -> Hash {
+        let mut clients = self.all.values().filter_map(|peer| peer.client.as_ref());
+        if clients.all(ReplicaClient::knows_blake3) { Hash::Blake3 } else { Hash::Sha256 }
     }
 
     pub(super) fn may_send(&self, bytes: u64) -> BoxFuture<'static, u64> {

@@ -198,7 +198,6 @@ impl Volume {
             copying: Copying::new(),
             comparing: None,
             growing: None,
-            digest: None,
             open: BTreeMap::new(),
             flushes: BTreeMap::new(),
             last_request: 0,

@@ -165,6 +165,9 @@ impl World {
         self.apply(Event::Tick);
         self.check_held();
         self.apply(Event::Credit(self.credit));
+        // Pieces grow and shrink as in a volume with holes.
+        let bytes = u64::from(self.rng.chance(600));
+        self.apply(Event::Holes { of_bytes: 1, bytes });
         self.scrub();
         // Whoever has everything has lost nothing.
         let Some(host) = &self.host else { return };
@@ -181,7 +184,7 @@ impl World {
     pub(super) fn apply(&mut self, event: Event) {
         let now = self.now;
         let Some(host) = &mut self.host else { return };
-        if !matches!(event, Event::Tick | Event::Credit(_)) {
+        if !matches!(event, Event::Tick | Event::Credit(_) | Event::Holes { .. }) {
             self.trace.line(now, format_args!("> {event:?}"));
         }
         let effects = host.mirror.on(now, event);
@@ -217,7 +220,7 @@ impl World {
             Effect::Behind { .. } | Effect::NotSealed { .. } => {}
             Effect::Sealed(seal) => host.seal = Some(seal),
             Effect::Finished { settled } => self.finished(settled),
-            Effect::Compared { range, outcome } => self.compared(range.end, &outcome),
+            Effect::Compared { range, outcome, .. } => self.compared(range.end, &outcome),
             Effect::Over { why } => {
                 self.trace.line(self.now, format_args!("over: {why}"));
                 self.host_dies();
@@ -265,7 +268,7 @@ impl World {
                 host.reads.insert(tag, of);
                 Vec::new()
             }
-            Part::Digest => {
+            Part::Digest(_) => {
                 host.digests.insert(tag);
                 Vec::new()
             }

@@ -5,7 +5,7 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{Extents, Grains, Marks, MarksError, Record};
+use pollux_mirror::{Ahead, Extents, Grains, Marks, MarksError, Record};
 use pollux_wire::id::ReplicaId;
 
 use super::{Control, UNIT_BYTES, oracle::Stamp};
@@ -33,6 +33,7 @@ pub(super) struct Store {
     cache: BTreeMap<u64, Stamp>,
     stable: BTreeMap<u64, Stamp>,
     marks: Marks,
+    ahead: Ahead,
     log: Vec<Record>,
     synced: usize,
 }
@@ -108,8 +109,21 @@ impl Store {
     }
 
     pub(super) fn settle(&mut self, extents: &Extents) {
-        let record = self.marks.settle(extents);
+        let record = self.ahead.settle(extents, &self.marks);
         self.record(record, None);
+    }
+
+    pub(super) fn welcome(&mut self, hot: Extents) {
+        let record = self.ahead.welcome(hot);
+        self.record(record, None);
+    }
+
+    /// Marks extents in front of a change that is about to be marked itself.
+    pub(super) fn mark_ahead(&mut self, range: &Range<u64>, size: u64, control: Option<Control>) {
+        if let Some(ahead) = self.ahead.change(range, &self.marks, size) {
+            self.record(Record::Active(ahead), control);
+            self.sync_log();
+        }
     }
 
     pub(super) fn miss(&mut self, replica: ReplicaId) -> Result<(), MarksError> {
@@ -180,7 +194,7 @@ impl Store {
     pub(super) fn starts(&mut self) {
         self.up = true;
         self.life += 1;
-        self.marks = Marks::replay(&self.log);
+        (self.marks, self.ahead) = (Marks::replay(&self.log), Ahead::default());
         // What was read is written as a whole, as a log is begun anew.
         self.log = vec![Record::Whole(self.marks.clone())];
         self.synced = 1;

@@ -317,7 +317,7 @@ impl World {
         let control = self.settings.control;
         let delay = self.delay(store);
         let fails =
-            matches!(asked.part, Part::Read | Part::Digest | Part::Flush | Part::Change { .. } | Part::Copy { .. })
+            matches!(asked.part, Part::Read | Part::Digest(_) | Part::Flush | Part::Change { .. } | Part::Copy { .. })
                 && self.stores[store].broken
                 && self.rng.chance(500);
         if fails {
@@ -325,7 +325,7 @@ impl World {
         }
         let it = &mut self.stores[store];
         match &asked.part {
-            Part::Read | Part::Digest => {
+            Part::Read | Part::Digest(_) => {
                 let data = units(&asked.range).map(|unit| (unit, it.get(unit))).collect();
                 self.answer(&asked, Ok(()), data);
             }
@@ -362,7 +362,7 @@ impl World {
                 self.answer(&asked, Ok(()), Vec::new());
             }
             Part::Welcome(hot) => {
-                it.record(pollux_mirror::Record::Welcome(hot.clone()), control);
+                it.welcome(hot.clone());
                 it.lossy = false;
                 self.answer(&asked, Ok(()), Vec::new());
             }
@@ -388,6 +388,7 @@ impl World {
         }
         let control = self.settings.control;
         let it = &mut self.stores[asked.store];
+        it.mark_ahead(&asked.range, self.size, control);
         if let Some(record) = it.before_change(&asked.range) {
             it.record(record, control);
         }
