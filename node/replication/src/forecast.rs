@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn an_idle_guest_pays_for_its_halts_alone() {
         let idle = epochs(&guest(0, 1), HALT);
-        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (HALT, 75, 0));
-        assert_eq!((idle.delay, idle.stalls), (HALT * 4, None));
+        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (HALT, 83, 0));
+        assert_eq!((idle.delay, idle.stalls), (HALT * 6, None));
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! Decides when a guest in lockstep is halted for an epoch.
 //!
 //! The output of a guest waits for its next halt, so a guest that has sent something should be halted soon. But each
-//! halt pauses the guest and its clock, so halts have to be earned. A busy guest earns one by running three times as
-//! long, and keeps three quarters of its speed. An idle guest loses only clock time, and earns a halt by running as
+//! halt pauses the guest and its clock, so halts have to be earned. A busy guest earns one by running five times as
+//! long, and keeps five sixths of its time. An idle guest loses only clock time, and earns a halt by running half as
 //! long. Unused credit allows a few halts in a row, so that a guest with occasional requests answers at once.
 
 use std::time::Duration;
 
 /// A busy guest runs for this many times as long as it is halted.
-const WORK_PER_HALT: u32 = 3;
+const WORK_PER_HALT: u32 = 5;
+/// An idle guest may be halted for this many times as long as it runs.
+const HALT_PER_IDLE: u32 = 2;
 /// Maximum credit for halts, in microseconds.
 const CREDIT_US_MAX: i64 = 100_000;
 
@@ -40,14 +42,15 @@ impl Pace {
         self.credit_us = self.after(ran, worked) - signed(halted);
     }
 
-    /// The remaining time for which it must run, having run for `ran` since its last halt. Zero: it may be halted.
+    /// The least time for which it must still run, having run for `ran` since its last halt. Zero: it may be halted.
     pub(crate) fn wait(&self, ran: Duration, worked: Option<Duration>) -> Duration {
-        Duration::from_micros(self.after(ran, worked).min(0).unsigned_abs())
+        // No shorter than if it is idle meanwhile.
+        Duration::from_micros(self.after(ran, worked).min(0).unsigned_abs()) / HALT_PER_IDLE
     }
 
     fn after(&self, ran: Duration, worked: Option<Duration>) -> i64 {
         let worked = worked.map_or(ran, |worked| worked.min(ran));
-        let earned = worked / WORK_PER_HALT + (ran - worked);
+        let earned = worked / WORK_PER_HALT + (ran - worked) * HALT_PER_IDLE;
         (self.credit_us + signed(earned)).min(CREDIT_US_MAX)
     }
 }
@@ -79,10 +82,10 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_works_keeps_three_quarters_of_its_time_and_an_idle_one_half_of_it() {
-        assert!((1_480..=1_520).contains(&halts(Some(100))), "{}", halts(Some(100)));
+    fn a_guest_that_works_keeps_five_sixths_of_its_time_and_an_idle_one_a_third_of_it() {
+        assert!((990..=1_010).contains(&halts(Some(100))), "{}", halts(Some(100)));
         assert_eq!(halts(None), halts(Some(100)), "one of which nothing is known could be working");
-        assert!((2_950..=3_010).contains(&halts(Some(0))), "{}", halts(Some(0)));
+        assert!((3_950..=4_010).contains(&halts(Some(0))), "{}", halts(Some(0)));
     }
 
     #[test]

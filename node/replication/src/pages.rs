@@ -147,14 +147,14 @@ impl PageStream {
         tally: &Tally,
         way: &dyn Way,
     ) -> Result<(), SendError> {
-        let (mut piece, mut zero_pages) = (None, 0);
+        let (mut pages, mut zero_pages) = (0, 0);
         for number in set.iter().filter(|number| lot.has(*number)) {
-            let of = Some(number / PIECE_PAGES);
-            if piece != of {
+            // So many pages fit into a frame, whatever their kinds and places, since a page is at most one run.
+            if pages == PIECE_PAGES {
                 self.flush(round, std::mem::take(&mut zero_pages), tally, way).await?;
-                piece = of;
+                pages = 0;
             }
-            // All runs of a piece fit into a frame, whatever their kinds, since a page is at most one run.
+            pages += 1;
             let read = |content: &mut _| memory.read(number, content);
             let gathered = if memory.is_difference(number) {
                 self.encoder.difference(number, read).map(|()| Gathered::Content)

@@ -3,9 +3,9 @@
 //! ```text
 //!   first copy (`copy`) -> hold output -> epoch 1 -> PairCopied ... protected() -> epoch 2 -> ...
 //!
-//!   an epoch:  guest runs | halt, device state, scan, copy aside | guest runs; pages and state travel | acknowledged: its output leaves
+//!   an epoch:  guest runs | halt; device state beside pages | guest runs; the rest travels | acknowledged: its output leaves
 //! ```
-//! If a driver in the guest was setting up a device at that halt, nothing travels: the epoch is merged into the next one
+//! If a driver in the guest was setting up a device at that halt, its device state does not travel: the epoch is merged into the next one
 //! (safety rule 24).
 //!
 //! A single task does all of this. It starts and ends with one pair, and reports its end to the VM's core. A halted
@@ -14,9 +14,9 @@
 mod aside;
 mod brake;
 mod copy;
+mod epoch;
 
 use std::{
-    pin::pin,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -25,37 +25,31 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use pollux_hooks::fault_points::{self, Place};
 use pollux_link::{RecvStream, To};
 use pollux_memory::PageSet;
-use pollux_state::{limits::PAIR_FENCE_MS, vm::Terms};
+use pollux_state::vm::Terms;
 use pollux_vm::{
     Event,
-    message::{Greeting, Slice, ToSource, ToTarget},
+    message::{Greeting, ToSource, ToTarget},
 };
-use pollux_wire::limits::PAGE_BYTES;
 use tokio::{
     sync::{OnceCell, mpsc, watch},
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
-use aside::Aside;
 use copy::Copied;
+use epoch::{Ended, Sent};
 
 use super::{
-    ConsoleLog, GuestError, GuestState, Memory, Services,
+    GuestState, Memory, Services,
     comparing::Comparing,
     connection::Connection,
-    control::{receive_message, send_console, send_message},
-    copies::Copies,
-    cost::Took,
-    flow::{Link, Stood},
+    control::{receive_message, send_message},
+    flow::Stood,
     pace::{Pace, busiest, wished},
-    pages::{self, BUSY_BYTES, Tally, Way, unless_stalled},
-    staging::STAGED_BYTES_MAX,
-    turns::Turn,
+    pages::{self, Tally, Way, unless_stalled},
 };
 
 /// Minimum and maximum time after which a guest without output is halted, in milliseconds: after a failover nobody
@@ -63,20 +57,6 @@ use super::{
 const QUIET_MS: (u64, u64) = (100, 500);
 /// It is halted earlier if it has written this many pages.
 const QUIET_PAGES: u64 = 2_048;
-/// The test that skips a page applies to epochs of more pages than this.
-const SKIPPED_OF: u64 = 1_000;
-/// Maximum number of pages that are copied aside while the guest is paused. If there are more, the guest stays paused
-/// until they have been sent.
-const ASIDE_PAGES_MAX: u64 = 65_536;
-/// If an epoch has more pages than this, all of them must have arrived before its device state is sent.
-const ON_THE_WAY_PAGES: u64 = 512;
-/// Silence after which a secondary counts as lost, in milliseconds.
-const SILENCE_MS_MAX: u64 = 1_000;
-/// It also does after this many epochs in a row that it acknowledged too late for the kernel. A busy moment of a host
-/// passes before.
-const LATE_MAX: u32 = 3;
-/// One less will do if the link is to blame: its mean round trip has grown to this.
-const SLOW_LINK: Duration = Duration::from_millis(PAIR_FENCE_MS / 2);
 /// Time for a secondary to take over a guest that was offered to it, in milliseconds. No output of the guest leaves
 /// meanwhile.
 const OFFERED_MS_MAX: u64 = 3_000;
@@ -88,20 +68,6 @@ fn quiet(ran: Duration, pages: u64) -> Duration {
     let (least, most) = (Duration::from_millis(QUIET_MS.0), Duration::from_millis(QUIET_MS.1));
     let until_full = ran.as_secs_f64() * QUIET_PAGES as f64 / pages.max(1) as f64;
     Duration::from_secs_f64(until_full.min(most.as_secs_f64())).max(least)
-}
-
-/// The result of an epoch.
-struct Ended {
-    /// `false`: it was merged into the next one.
-    sent: bool,
-    took: Took,
-    pages: u64,
-    /// CPU time of its processors until it was halted.
-    worked: Vec<Duration>,
-    /// The time at which the guest was resumed.
-    went_on: Instant,
-    /// Time from sending the epoch to its arrival at the secondary.
-    arrived: Duration,
 }
 
 /// The guest's run since its last halt.
@@ -117,28 +83,6 @@ struct Run {
     most: Duration,
     /// Time after which it has written as much as can arrive in time; at least the duration of a halt.
     full: Duration,
-}
-
-/// The changes of an epoch: the set of pages, a copy of them unless they have been sent, console output and the device
-/// state; and a slice to compare.
-struct Snapshot {
-    set: PageSet,
-    aside: Option<Aside>,
-    said: ConsoleLog,
-    state: Bytes,
-    slice: Option<Slice>,
-    /// The time from which its pages are sent, or can be.
-    begun: Instant,
-}
-
-/// State that the secondary has, kept to send only differences.
-#[derive(Default)]
-struct Sent {
-    /// The device state of the last epoch.
-    state: Bytes,
-    copies: Copies,
-    /// Number of the last epochs that it acknowledged too late for the kernel.
-    late: u32,
 }
 
 /// One guest in lockstep, on the node that runs it.
@@ -440,107 +384,6 @@ impl Session {
         self.guest.until_idle(run.halted).await;
     }
 
-    /// Halts the guest briefly, sends its changes, and waits until the secondary has them.
-    async fn epoch(
-        self: &Arc<Self>,
-        epoch: u64,
-        ran: Duration,
-        link: &Link,
-        turn: &Turn,
-        dirty: &mut PageSet,
-        sent: &mut Sent,
-    ) -> Result<Ended, String> {
-        let began = Instant::now();
-        let in_words = |error: GuestError| error.to_string();
-        self.guest.halt_to_save().await.map_err(in_words)?;
-        let worked = self.guest.worked();
-        tracing::trace!(epoch, "the guest stands still");
-        fault_points::at(Place::EpochHalted).await;
-        let stopped = self.snapshot(epoch, turn, dirty, &mut sent.copies).await;
-        let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.set.len());
-        tracing::trace!(epoch, pages, "its changes are copied aside");
-        let go_on = async {
-            let went_on = self.guest.go_on().await.map_err(in_words);
-            tracing::trace!(epoch, "the guest goes on");
-            went_on.map(|()| began.elapsed())
-        };
-        let snapshot = match stopped {
-            Ok(snapshot) => snapshot,
-            Err(why) => return go_on.await.and(Err(why)),
-        };
-        // A guest that has sent too much is resumed when that output has left.
-        let stand = if self.guest.output_is_full() { Duration::MAX } else { link.stand(ran, pages) };
-        let begun = snapshot.begun;
-        // A lost secondary will never receive it, and the guest must not stay paused for that.
-        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, dirty)));
-        let sent = if stand.is_zero() { None } else { timeout(stand, &mut sending).await.ok() };
-        let held_back = begun.elapsed();
-        let halted = go_on.await?;
-        let wire_bytes = match sent {
-            Some(sent) => sent?,
-            None => sending.await?,
-        };
-        let took = Took { halted, held_back, waited: None, wire_bytes: wire_bytes.unwrap_or_default() };
-        Ok(Ended { sent: wire_bytes.is_some(), took, pages, worked, went_on: began + halted, arrived: begun.elapsed() })
-    }
-
-    /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
-    /// of bytes sent; `None`: it was merged into the next one, to which its pages now belong.
-    async fn send_epoch(
-        self: &Arc<Self>,
-        epoch: u64,
-        Snapshot { mut set, aside, said, state, slice, .. }: Snapshot,
-        there: &mut Sent,
-        dirty: &mut PageSet,
-    ) -> Result<Option<u64>, String> {
-        if !self.guest.can_go_on_from(&state) {
-            tracing::trace!(epoch, "a driver was setting up a device");
-            self.merged.fetch_add(1, Ordering::Relaxed);
-            dirty.union_with(&set);
-            if slice.is_some() {
-                // It is compared with the next epoch.
-                self.comparing.ended(0, 0);
-            }
-            return Ok(None);
-        }
-        let number = epoch - self.merged.load(Ordering::Relaxed);
-        let (mut wire_bytes, mut pages) = (0, set.len());
-        if let Some(mut aside) = aside {
-            aside.reduce(&mut set, &mut there.copies);
-            pages = set.len();
-            wire_bytes += self.send(epoch, set, Arc::new(aside), Arc::new(Epochs(self.clone()))).await?;
-        }
-        if pages > ON_THE_WAY_PAGES || there.late > 0 {
-            // The kernel counts the time from the next message on, and would not allow for these pages. On a thin link
-            // it does not for fewer, either.
-            self.has_landed().await?;
-        }
-        // The epoch cannot be acknowledged without the next message. If the kernel was told about it before it knew how
-        // short such an acknowledgement counts, its output is released with the next epoch.
-        let protects = self.protects.load(Ordering::Acquire);
-        let noted = Instant::now();
-        self.guest.note_epoch(epoch);
-        wire_bytes += self.say_state(number, &said, &state, &there.state, slice).await?;
-        there.state = state;
-        tracing::trace!(epoch, wire_bytes, "everything is on its way");
-        fault_points::at(Place::EpochSent).await;
-        self.is_acknowledged(number).await?;
-        tracing::trace!(epoch, "acknowledged");
-        fault_points::at(Place::EpochAcknowledged).await;
-        if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
-            there.late = 0;
-            return Ok(Some(wire_bytes));
-        }
-        tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
-        // Otherwise the guest would not be heard for as long as the link is slow.
-        there.late += 1;
-        if there.late + u32::from(self.services.round_trip(&self.to) >= SLOW_LINK) >= LATE_MAX {
-            let took = noted.elapsed().as_millis();
-            return Err(format!("the secondary takes {took} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}"));
-        }
-        Ok(Some(wire_bytes))
-    }
-
     /// Runs the future, unless the secondary is lost or the pair ends first.
     async fn unless_lost<T>(&self, doing: impl Future<Output = Result<T, String>>) -> Result<T, String> {
         self.lost.run_until_cancelled(doing).await.unwrap_or_else(|| Err("the pair has ended".into()))
@@ -552,65 +395,6 @@ impl Session {
         self.say(&ToTarget::RoundEnd { frames }).await?;
         let _ = self.landed.subscribe().wait_for(|landed| *landed >= frames).await;
         Ok(())
-    }
-
-    /// Waits until the secondary has acknowledged this epoch.
-    async fn is_acknowledged(&self, epoch: u64) -> Result<(), String> {
-        let mut acknowledged = self.acknowledged.subscribe();
-        loop {
-            let before = self.services.sent_bytes(&self.to);
-            let has = acknowledged.wait_for(|acknowledged| *acknowledged >= epoch);
-            if timeout(Duration::from_millis(SILENCE_MS_MAX), has).await.is_ok() {
-                return Ok(());
-            }
-            // Data that has left the guest's node may still be in transit on a slow link.
-            if self.services.sent_bytes(&self.to).saturating_sub(before) < BUSY_BYTES {
-                return Err(format!("the secondary has not acknowledged an epoch for {SILENCE_MS_MAX} ms"));
-            }
-        }
-    }
-
-    /// The changes of a paused guest: its pages, copied aside, and its device state. If there are too many pages, there
-    /// is no copy: they have been sent.
-    async fn snapshot(
-        self: &Arc<Self>,
-        epoch: u64,
-        turn: &Turn,
-        dirty: &mut PageSet,
-        copies: &mut Copies,
-    ) -> Result<Snapshot, String> {
-        let in_words = |error: GuestError| error.to_string();
-        let state = self.guest.checkpoint(epoch).await.map_err(in_words)?;
-        let said = self.guest.said_since(self.said.load(Ordering::Relaxed));
-        tracing::trace!(epoch, "its devices are saved");
-        // Saving may itself write guest memory, so scan afterwards.
-        self.guest.scan(turn, dirty).await.map_err(in_words)?;
-        let wrong = std::mem::take(&mut *self.wrong.lock().unwrap_or_else(PoisonError::into_inner));
-        for page in wrong {
-            copies.forget(page);
-            dirty.insert(page);
-        }
-        let mut set = std::mem::replace(dirty, PageSet::empty(self.greeting.pages));
-        let memory = self.guest.memory();
-        if set.len() > SKIPPED_OF && fault_points::once(Place::SkipPage) {
-            let page = set.iter().nth(usize::try_from(set.len() / 2).unwrap_or_default());
-            page.into_iter().for_each(|page| set.remove(page));
-        }
-        let slice = self.comparing.next(&*memory);
-        if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
-            return Err(format!(
-                "the guest has written {} pages within an epoch, more than a secondary takes at once",
-                set.len()
-            ));
-        }
-        if set.len() <= ASIDE_PAGES_MAX {
-            let aside = Some(Aside::copy(&set, &*memory));
-            return Ok(Snapshot { set, aside, said, state, slice, begun: Instant::now() });
-        }
-        set.iter().for_each(|page| copies.forget(page));
-        let begun = Instant::now();
-        self.unless_lost(self.send(0, set.clone(), memory, Arc::new(Epochs(self.clone())))).await?;
-        Ok(Snapshot { set, aside: None, said, state, slice, begun })
     }
 
     async fn send(
@@ -634,36 +418,6 @@ impl Session {
     async fn say(self: &Arc<Self>, message: &ToTarget) -> Result<(), String> {
         let said = async { send_message(&mut *self.connected()?.control.lock().await, message).await };
         unless_stalled(&Epochs(self.clone()), said).await.map_err(|error| error.to_string())
-    }
-
-    /// Sends the rest of an epoch after its pages: console output and the device state.
-    async fn say_state(
-        self: &Arc<Self>,
-        epoch: u64,
-        said: &ConsoleLog,
-        state: &Bytes,
-        last: &Bytes,
-        slice: Option<Slice>,
-    ) -> Result<u64, String> {
-        let difference = state.len() == last.len();
-        let packed = if difference {
-            let changed: Vec<u8> = state.iter().zip(last).map(|(now, then)| now ^ then).collect();
-            lz4_flex::block::compress(&changed)
-        } else {
-            lz4_flex::block::compress(state)
-        };
-        let connection = self.connected()?;
-        let frames = connection.frames().await;
-        let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
-        let said = async {
-            let mut control = connection.control.lock().await;
-            self.said.store(send_console(&mut control, said).await?, Ordering::Relaxed);
-            let epoch = ToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
-            send_message(&mut control, &epoch).await?;
-            control.write_all(&packed).await.map_err(|error| error.to_string())
-        };
-        unless_stalled(&Epochs(self.clone()), said).await.map_err(|error| error.to_string())?;
-        Ok(packed_bytes)
     }
 
     /// The secondary has compared a slice.

@@ -73,6 +73,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Compar
 fn work(stage: &Stage, time: Duration) -> Result<Worked> {
     let meter = Meter::read(stage)?;
     let mut waits = converse(stage, time)?;
+    let pause_ms = meter::cost(stage, "pause_us_p50")?.map(|us| us / 1e3);
     waits.sort_unstable();
     let at = |percent: usize| waits[(waits.len() * percent / 100).min(waits.len() - 1)];
     let answered = thread::scope(|scope| {
@@ -86,7 +87,7 @@ fn work(stage: &Stage, time: Duration) -> Result<Worked> {
     let ran = stage.talk(ANSWER_MAX)?.run(COMPUTE)?;
     ensure!(ran.code == 0, "the guest could not compute: {ran:?}");
     let (compute, used) = (begun.elapsed(), meter.since(stage)?);
-    Ok(Worked { p50: at(50), p99: at(99), per_s: answered as f64 / time.as_secs_f64(), compute, used })
+    Ok(Worked { p50: at(50), p99: at(99), pause_ms, per_s: answered as f64 / time.as_secs_f64(), compute, used })
 }
 
 /// One request after the other; how long each took.

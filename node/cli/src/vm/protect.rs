@@ -64,7 +64,7 @@ pub(crate) struct Protect {
     #[arg(value_enum)]
     kind: Kind,
     /// Longest delay of the VM's output, which waits for the second node. A short delay costs the guest up to half of its speed, a longer one
-    /// less. Without this option the guest keeps three quarters of its speed. Can be changed at any time.
+    /// less. Without this option the guest keeps four fifths of its speed. Can be changed at any time.
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     max_latency: Option<u32>,
     /// Suspend the protection if the VM is paused for more than this share of the time because it writes or sends more than the link to its

@@ -17,7 +17,7 @@ use pollux_vm::message::ToTarget;
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::time::{Instant, timeout};
 
-use super::{ASIDE_PAGES_MAX, Session, aside::Aside, brake::Brake};
+use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX};
 use crate::{
     GuestError,
     connection::Connection,

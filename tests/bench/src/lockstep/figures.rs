@@ -17,6 +17,8 @@ pub(crate) struct Worked {
     pub(super) p50: Duration,
     /// ... and 99 of a hundred.
     pub(super) p99: Duration,
+    /// Median time for which an epoch stopped the guest meanwhile, in milliseconds; `None`: it was alone.
+    pub(super) pause_ms: Option<f64>,
     /// Requests per second of many clients.
     pub(super) per_s: f64,
     /// Time for the same work of the guest's processor.
@@ -36,6 +38,7 @@ impl Worked {
             ("host_cpu_percent", self.used.cpu_percent),
             ("link_mb_per_s", self.used.link_mb_per_s),
         ];
+        figures.extend(self.pause_ms.map(|pause| ("pause_ms_p50", pause)));
         figures.extend(self.used.faults_per_s.map(|faults| ("kvm_faults_per_s", faults)));
         figures.extend(self.used.faults_per_epoch.map(|faults| ("kvm_faults_per_epoch", faults)));
         figures
@@ -118,6 +121,7 @@ mod tests {
         let worked = |ms: u64| Worked {
             p50: Duration::from_millis(ms),
             p99: Duration::from_millis(2 * ms),
+            pause_ms: None,
             per_s: 100.0,
             compute: Duration::from_millis(500),
             used: Used { cpu_percent: 50.0, link_mb_per_s: 2.0, faults_per_s: None, faults_per_epoch: None },

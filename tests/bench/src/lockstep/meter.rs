@@ -48,7 +48,8 @@ impl Meter {
         let seconds = (now.at - self.at).as_secs_f64();
         let faults = now.faults.zip(self.faults).map(|(now, then)| now.saturating_sub(then));
         let faults_per_s = faults.filter(|faults| *faults > 0).map(|faults| faults as f64 / seconds);
-        let epochs_per_s = if faults_per_s.is_some() { epochs_per_s(stage)? } else { None };
+        let epochs_per_s =
+            if faults_per_s.is_some() { cost(stage, "epochs_per_10_s")?.map(|epochs| epochs / 10.0) } else { None };
         Ok(Used {
             cpu_percent: 100.0 * (now.busy - self.busy) as f64 / (now.ticks - self.ticks).max(1) as f64,
             link_mb_per_s: (now.sent_bytes - self.sent_bytes) as f64 / 1e6 / seconds,
@@ -58,11 +59,10 @@ impl Meter {
     }
 }
 
-/// Epochs of the guest per second, if it is in lockstep.
-fn epochs_per_s(stage: &Stage) -> Result<Option<f64>> {
+/// A figure of the guest's last epochs, by its name in `vm show`, if it is in lockstep.
+pub(super) fn cost(stage: &Stage, figure: &str) -> Result<Option<f64>> {
     let vm: serde_json::Value = serde_json::from_str(&stage.pollux(&["vm", "show", NAME])?)?;
-    let epochs = vm["secondary"]["cost"]["epochs_per_10_s"].as_f64();
-    Ok(epochs.filter(|epochs| *epochs > 0.0).map(|epochs| epochs / 10.0))
+    Ok(vm["secondary"]["cost"][figure].as_f64().filter(|figure| *figure > 0.0))
 }
 
 /// Busy ticks, and all, of the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
