@@ -8,6 +8,9 @@
 //!
 //! If QEMU does not report the addresses of the blocks (before 8.0), or its memory cannot be read, each checkpoint is a
 //! whole state.
+//!
+//! The guest would stand still while QEMU reads the commands, so all three are sent ahead ([`crate::Qmp::expect`]): `stop`
+//! and the save while it runs, `cont` during the save. A monitor reads one command at a time, so the save has its own.
 
 use std::{
     fs::File,
@@ -38,6 +41,8 @@ pub(crate) struct Checkpoints {
     /// QEMU writes the devices there. `None`: it did not have to yet.
     file: Option<SharedFile>,
     way: Way,
+    /// The guest was stopped for a checkpoint, so its next stop will probably be for another.
+    goes_on: bool,
 }
 
 /// The way in which a machine saves its next checkpoint.
@@ -82,15 +87,14 @@ struct SharedFile {
 }
 
 impl Machine {
-    /// Pauses the guest like [`stop`](Self::stop), for a [`checkpoint`](Self::checkpoint) that follows. QEMU needs some
-    /// microseconds for each byte of a command, so the command to save is sent at once: QEMU reads it while it carries
-    /// out `stop`.
+    /// Pauses the guest like [`stop`](Self::stop), and has QEMU begin with a [`checkpoint`](Self::checkpoint) that
+    /// follows.
     ///
     /// # Errors
     /// See [`stop`](Self::stop).
     pub async fn stop_to_save(&self) -> Result<(), QmpError> {
         let mut checkpoints = self.checkpoints.lock().await;
-        let Checkpoints { file: Some(file), way: Way::Devices(_) } = &mut *checkpoints else {
+        let Checkpoints { file: Some(file), way: Way::Devices(_), goes_on } = &mut *checkpoints else {
             return self.stop().await;
         };
         if file.is_ready().await.is_err() {
@@ -98,13 +102,26 @@ impl Machine {
             checkpoints.file = None;
             return self.stop().await;
         }
-        if self.unsettled.load(Ordering::Relaxed) {
-            return self.stop().await;
+        // Monitors have no order among them, and QEMU lets a guest go on after a save that came first.
+        self.stop().await?;
+        if !self.unsettled.load(Ordering::Relaxed) {
+            // If this fails, `checkpoint` sends the command.
+            file.asked = self.saves.begin(SAVE_DEVICES, file.order(), None).ok();
+            self.qmp().expect("cont", json!({}));
+            *goes_on = true;
         }
-        let stopping = self.patiently_begin("stop").await?;
-        // If this fails, `checkpoint` sends the command.
-        file.asked = self.qmp().begin(SAVE_DEVICES, file.order(), None).ok();
-        self.patiently_wait(stopping).await.map(drop)
+        Ok(())
+    }
+
+    /// Sends the commands of the next checkpoint ahead, if the guest goes on after one.
+    pub(crate) fn expect_checkpoint(&self) {
+        let Ok(mut checkpoints) = self.checkpoints.try_lock() else { return };
+        if std::mem::take(&mut checkpoints.goes_on)
+            && let Some(file) = &checkpoints.file
+        {
+            self.qmp().expect("stop", json!({}));
+            self.saves.expect(SAVE_DEVICES, file.order());
+        }
     }
 
     /// Saves the device state of a stopped machine like [`save_state`](Self::save_state); repeated saves take half the
@@ -114,7 +131,7 @@ impl Machine {
     /// See [`SaveError`]; the machine remains as it was.
     pub async fn checkpoint(&self) -> Result<Bytes, SaveError> {
         let mut checkpoints = self.checkpoints.lock().await;
-        let Checkpoints { file, way } = &mut *checkpoints;
+        let Checkpoints { file, way, .. } = &mut *checkpoints;
         // Take it out: after a cancelled save the next one starts from [`Way::New`].
         match std::mem::take(way) {
             Way::New => {}
@@ -190,7 +207,7 @@ impl Machine {
         if into.asked.is_none() {
             self.settle().await.map_err(io::Error::other)?;
             into.place.seek(SeekFrom::Start(0))?;
-            into.asked = Some(self.qmp().begin(SAVE_DEVICES, into.order(), None).map_err(io::Error::other)?);
+            into.asked = Some(self.saves.begin(SAVE_DEVICES, into.order(), None).map_err(io::Error::other)?);
         }
         into.answered().await?;
         let length = usize::try_from(into.place.stream_position()?).unwrap_or(usize::MAX);

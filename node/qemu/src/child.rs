@@ -145,9 +145,16 @@ pub(crate) struct Spawned {
     pub(crate) name: String,
     pub(crate) process: Process,
     pub(crate) stderr: ChildStderr,
-    pub(crate) qmp: UnixStream,
-    pub(crate) serial: UnixStream,
+    pub(crate) sockets: Sockets,
     pub(crate) uffd: Result<OwnedFd, TrackingRefused>,
+}
+
+/// Our ends of its two monitors and of its serial port.
+#[derive(Debug)]
+pub(crate) struct Sockets {
+    pub(crate) qmp: UnixStream,
+    pub(crate) saves: UnixStream,
+    pub(crate) serial: UnixStream,
 }
 
 /// A running QEMU. Dropping it kills the process.
@@ -157,15 +164,14 @@ pub struct Child {
     pid: i32,
     pidfd: Arc<OwnedFd>,
     exit: watch::Receiver<Option<Exit>>,
-    pub(crate) qmp: Option<UnixStream>,
-    pub(crate) serial: Option<UnixStream>,
+    pub(crate) sockets: Option<Sockets>,
     tracking: Option<Result<Tracking, TrackingRefused>>,
 }
 
 impl Child {
     /// Begins to watch a new process; its tasks belong to `tasks` and end with it.
     pub(crate) fn watch(spawned: Spawned, tasks: &TaskTracker) -> std::io::Result<Self> {
-        let Spawned { name, process, stderr, qmp, serial, uffd } = spawned;
+        let Spawned { name, process, stderr, sockets, uffd } = spawned;
         let (pid, pidfd) = (process.pid, Arc::clone(&process.pidfd));
         let stderr = tokio::process::ChildStderr::from_std(stderr)?;
         let watched = sys::watch(pidfd.as_fd().try_clone_to_owned()?)?;
@@ -190,7 +196,7 @@ impl Child {
             };
             publish.send_replace(Some(Exit { status, stderr_tail }));
         });
-        Ok(Self { name, pid, pidfd, exit, qmp: Some(qmp), serial: Some(serial), tracking: Some(tracking) })
+        Ok(Self { name, pid, pidfd, exit, sockets: Some(sockets), tracking: Some(tracking) })
     }
 
     /// The VM's name.

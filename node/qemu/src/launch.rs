@@ -136,6 +136,8 @@ pub struct Launch {
 pub(crate) struct Inherited<'a> {
     pub(crate) memory: RawFd,
     pub(crate) qmp: RawFd,
+    /// A second monitor, for [checkpoints](crate::checkpoint).
+    pub(crate) saves: RawFd,
     pub(crate) serial: RawFd,
     pub(crate) boot: &'a OpenBoot,
 }
@@ -200,7 +202,7 @@ impl Launch {
 
     /// The arguments after the program's name.
     pub(crate) fn arguments(&self, inherited: &Inherited<'_>) -> Vec<OsString> {
-        let Inherited { memory, qmp, serial, boot } = inherited;
+        let Inherited { memory, qmp, saves, serial, boot } = inherited;
         let mut line = Line::default();
         line.flag("-nodefaults").flag("-no-user-config").flag("-no-shutdown").flag("-S");
         line.with("-name", format!("guest={}", self.name.replace(',', ",,")));
@@ -242,6 +244,7 @@ impl Launch {
             }
         }
         line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-mon", "chardev=qmp,mode=control");
+        line.with("-chardev", format!("socket,id=saves,fd={saves}")).with("-mon", "chardev=saves,mode=control");
         line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
         if let Some(agent) = &self.agent {
             use std::os::fd::AsRawFd;
@@ -371,7 +374,7 @@ mod tests {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let boot = Boot::Kernel { kernel: path.into(), initrd: None, append: "a b,c".to_owned() };
         let boot = OpenBoot::open(&boot, None).unwrap();
-        let arguments = launch.arguments(&Inherited { memory: 901, qmp: 902, serial: 903, boot: &boot });
+        let arguments = launch.arguments(&Inherited { memory: 901, qmp: 902, saves: 904, serial: 903, boot: &boot });
         let own = |number: RawFd| (format!("/proc/self/fd/{number}"), "/proc/self/fd/N");
         let arguments = arguments.into_iter().map(|argument| argument.into_string().unwrap());
         let own: Vec<_> = boot.descriptors().into_iter().map(own).collect();

@@ -23,8 +23,8 @@ use tokio::sync::{Mutex, Notify};
 use crate::{
     Child, Console, Event, Exit, Launch, Qmp, QmpError, SpawnError, Spawner, Tracking, TrackingRefused, VirtioOptions,
     checkpoint::Checkpoints,
+    child::Sockets,
     processors::Processors,
-    qmp::Pending,
     throttle::{Throttle, ThrottleError},
 };
 
@@ -167,6 +167,8 @@ pub enum MachineEvent {
 pub struct Machine {
     child: Child,
     qmp: Qmp,
+    /// A second monitor, which only saves devices.
+    pub(crate) saves: Qmp,
     console: Console,
     control_lost_told: AtomicBool,
     /// For virtio devices that come later.
@@ -190,12 +192,14 @@ impl Machine {
     pub async fn start(spawner: &Spawner, launch: Launch) -> Result<Self, StartError> {
         let (name, virtio) = (launch.name.clone(), launch.virtio);
         let mut child = spawner.spawn(launch).await?;
-        let (qmp, serial) = (child.qmp.take(), child.serial.take());
-        let (Some(qmp), Some(serial)) = (qmp, serial) else { unreachable!("a new child has both sockets") };
+        let Some(Sockets { qmp, saves, serial }) = child.sockets.take() else {
+            unreachable!("a new child has its sockets")
+        };
         let console = Console::drain(serial, spawner.tasks())
             .map_err(|source| StartError::Sockets { name: name.clone(), source })?;
         let ready = async {
-            let qmp = Qmp::connect(qmp, spawner.tasks()).await?;
+            let tasks = spawner.tasks();
+            let (qmp, saves) = tokio::try_join!(Qmp::connect(qmp, tasks), Qmp::connect(saves, tasks))?;
             let on = |capability: &str| json!({ "capability": capability, "state": true });
             let capabilities = json!({ "capabilities": [on("x-ignore-shared"), on("events")] });
             qmp.execute("migrate-set-capabilities", capabilities, REPLY_DEADLINE).await?;
@@ -205,10 +209,10 @@ impl Machine {
                 "announce-rounds": ANNOUNCE_ROUNDS,
             });
             qmp.execute("migrate-set-parameters", parameters, REPLY_DEADLINE).await?;
-            Ok(qmp)
+            Ok((qmp, saves))
         };
-        let qmp = match ready.await {
-            Ok(qmp) => qmp,
+        let (qmp, saves) = match ready.await {
+            Ok(monitors) => monitors,
             // The connection ends just before the process does, and the exit status gives the reason.
             Err(source @ QmpError::Closed { .. }) => {
                 return Err(match tokio::time::timeout(REPLY_DEADLINE, child.exited()).await {
@@ -221,6 +225,7 @@ impl Machine {
         Ok(Self {
             child,
             qmp,
+            saves,
             console,
             control_lost_told: false.into(),
             virtio,
@@ -288,8 +293,10 @@ impl Machine {
                 settled => break settled?,
             }
         }
+        self.patient("cont").await?;
+        self.expect_checkpoint();
         // QEMU tells the event before it answers.
-        self.patient("cont").await.map(|_| self.qmp.stood())
+        Ok(self.qmp.stood())
     }
 
     /// Presses the guest's power button. The guest decides what follows.
@@ -414,20 +421,12 @@ impl Machine {
 
     /// Sends a command once and waits for its reply without a deadline.
     async fn patient(&self, command: &'static str) -> Result<Value, QmpError> {
-        let pending = self.patiently_begin(command).await?;
-        self.patiently_wait(pending).await
-    }
-
-    pub(crate) async fn patiently_begin(&self, command: &'static str) -> Result<Pending, QmpError> {
-        loop {
+        let mut pending = loop {
             match self.qmp.begin(command, json!({}), None) {
                 Err(QmpError::Busy { .. }) => tokio::time::sleep(BUSY_PAUSE).await,
-                begun => return begun,
+                begun => break begun?,
             }
-        }
-    }
-
-    pub(crate) async fn patiently_wait(&self, mut pending: Pending) -> Result<Value, QmpError> {
+        };
         loop {
             match pending.wait(REPLY_DEADLINE).await {
                 Err(slow @ QmpError::Slow { .. }) => tracing::warn!(vm = self.name(), %slow),

@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     Accelerator, Child, Identity, Launch, TrackingRefused, TrackingWish,
     boot::OpenBoot,
-    child::Spawned,
+    child::{Sockets, Spawned},
     execute::{Executing, Execution, execute},
     launch::Inherited,
 };
@@ -188,6 +188,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
         source,
     })?;
     let (qmp, qmp_theirs) = UnixStream::pair().map_err(failed("make its control socket"))?;
+    let (saves, saves_theirs) = UnixStream::pair().map_err(failed("make its second control socket"))?;
     let (serial, serial_theirs) = UnixStream::pair().map_err(failed("make its serial port"))?;
     let cgroup = launch.cgroup.as_ref().map(|procs| {
         rustix::fs::open(procs, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
@@ -197,11 +198,12 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     let inherited = Inherited {
         memory: launch.memory.as_raw_fd(),
         qmp: qmp_theirs.as_raw_fd(),
+        saves: saves_theirs.as_raw_fd(),
         serial: serial_theirs.as_raw_fd(),
         boot: &boot,
     };
     let arguments: Vec<OsString> = launch.arguments(&inherited);
-    let mut descriptors = vec![inherited.memory, inherited.qmp, inherited.serial];
+    let mut descriptors = vec![inherited.memory, inherited.qmp, inherited.saves, inherited.serial];
     descriptors.extend(boot.descriptors());
     descriptors.extend(launch.nics.iter().map(|nic| nic.socket.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
@@ -222,7 +224,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
         wish: launch.tracking,
     };
     let Executing { process, stderr, uffd } = execute(order)?;
-    Ok(Spawned { name, process, stderr, qmp, serial, uffd })
+    Ok(Spawned { name, process, stderr, sockets: Sockets { qmp, saves, serial }, uffd })
 }
 
 /// The process name of the test of tracking.

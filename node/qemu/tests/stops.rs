@@ -30,6 +30,27 @@ async fn stopped(machine: &Machine) -> Status {
     machine.status().await.unwrap()
 }
 
+#[tokio::test]
+async fn a_command_that_is_sent_ahead_does_nothing_until_it_is_given() {
+    let (world, memory) = (World::new(), memory());
+    let machine = world.start("castor", &memory, Disguise::Sector, Role::Fresh).await;
+
+    // Each question withdraws it.
+    for _ in 0..100 {
+        machine.qmp().expect("cont", json!({}));
+        assert_eq!(machine.status().await.unwrap(), Status::Paused("prelaunch".to_owned()));
+    }
+    machine.qmp().expect("stop", json!({}));
+    machine.qmp().expect("cont", json!({}));
+    machine.cont().await.unwrap();
+    machine.qmp().expect("stop", json!({}));
+    counts_on(&machine, 5).await;
+    machine.stop().await.unwrap();
+
+    assert_eq!(machine.status().await.unwrap(), Status::Paused("paused".to_owned()));
+    assert_eq!(machine.qmp().late_replies(), 0);
+}
+
 /// For ever: reads a sector of the second disk, and prints `r` when it has it or `e` when it cannot be had.
 ///
 /// ```text

@@ -3,8 +3,12 @@
 //! Two tasks own the socket and end with it. One writes commands in order, with a descriptor if one belongs to them.
 //! The other reads replies, which it gives to the caller of that command, and events, which it puts into a bounded
 //! queue ([`events`]). A late reply is no error of QEMU's: the command stays outstanding until its reply comes.
+//!
+//! QEMU reads commands byte by byte, and needs some microseconds for each. A command that must take effect at once is
+//! therefore sent ahead, all but its end ([`Qmp::expect`]).
 
 mod events;
+mod outbox;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -21,14 +25,20 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
 pub use events::Event;
 pub(crate) use events::{EventQueue, MigrationRun};
+use outbox::Outbox;
 
 /// Maximum number of commands without a reply.
 const OUTSTANDING_MAX: usize = 64;
+
+/// The end of a command.
+const END: &[u8] = b"}\n";
+/// Another end, with a member that no command has: QEMU refuses that command, and does nothing.
+const WITHDRAWN: &[u8] = b",\"withdrawn\":1}\n";
 
 /// Time for the greeting, which includes the initialisation of the machine.
 const GREETING_DEADLINE: Duration = Duration::from_secs(60);
@@ -75,7 +85,8 @@ type Outcome = Result<Value, (String, String)>;
 #[derive(Debug)]
 struct Waiting {
     command: &'static str,
-    reply: oneshot::Sender<Outcome>,
+    /// `None`: it was withdrawn.
+    reply: Option<oneshot::Sender<Outcome>>,
 }
 
 #[derive(Debug)]
@@ -85,18 +96,28 @@ struct Shared {
     late: AtomicU64,
 }
 
-struct Outgoing {
-    line: Vec<u8>,
-    descriptor: Option<OwnedFd>,
+/// A command that lacks only its end.
+#[derive(Debug)]
+struct Ahead {
+    id: u64,
+    command: &'static str,
+    arguments: Value,
+}
+
+/// The sending side. Locked before the table of outstanding commands.
+#[derive(Debug)]
+struct Sending {
+    outbox: Outbox,
+    last_id: u64,
+    ahead: Option<Ahead>,
 }
 
 /// A connection to a QEMU whose capabilities are negotiated.
 #[derive(Debug)]
 pub struct Qmp {
     shared: Arc<Shared>,
-    outbox: mpsc::Sender<Outgoing>,
+    sending: Mutex<Sending>,
     closed: watch::Receiver<Option<String>>,
-    next: AtomicU64,
 }
 
 /// An outstanding command. Dropping it does not cancel the command.
@@ -140,7 +161,6 @@ impl Qmp {
             |error: std::io::Error| QmpError::Closed { command: GREETING.to_owned(), reason: error.to_string() };
         socket.set_nonblocking(true).map_err(broken)?;
         let socket = Arc::new(tokio::net::UnixStream::from_std(socket).map_err(broken)?);
-        let (outbox, outgoing) = mpsc::channel(OUTSTANDING_MAX);
         let (closing, closed_why) = watch::channel(None);
         let (greeted, greeting) = oneshot::channel();
         let shared =
@@ -148,8 +168,9 @@ impl Qmp {
 
         let reader = wire::Reader::new(Arc::clone(&socket));
         tasks.spawn(read(reader, Arc::clone(&shared), greeted, closing));
-        tasks.spawn(write(socket, outgoing, closed_why.clone()));
-        let qmp = Self { shared, outbox, closed: closed_why, next: AtomicU64::new(1) };
+        // A command is sent in two parts at most, and one more may be ahead.
+        let outbox = Outbox::start(socket, 2 * (OUTSTANDING_MAX + 1), closed_why.clone(), tasks);
+        let qmp = Self { shared, sending: Mutex::new(Sending { outbox, last_id: 0, ahead: None }), closed: closed_why };
         match tokio::time::timeout(GREETING_DEADLINE, greeting).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(closed(GREETING.to_owned(), &qmp.closed)),
@@ -183,32 +204,58 @@ impl Qmp {
         arguments: Value,
         descriptor: Option<OwnedFd>,
     ) -> Result<Pending, QmpError> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut request = json!({ "execute": command, "id": id });
-        // QEMU reads commands byte by byte and needs some microseconds for each, so omit empty arguments.
-        if arguments.as_object().is_none_or(|arguments| !arguments.is_empty()) {
-            request["arguments"] = arguments;
+        let mut sending = self.sending.lock().expect("no holder panics");
+        if self.is_busy() {
+            return Err(QmpError::Busy { command: command.to_owned() });
         }
-        let mut line = request.to_string().into_bytes();
-        line.push(b'\n');
+        let is_ahead = descriptor.is_none() && sending.has_ahead(command, &arguments);
+        let (id, mut rest) = match sending.ahead.take_if(|_| is_ahead) {
+            Some(ahead) => (ahead.id, Vec::new()),
+            None => {
+                self.withdraw(&mut sending);
+                sending.beginning(command, &arguments)
+            }
+        };
+        rest.extend(END);
         let (reply, receiver) = oneshot::channel();
-        {
-            // Register and send under one lock, so that commands keep their order and the reader finds the entry.
-            let mut waiting = self.shared.waiting.lock().expect("no holder panics");
-            if waiting.len() >= OUTSTANDING_MAX {
-                return Err(QmpError::Busy { command: command.to_owned() });
-            }
-            match self.outbox.try_send(Outgoing { line, descriptor }) {
-                Ok(()) => {}
-                Err(mpsc::error::TrySendError::Full(_)) => return Err(QmpError::Busy { command: command.to_owned() }),
-                Err(mpsc::error::TrySendError::Closed(_)) => return Err(closed(command.to_owned(), &self.closed)),
-            }
-            // The reader clears the table once, when it ends. A later entry would wait for ever.
-            if self.closed.borrow().is_none() {
-                waiting.insert(id, Waiting { command, reply });
-            }
+        self.await_reply(id, Waiting { command, reply: Some(reply) });
+        if !sending.outbox.send(rest, descriptor) {
+            return Err(closed(command.to_owned(), &self.closed));
         }
         Ok(Pending { command, reply: receiver, closed: self.closed.clone() })
+    }
+
+    /// Sends all but the end of a command that is likely to be the next one. It has no effect until [`Self::begin`] is
+    /// called for it, and none at all if another command comes first.
+    pub fn expect(&self, command: &'static str, arguments: Value) {
+        let mut sending = self.sending.lock().expect("no holder panics");
+        if sending.has_ahead(command, &arguments) || self.is_busy() {
+            return;
+        }
+        self.withdraw(&mut sending);
+        let (id, beginning) = sending.beginning(command, &arguments);
+        sending.ahead = sending.outbox.send(beginning, None).then_some(Ahead { id, command, arguments });
+    }
+
+    fn is_busy(&self) -> bool {
+        self.shared.waiting.lock().expect("no holder panics").len() >= OUTSTANDING_MAX
+    }
+
+    /// Has QEMU refuse the command that was sent ahead, if there is one.
+    fn withdraw(&self, sending: &mut Sending) {
+        let Some(Ahead { id, command, .. }) = sending.ahead.take() else { return };
+        self.await_reply(id, Waiting { command, reply: None });
+        // If the connection has ended, the next command finds that out.
+        let _ = sending.outbox.send(WITHDRAWN.to_vec(), None);
+    }
+
+    /// Call this before the end of a command is sent, so that the reader finds the entry.
+    fn await_reply(&self, id: u64, entry: Waiting) {
+        let mut waiting = self.shared.waiting.lock().expect("no holder panics");
+        // The reader clears the table once, when it ends. A later entry would wait for ever.
+        if self.closed.borrow().is_none() {
+            waiting.insert(id, entry);
+        }
     }
 
     /// Returns the next event, or `None` after the last one if the connection has ended. One consumer at a time: each
@@ -251,25 +298,23 @@ impl Qmp {
     }
 }
 
-/// Writes commands to the socket; ends when the [`Qmp`] is dropped or the reading task has ended.
-async fn write(
-    socket: Arc<tokio::net::UnixStream>,
-    mut outgoing: mpsc::Receiver<Outgoing>,
-    mut closed: watch::Receiver<Option<String>>,
-) {
-    loop {
-        let next = tokio::select! {
-            next = outgoing.recv() => next,
-            _ = closed.wait_for(Option::is_some) => None,
-        };
-        let Some(Outgoing { line, descriptor }) = next else { break };
-        if let Err(error) = wire::send(&socket, &line, descriptor).await {
-            tracing::debug!(%error, "QMP: cannot send a command");
-            break;
-        }
+impl Sending {
+    fn has_ahead(&self, command: &str, arguments: &Value) -> bool {
+        self.ahead.as_ref().is_some_and(|ahead| ahead.command == command && ahead.arguments == *arguments)
     }
-    // Shut both directions down, so that QEMU sees the end and the reading task ends too.
-    let _ = rustix::net::shutdown(&*socket, rustix::net::Shutdown::Both);
+
+    /// The id of a new command, and its text without the [`END`].
+    fn beginning(&mut self, command: &str, arguments: &Value) -> (u64, Vec<u8>) {
+        self.last_id += 1;
+        let mut request = json!({ "execute": command, "id": self.last_id });
+        // Each byte takes time.
+        if arguments.as_object().is_none_or(|arguments| !arguments.is_empty()) {
+            request["arguments"] = arguments.clone();
+        }
+        let mut text = request.to_string().into_bytes();
+        text.pop();
+        (self.last_id, text)
+    }
 }
 
 /// Reads replies and events from the socket; ends when it closes, or when QEMU sends something that is not QMP.
@@ -295,7 +340,7 @@ async fn read(
                 let Some(Waiting { command, reply }) = waiting else {
                     break format!("QEMU answered command {id}, which was never sent");
                 };
-                if let Err(outcome) = reply.send(outcome) {
+                if let Some(Err(outcome)) = reply.map(|reply| reply.send(outcome)) {
                     shared.late.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(command, ?outcome, "QMP: a late reply");
                 }
