@@ -55,6 +55,8 @@ pub const CHAOS_SINCE: u32 = 5;
 pub const IN_VAIN_SINCE: u32 = 5;
 /// The level from which the log knows how long failovers took.
 pub const FAILOVERS_SINCE: u32 = 5;
+/// The level from which network cards make checksums and segments: an older daemon could not load such a guest.
+pub const OFFLOADS_SINCE: u32 = 5;
 
 impl Command {
     /// The cluster level that this entry needs.

@@ -681,7 +681,8 @@ impl Actor {
         }
         self.machine += 1;
         let (events, reports) = worker::reports();
-        let order = Order { vm: self.vm, spec, generation, from, events };
+        let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::level::OFFLOADS_SINCE;
+        let order = Order { vm: self.vm, spec, generation, from, offloads, events };
         let (number, as_of) = (self.machine, self.core.view().index);
         self.worker.queue(Job::Launch { number, as_of, order: Box::new(order), reports }).await;
     }

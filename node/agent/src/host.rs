@@ -90,6 +90,8 @@ pub struct Order {
     pub generation: Generation,
     /// The initial state of the guest.
     pub from: Origin,
+    /// Its network cards offer to make checksums and segments. It can then move only to nodes whose cards do.
+    pub offloads: bool,
     /// The receiver of its events.
     pub events: mpsc::Sender<GuestEvent>,
 }

@@ -63,6 +63,8 @@ struct Maker {
     spawner: Spawner,
     binary: PathBuf,
     accelerator: Accelerator,
+    /// See [`VirtioOptions::without_ioeventfd`].
+    without_ioeventfd: bool,
     users: Users,
     /// The error is the reason why there are none, in words.
     groups: Result<Groups, String>,
@@ -104,10 +106,17 @@ impl QemuHost {
     /// Starts the thread that spawns every QEMU. If the daemon is root, the QEMU of each VM runs as a user of its own
     /// from `users`. Each has a control group of its own in the one called `group`; processes that an earlier
     /// incarnation left there are ended. The UEFI firmware comes from the directory `firmware`, if it exists.
+    /// Virtio devices have an `ioeventfd` or not; by default only under KVM, where a vCPU without it has to leave the kernel.
     ///
     /// # Errors
     /// If the thread cannot be started.
-    pub fn start(binary: PathBuf, firmware: &Path, users: Users, group: &str) -> std::io::Result<Self> {
+    pub fn start(
+        binary: PathBuf,
+        firmware: &Path,
+        users: Users,
+        group: &str,
+        ioeventfd: Option<bool>,
+    ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
         let groups = Groups::open(group).map_err(|error| in_words(&error));
         let uefi = Uefi::read(firmware).map_err(|error| {
@@ -117,6 +126,7 @@ impl QemuHost {
             spawner: Spawner::start()?,
             binary,
             accelerator,
+            without_ioeventfd: !ioeventfd.unwrap_or(accelerator == Accelerator::Kvm),
             users,
             groups,
             uefi,
@@ -235,7 +245,7 @@ impl Maker {
         let spec = &order.spec;
         let mut nics = Vec::new();
         for nic in spec.nic_places() {
-            let (port, card) = self.card(order.vm, order.generation, nic).await?;
+            let (port, card) = self.card(order.vm, order.generation, nic, order.offloads).await?;
             ports.push(port);
             nics.push(card);
         }
@@ -288,7 +298,7 @@ impl Maker {
             ports: spec.ports.is_some(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             watchdog: !spec.watchdog.is_none(),
-            virtio: self.virtio_options().await,
+            virtio: VirtioOptions { without_ioeventfd: self.without_ioeventfd, ..self.virtio_options().await },
             nics,
             disks: sockets.disks,
             agent: qemus,

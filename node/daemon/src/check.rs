@@ -29,7 +29,7 @@ const PROGRAMS: [(&str, &str, CheckState, &str); 4] = [
 /// If the host cannot be checked at all.
 pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckView>> {
     let group = format!("pollux-check-{}", std::process::id());
-    let host = QemuHost::start(qemu.to_owned(), firmware, Users::default(), &group)?;
+    let host = QemuHost::start(qemu.to_owned(), firmware, Users::default(), &group, None)?;
     let facts = facts::gather(&host, false).await;
     let uefi = host.uefi().map(str::to_owned).map_err(str::to_owned);
     host.close();

@@ -13,7 +13,7 @@ pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
         Vec::new()
     });
     let mut facts = Facts { bridges, ..of_any() };
-    if let Err(error) = pollux_net::Fence::preflight().await {
+    if let Err(error) = can_have_cards().await {
         tracing::warn!(%error, "VMs with network cards cannot run here");
         facts = facts.with_lack(FENCE, &format!("VMs with network cards cannot run here: {error}"));
     }
@@ -21,6 +21,12 @@ pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
     let mtus: Vec<(String, u32)> = facts.bridges.iter().filter_map(carried).collect();
     let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
     host.examine(facts.with_authority(authority).with_level(LEVEL)).await
+}
+
+/// Tries the kernel's fence and a wire, without a trace. The error is for people.
+async fn can_have_cards() -> Result<(), String> {
+    pollux_net::Fence::preflight().await.map_err(|error| error.to_string())?;
+    pollux_net::Wire::open(true).await.map(drop).map_err(|error| pollux_wire::fault::in_words(&error))
 }
 
 /// The facts about a witness. Nothing that guests need matters there.

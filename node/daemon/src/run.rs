@@ -70,6 +70,8 @@ pub struct RunConfig {
     pub metrics: Option<SocketAddr>,
     /// The users that VMs run as.
     pub users: Users,
+    /// Virtio devices are notified by an eventfd, or not; `None`: as suits the host.
+    pub ioeventfd: Option<bool>,
     /// The control group that contains those of the VMs; each daemon needs its own. `None`: one named after the cluster
     /// and the node.
     pub cgroup: Option<String>,
@@ -92,8 +94,10 @@ pub async fn run(config: RunConfig) -> Result<(), RunError> {
     abort_on_panic();
     let told = Told::listen()?;
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
-    let machines =
-        move |group: &str| Ok(Arc::new(QemuHost::start(qemu, &firmware, users, group)?) as Arc<dyn Platform>);
+    let ioeventfd = config.ioeventfd;
+    let machines = move |group: &str| {
+        Ok(Arc::new(QemuHost::start(qemu, &firmware, users, group, ioeventfd)?) as Arc<dyn Platform>)
+    };
     Box::pin(run_with(config, told, machines)).await
 }
 

@@ -5,12 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::gate::Refusal;
 
-/// A port's figures since it started; they only ever grow. "Out" is from the guest to the bridge.
+/// A port's figures since it started; they only ever grow. "Out" is from the guest to the bridge. Segments
+/// that pass as one count as one frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// Frames of the guest that were written to the TAP.
     pub frames_out: u64,
-    /// Their bytes, without the length prefix.
+    /// Their bytes, without offload headers.
     pub bytes_out: u64,
     /// Frames of the guest refused because the gate was closed.
     pub refused_closed: u64,
@@ -18,20 +19,20 @@ pub struct Counters {
     pub refused_stale: u64,
     /// Frames of the guest refused because their generation is not committed yet.
     pub refused_ahead: u64,
-    /// Frames of the guest too short to have an Ethernet header.
+    /// Frames of the guest too short to have an Ethernet header, or with segments of an unknown kind.
     pub malformed_out: u64,
     /// Frames of the guest larger than its card carries.
     pub oversize_out: u64,
     /// Frames of the guest that passed the gate and that the kernel would not take (its queue was full, or the interface
-    /// was down), or that found no room among those that wait for a second node.
+    /// was down), or that found no room on the wire or among those that wait for a second node.
     pub lost_out: u64,
-    /// Frames from the bridge accepted for the guest: written to QEMU's socket, or next to be.
+    /// Frames from the bridge that were handed to QEMU.
     pub frames_in: u64,
-    /// Their bytes, without the length prefix.
+    /// Their bytes, without offload headers.
     pub bytes_in: u64,
     /// Frames from the bridge dropped because the gate was closed.
     pub dropped_in_closed: u64,
-    /// Frames from the bridge that the kernel dropped because the guest did not read, the queue towards it was full, and so was the
+    /// Frames from the bridge that the kernel dropped because the guest did not read, the wire was full, and so was the
     /// TAP's. The kernel's own count: it is looked at when the figures are asked for.
     pub dropped_in_full: u64,
     /// Announcements written to the TAP.

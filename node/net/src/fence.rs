@@ -174,7 +174,7 @@ impl Fence {
     /// See [`FenceError`]: no VM with a network card can run here.
     pub async fn preflight() -> Result<(), FenceError> {
         let name = format!("pxf{}", std::process::id());
-        let made = sys::make_tap(&name);
+        let made = sys::make_tap(&name, false);
         let tap = made.map_err(|source| FenceError::Kernel { tap: name.clone(), what: "making a TAP", source })?;
         let fence = Self::on(&name, Duration::from_secs(1), suspended).await?;
         fence.note(1)?;

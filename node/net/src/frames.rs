@@ -1,152 +1,115 @@
-//! Frames on QEMU's stream netdev: each is preceded by its length, 4 bytes, big-endian. Pure: bytes in, frames out.
+//! Frames as they pass a port: each behind the offload header of virtio-net. Pure.
 //!
-//! [`FrameReader`] splits QEMU's data into frames, many per read. [`FrameQueue`] holds frames for QEMU, ready to be
-//! written in one call, up to a limit: if a guest does not read, further frames stay in the TAP and do not use the
-//! daemon's memory.
+//! ```text
+//!   0  flags: 1 = the checksum is still to be made    4  size of a segment's payload
+//!   1  kind of segments; 0: it is one frame           6  start of the checksummed part
+//!   2  length of the headers of a segment             8  place of the checksum in that
+//! ```
+//! Numbers have the host's byte order. So a guest hands over up to 64 KiB of a TCP stream at once, and the last interface
+//! on their way cuts them into frames and makes the checksums.
 
-/// The largest frame of any network card, in bytes: 64 KiB of payload and the Ethernet header, rounded up.
-pub const FRAME_BYTES_MAX: usize = 65_550;
+/// Length of the offload header, in bytes.
+pub const OFFLOAD_BYTES: usize = 10;
+/// The largest frame of any network card, in bytes: 64 KiB of payload and the Ethernet header with two VLAN tags.
+pub const FRAME_BYTES_MAX: usize = 65_558;
 /// Minimum size of a frame, in bytes: the Ethernet header.
 pub const FRAME_BYTES_MIN: usize = 14;
+/// Length of a VLAN tag, in bytes.
+pub(crate) const TAG_BYTES: usize = 4;
 
-/// The length in front of each frame, in bytes.
-const PREFIX_BYTES: usize = 4;
-/// Maximum size of one read from QEMU, in bytes: some 170 full Ethernet frames.
-pub(crate) const READ_BYTES_MAX: usize = 256 * 1024;
-/// Maximum size of the queue for a guest that does not read, in bytes, besides the socket's own buffer.
-pub(crate) const QUEUE_BYTES_MAX: usize = 512 * 1024;
+const NEEDS_CHECKSUM: u8 = 1;
+const SEGMENTS_AT: usize = 1;
+const HEADERS_AT: usize = 2;
+const SEGMENT_AT: usize = 4;
+const CHECKSUMMED_AT: usize = 6;
+/// A tag follows the two addresses.
+const TAG_AT: usize = OFFLOAD_BYTES + 12;
 
-const _: () = assert!(READ_BYTES_MAX >= PREFIX_BYTES + FRAME_BYTES_MAX, "the largest frame must fit the read buffer");
-const _: () = assert!(QUEUE_BYTES_MAX >= PREFIX_BYTES + FRAME_BYTES_MAX, "the largest frame must fit the queue");
-const _: () = assert!(FRAME_BYTES_MAX <= u32::MAX as usize, "a length fits its prefix");
-
-/// The next in a stream of frames.
+/// The reason why a card does not carry a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cut<'a> {
-    /// A whole frame.
-    Frame(&'a [u8]),
-    /// One that is larger than its card carries. QEMU passes on whatever a guest hands to its card, up to 69,632 bytes; the reader
-    /// skips it.
+pub(crate) enum Misfit {
+    /// It has no Ethernet header.
+    Short,
+    /// It is too large, or its segments are. QEMU passes on whatever a guest hands to its card, up to 69,632 bytes.
     Oversize,
 }
 
-/// Cuts a byte stream into frames.
-pub(crate) struct FrameReader {
-    buffer: Box<[u8]>,
-    start: usize,
-    end: usize,
-    /// The largest frame that is let through, in bytes.
-    largest: usize,
-    /// Bytes still to come of a frame that is skipped.
-    skipping: usize,
+/// A frame with a header that asks for nothing.
+pub(crate) fn plain(frame: &[u8]) -> Vec<u8> {
+    [&[0; OFFLOAD_BYTES], frame].concat()
 }
 
-impl FrameReader {
-    /// For a card whose frames have at most `largest` bytes.
-    pub(crate) fn new(largest: usize) -> Self {
-        assert!(largest <= FRAME_BYTES_MAX, "frames of {largest} bytes do not fit the read buffer");
-        Self { buffer: vec![0; READ_BYTES_MAX].into_boxed_slice(), start: 0, end: 0, largest, skipping: 0 }
-    }
+/// The frame without its offload header.
+pub(crate) fn ethernet(frame: &[u8]) -> &[u8] {
+    frame.get(OFFLOAD_BYTES..).unwrap_or_default()
+}
 
-    /// The space for the next bytes; never empty after `next` has returned `None`.
-    pub(crate) fn space(&mut self) -> &mut [u8] {
-        if self.start > 0 {
-            self.buffer.copy_within(self.start..self.end, 0);
-            self.end -= self.start;
-            self.start = 0;
-        }
-        &mut self.buffer[self.end..]
+/// Checks a frame for a card whose frames on a wire have at most `largest` bytes.
+pub(crate) fn fits(frame: &[u8], largest: usize) -> Result<(), Misfit> {
+    let bytes = ethernet(frame).len();
+    if bytes < FRAME_BYTES_MIN {
+        return Err(Misfit::Short);
     }
+    let on_a_wire =
+        if frame[SEGMENTS_AT] == 0 { bytes } else { FRAME_BYTES_MIN + usize::from(number(frame, SEGMENT_AT)) };
+    if on_a_wire <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(Misfit::Oversize) }
+}
 
-    /// `count` bytes have been written to the space.
-    pub(crate) fn filled(&mut self, count: usize) {
-        self.end += count;
-        assert!(self.end <= self.buffer.len(), "more bytes were read than there was space for");
+/// Puts back the VLAN tag that the kernel has taken out of a frame. `spaced`: room for a tag, then the frame; afterwards
+/// all of it is the frame. One without both addresses stays as it is, and has no Ethernet header afterwards either.
+pub(crate) fn put_tag_back(spaced: &mut [u8], tag: [u8; TAG_BYTES]) {
+    if spaced.len() < TAG_AT + TAG_BYTES {
+        return;
     }
-
-    /// The next frame, or `None` until more bytes come.
-    pub(crate) fn next(&mut self) -> Option<Cut<'_>> {
-        let skipped = self.skipping.min(self.end - self.start);
-        self.start += skipped;
-        self.skipping -= skipped;
-        let (prefix, rest) = self.buffer[self.start..self.end].split_first_chunk::<PREFIX_BYTES>()?;
-        let bytes = usize::try_from(u32::from_be_bytes(*prefix)).unwrap_or(usize::MAX);
-        if bytes > self.largest {
-            self.start += PREFIX_BYTES;
-            self.skipping = bytes;
-            return Some(Cut::Oversize);
-        }
-        if rest.len() < bytes {
-            return None;
-        }
-        let from = self.start + PREFIX_BYTES;
-        self.start = from + bytes;
-        Some(Cut::Frame(&self.buffer[from..from + bytes]))
-    }
-
-    /// Bytes of a frame that has not come whole.
-    pub(crate) fn partial_bytes(&self) -> usize {
-        self.end - self.start
+    spaced.copy_within(TAG_BYTES..TAG_BYTES + TAG_AT, 0);
+    spaced[TAG_AT..][..TAG_BYTES].copy_from_slice(&tag);
+    let moved = [(HEADERS_AT, spaced[SEGMENTS_AT] != 0), (CHECKSUMMED_AT, spaced[0] & NEEDS_CHECKSUM != 0)];
+    for (at, _) in moved.into_iter().filter(|(_, counts)| *counts) {
+        let later = number(spaced, at).saturating_add(4);
+        spaced[at..at + 2].copy_from_slice(&later.to_ne_bytes());
     }
 }
 
-/// Frames on their way to QEMU, prefixed, in order, and never more than [`QUEUE_BYTES_MAX`].
-pub(crate) struct FrameQueue {
-    buffer: Box<[u8]>,
-    start: usize,
-    end: usize,
-}
-
-impl FrameQueue {
-    const ENTRY_BYTES_MAX: usize = PREFIX_BYTES + FRAME_BYTES_MAX;
-
-    pub(crate) fn new() -> Self {
-        Self { buffer: vec![0; QUEUE_BYTES_MAX].into_boxed_slice(), start: 0, end: 0 }
-    }
-
-    /// The largest frame would fit.
-    pub(crate) fn has_room(&self) -> bool {
-        self.buffer.len() - (self.end - self.start) >= Self::ENTRY_BYTES_MAX
-    }
-
-    /// Lets `fill` write one frame into a slice with room for the largest one, and queues it: `Ok(n)` is its length.
-    /// `None` if the queue is full; `fill` is not called then.
-    pub(crate) fn push_with<E>(
-        &mut self,
-        fill: impl FnOnce(&mut [u8]) -> Result<usize, E>,
-    ) -> Option<Result<usize, E>> {
-        if self.buffer.len() - self.end < Self::ENTRY_BYTES_MAX && self.has_room() {
-            self.buffer.copy_within(self.start..self.end, 0);
-            self.end -= self.start;
-            self.start = 0;
-        }
-        let entry = self.buffer[self.end..].first_chunk_mut::<{ Self::ENTRY_BYTES_MAX }>()?;
-        let (prefix, frame) = entry.split_at_mut(PREFIX_BYTES);
-        let filled = fill(frame);
-        if let Ok(bytes) = filled {
-            assert!(bytes <= FRAME_BYTES_MAX, "more bytes were put into the queue than there was space for");
-            let length = u32::try_from(bytes).expect("the largest frame's length fits its prefix");
-            prefix.copy_from_slice(&length.to_be_bytes());
-            self.end += PREFIX_BYTES + bytes;
-        }
-        Some(filled)
-    }
-
-    /// The bytes to write to QEMU's socket next.
-    pub(crate) fn waiting(&self) -> &[u8] {
-        &self.buffer[self.start..self.end]
-    }
-
-    /// `count` bytes of it have been written.
-    pub(crate) fn written(&mut self, count: usize) {
-        self.start += count;
-        assert!(self.start <= self.end, "more bytes were written than were waiting");
-        if self.start == self.end {
-            (self.start, self.end) = (0, 0);
-        }
-    }
+fn number(frame: &[u8], at: usize) -> u16 {
+    u16::from_ne_bytes([frame[at], frame[at + 1]])
 }
 
 #[cfg(test)]
-#[path = "frames_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+
+    /// A header for segments of TCP over IPv4 with this payload each, whose own headers begin at `tcp_at`.
+    fn segments(payload: u16, tcp_at: u16) -> Vec<u8> {
+        [
+            [NEEDS_CHECKSUM, 1],
+            (tcp_at + 20).to_ne_bytes(),
+            payload.to_ne_bytes(),
+            tcp_at.to_ne_bytes(),
+            16_u16.to_ne_bytes(),
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn a_frame_fits_if_it_or_each_of_its_segments_does() {
+        let of = |header: Vec<u8>, bytes| fits(&[header, vec![0; bytes]].concat(), 1_522);
+        assert_eq!(
+            [13, 14, 1_522, 1_523].map(|bytes| of(plain(&[]), bytes)),
+            [Err(Misfit::Short), Ok(()), Ok(()), Err(Misfit::Oversize)]
+        );
+        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX), Ok(()));
+        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(Misfit::Oversize));
+        assert_eq!(of(segments(8_960, 34), 20_000), Err(Misfit::Oversize));
+        assert_eq!(fits(&[], 1_522), Err(Misfit::Short));
+    }
+
+    #[test]
+    fn a_tag_goes_behind_the_addresses_and_moves_what_follows() {
+        let (addresses, tag, rest) = (vec![7; 12], [0x81, 0, 0, 42], vec![9; 100]);
+        for (before, after) in [(plain(&[]), plain(&[])), (segments(1_460, 34), segments(1_460, 38))] {
+            let mut spaced = [vec![0; TAG_BYTES], before, addresses.clone(), rest.clone()].concat();
+            put_tag_back(&mut spaced, tag);
+            assert_eq!(spaced, [after, addresses.clone(), tag.to_vec(), rest.clone()].concat());
+        }
+    }
+}

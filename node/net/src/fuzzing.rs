@@ -1,35 +1,17 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
-use crate::frames::{Cut, FRAME_BYTES_MAX, FrameReader};
+use crate::frames::{FRAME_BYTES_MAX, TAG_BYTES, ethernet, fits, put_tag_back};
 
-/// Reads `bytes` as a stream from QEMU, in pieces of `piece` bytes.
+/// Takes `bytes` for a frame of a guest, behind its offload header, from which the kernel has taken a VLAN tag.
 ///
 /// # Panics
-/// If the result differs from reading everything at once.
-pub fn frames(piece: usize, bytes: &[u8]) {
-    let mut expected = whole(bytes).into_iter();
-    let mut reader = FrameReader::new(FRAME_BYTES_MAX);
-    for part in bytes.chunks(piece) {
-        reader.space()[..part.len()].copy_from_slice(part);
-        reader.filled(part.len());
-        while let Some(cut) = reader.next() {
-            assert_eq!(Some(cut), expected.next());
-        }
-        assert!(!reader.space().is_empty(), "a reader that waits has room for what it waits for");
+/// If one that is let through is not the guest's frame with that tag.
+pub fn frames(bytes: &[u8]) {
+    let tag = [0x81, 0, 0, 7];
+    let mut spaced = [&[0; TAG_BYTES], bytes].concat();
+    put_tag_back(&mut spaced, tag);
+    if fits(&spaced, FRAME_BYTES_MAX).is_ok() {
+        let (addresses, rest) = ethernet(bytes).split_at(12);
+        assert_eq!(ethernet(&spaced), [addresses, &tag, rest].concat());
     }
-    assert_eq!(expected.next(), None);
-}
-
-fn whole(mut bytes: &[u8]) -> Vec<Cut<'_>> {
-    let mut found = Vec::new();
-    while let Some((length, rest)) = bytes.split_first_chunk() {
-        let length = u32::from_be_bytes(*length) as usize;
-        match rest.get(..length) {
-            _ if length > FRAME_BYTES_MAX => found.push(Cut::Oversize),
-            Some(frame) => found.push(Cut::Frame(frame)),
-            None => break,
-        }
-        bytes = rest.get(length..).unwrap_or_default();
-    }
-    found
 }

@@ -1,8 +1,8 @@
 //! The network part of a VM: its NICs' frames, from QEMU through the gate to a bridge of the host and back.
 //!
 //! ```text
-//!   QEMU --AF_UNIX stream--> FrameReader --> Gate --> Tap --> bridge --> the world
-//!        <--AF_UNIX stream-- FrameQueue  <-- Gate <-- Tap <-- bridge <--
+//!   QEMU --> Wire --> Gate --> Tap --> bridge --> the world
+//!        <-- Wire <-- Gate <-- Tap <-- bridge <--
 //! ```
 //!
 //! One [`Port`] is one NIC of one QEMU process. The VM's actor starts it together with that QEMU, tells it through the
@@ -14,7 +14,7 @@
 //! which works even while this process sleeps (rule 5). The output of a guest in lockstep waits in between, in `hold`,
 //! until its secondary has the epoch (rule 9).
 //!
-//! It must never depend on the log or on QEMU: it is told generations, and gets a socket.
+//! It must never depend on the log or on QEMU: it is told generations, and gets a [`Wire`].
 
 mod announce;
 mod awake;
@@ -35,16 +35,16 @@ mod port;
 mod pump;
 mod sys;
 mod tap;
+mod wire;
 
 pub use awake::suspended;
 pub use bridge::{Carried, MTU_DEFAULT, bridges, carried};
 pub use counters::Counters;
 pub use fence::{ANSWER, Fence, FenceError};
-pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
+pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use gate::{Gate, OpenRefused, Refusal, Verdict};
 pub use hold::Hold;
 pub use outlook::{CutOff, Outlook, outlook};
-pub use port::{
-    AnnounceError, Drained, GateError, NIC_SOCKET_BYTES, Port, PortConfig, PortEnd, PortHandle, nic_socket_pair,
-};
+pub use port::{AnnounceError, Drained, GateError, Port, PortConfig, PortEnd, PortHandle};
 pub use tap::{Tap, TapError, tap_name};
+pub use wire::{Wire, WireError};

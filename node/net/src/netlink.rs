@@ -22,11 +22,17 @@ const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
 const RTM_GETLINK: u16 = 18;
+const RTM_NEWQDISC: u16 = 36;
 
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_DUMP: u16 = 0x300;
+const NLM_F_REPLACE: u16 = 0x100;
+const NLM_F_CREATE: u16 = 0x400;
+
+const TCA_KIND: u16 = 1;
+const TC_H_ROOT: u32 = u32::MAX;
 
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
@@ -169,6 +175,16 @@ pub(crate) fn change(index: u32, change: Change) -> io::Result<()> {
         let mode = attribute(IFLA_INET6_ADDR_GEN_MODE, &[IN6_ADDR_GEN_MODE_NONE]);
         request.attribute(IFLA_AF_SPEC, &attribute(AF_INET6, &mode));
     }
+    request.ask().map(drop)
+}
+
+/// Leaves interface `index` without a queueing discipline, so that a sender hears of each frame that its driver drops.
+pub(crate) fn remove_queue(index: u32) -> io::Result<()> {
+    let mut request = Request::new(RTM_NEWQDISC, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, 0);
+    // `struct tcmsg` has a handle and its parent where an interface has its flags, and one number more.
+    request.bytes.truncate(HEADER_BYTES + LINK_BYTES - 4);
+    request.bytes.extend([TC_H_ROOT, 0].map(u32::to_ne_bytes).as_flattened());
+    request.attribute(TCA_KIND, &zero_terminated("noqueue"));
     request.ask().map(drop)
 }
 

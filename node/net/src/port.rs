@@ -1,6 +1,6 @@
 //! A port: one NIC of one QEMU process, and the task that moves its frames.
 //!
-//! The VM's actor starts it, holds its [`PortHandle`] and ends it. The task owns the socket, the TAP and the gate.
+//! The VM's actor starts it, holds its [`PortHandle`] and ends it. The task owns the wire, the TAP and the gate.
 //! Commands reach it through one bounded mailbox, which it checks before any frame; each command is answered when it
 //! has taken effect.
 //!
@@ -17,15 +17,12 @@
 
 use std::{
     io,
-    os::{fd::OwnedFd, unix::net::UnixStream as StdUnixStream},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use pollux_wire::id::{Generation, MacAddr, VmId};
-use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
 use tokio::{
-    net::UnixStream,
     sync::{mpsc, oneshot, watch},
     time::{Instant, sleep_until},
 };
@@ -39,11 +36,8 @@ use crate::{
     plug::{Plug, SharedFence},
     pump::Pump,
     tap::Tap,
+    wire::Wire,
 };
-
-/// Size of the buffer at each end of a NIC's socket, in bytes, as far as the host permits. It has room for the guest's
-/// frames while the daemon is busy: QEMU drops frames that do not fit.
-pub const NIC_SOCKET_BYTES: usize = 1024 * 1024;
 
 /// Commands that wait for the port's task. One actor sends them, nearly always one at a time.
 const COMMANDS_MAX: usize = 16;
@@ -66,7 +60,7 @@ pub enum PortEnd {
     #[error("the port was stopped")]
     Stopped,
     /// QEMU closed its end, most likely because it is no more.
-    #[error("QEMU closed the NIC's socket")]
+    #[error("QEMU closed the NIC's wire")]
     QemuClosed,
     /// The socket failed otherwise.
     #[error("the NIC's socket failed")]
@@ -107,9 +101,7 @@ pub enum AnnounceError {
 pub struct Drained {
     /// Frames that were still in it. Each went through the gate.
     pub frames: u64,
-    /// Bytes of a frame that QEMU has not sent to its end.
-    pub partial_bytes: usize,
-    /// The socket is empty. False only when QEMU emitted faster than it was read, which one that is stopped does not do.
+    /// The wire is empty. False only when QEMU emitted faster than it was read, which one that is stopped does not do.
     pub complete: bool,
 }
 
@@ -152,43 +144,10 @@ pub struct PortHandle {
     end: watch::Receiver<Option<PortEnd>>,
 }
 
-/// The two ends of a NIC's socket: ours for [`Port::start`], QEMU's to inherit as `-netdev stream,addr.type=fd`. Both have
-/// buffers of [`NIC_SOCKET_BYTES`], which for QEMU's end only its maker can arrange.
-///
-/// # Errors
-/// The process has no file descriptors left.
-///
-/// # Panics
-/// Outside a tokio runtime with I/O.
-pub fn nic_socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
-    let (ours, qemus) = StdUnixStream::pair()?;
-    for end in [&ours, &qemus] {
-        enlarge(end)?;
-        end.set_nonblocking(true)?;
-    }
-    Ok((UnixStream::from_std(ours)?, qemus.into()))
-}
-
-/// Past the host's limit where we may, up to it where we may not.
-fn enlarge(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
-    set_socket_send_buffer_size_force(socket, NIC_SOCKET_BYTES)
-        .or_else(|_| set_socket_send_buffer_size(socket, NIC_SOCKET_BYTES))?;
-    Ok(())
-}
-
 impl Port {
     /// Starts the task of one NIC on `tasks`, with its gate closed. Without a `fence` a daemon that slept sends frames
     /// when it wakes: only tests omit it, to show why it is necessary.
-    pub fn start(
-        config: PortConfig,
-        qemu: UnixStream,
-        tap: Tap,
-        fence: Option<Fence>,
-        tasks: &TaskTracker,
-    ) -> PortHandle {
-        if let Err(error) = enlarge(&qemu) {
-            tracing::debug!(%error, "the NIC's socket keeps the host's default buffer");
-        }
+    pub fn start(config: PortConfig, wire: Wire, tap: Tap, fence: Option<Fence>, tasks: &TaskTracker) -> PortHandle {
         let span = tracing::info_span!("port", vm = %config.vm, nic = config.nic, tap = tap.name());
         let published = Arc::new(Mutex::new(Counters::default()));
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
@@ -196,7 +155,7 @@ impl Port {
         let (first_heard, heard) = watch::channel(None);
         let (holds, held) = watch::channel(0);
         let name = tap.name().to_owned();
-        let pump = Pump::new(qemu, tap, config.runs_under);
+        let pump = Pump::new(wire, tap, config.runs_under);
         let fence = SharedFence::new(fence);
         let (plug, trouble) = Plug::new(fence.clone());
         let port = Self { pump, plug, commands, published: Arc::clone(&published), heard: first_heard, held: holds };
@@ -218,6 +177,7 @@ impl Port {
                 Ok(Some(command)) => self.apply(command),
                 Err(Woken::Frames) => self.pump.turn(),
                 Err(Woken::Look) => {
+                    self.pump.counters.lost_out += self.pump.wire.lost();
                     self.plug.look(&mut self.pump).await;
                     Ok(())
                 }
@@ -234,7 +194,7 @@ impl Port {
 
     /// Waits for a command, or for anything else there is to do, which is then done by a turn of the pump.
     async fn next(&mut self) -> Result<Option<Command>, Woken> {
-        let due = self.pump.announcement_due();
+        let (due, stuck) = (self.pump.announcement_due(), self.pump.stuck_until());
         tokio::select! {
             biased;
             command = self.commands.recv() => return Ok(command),
@@ -245,9 +205,9 @@ impl Port {
             }
             () = sleep_until(self.plug.look_at) => return Err(Woken::Look),
             // An error here is found again, and told apart, by the read or write that follows.
-            _ = self.pump.qemu.readable() => {}
+            _ = self.pump.wire.readable() => {}
             _ = self.pump.tap.readable(), if self.pump.takes_in() => {}
-            _ = self.pump.qemu.writable(), if self.pump.has_waiting() => {}
+            () = sleep_until(stuck.unwrap_or_else(Instant::now)), if stuck.is_some() => {}
         }
         Err(Woken::Frames)
     }
@@ -410,7 +370,7 @@ impl PortHandle {
         self.ask(|answer| Command::RunsUnder(generation, answer)).await
     }
 
-    /// Reads QEMU's socket until it is empty. After QEMU has answered `stop` this makes everything it emitted so far count
+    /// Reads the wire until it is empty. After QEMU has answered `stop` this makes everything it emitted so far count
     /// as emitted before.
     ///
     /// # Errors

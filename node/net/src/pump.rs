@@ -2,63 +2,72 @@
 //! task calls them when there is something to do. Nothing else uses the TAP, so a change between two calls, such as
 //! closing the gate, applies to every later frame. That is the barrier that `close_gate` guarantees.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use pollux_wire::id::{Generation, MacAddr};
-use rustix::{
-    io::Errno,
-    net::{RecvFlags, recv},
-};
-use tokio::{net::UnixStream, time::Instant};
+use rustix::io::Errno;
+use tokio::time::Instant;
 
 use crate::{
     announce::{Announcement, announces},
     counters::Counters,
-    frames::{Cut, FRAME_BYTES_MAX, FRAME_BYTES_MIN, FrameQueue, FrameReader},
+    frames::{self, FRAME_BYTES_MAX, Misfit, OFFLOAD_BYTES, ethernet, plain},
     gate::{Gate, OpenRefused, Refusal, Verdict},
     hold::Hold,
     membership::queries,
     port::{Drained, PortEnd},
     tap::Tap,
+    wire::{self, Wire},
 };
 
-/// Frames taken from the bridge in one turn, so that the guest's own frames get theirs.
-const FRAMES_IN_PER_TURN: usize = 256;
-/// Maximum number of bytes that `drain` reads. A stopped QEMU has sent less than its socket's buffer; a running one
+/// Frames that pass in one direction in one turn, so that those of the other get theirs.
+const FRAMES_PER_TURN: usize = 64;
+/// Maximum number of frames that `drain` reads. A stopped QEMU has sent fewer, for its wire holds fewer; a running one
 /// could go on for ever.
-const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
+const DRAIN_FRAMES_MAX: usize = 65_536;
+/// Time until a full wire is tried again. It doubles while the guest takes nothing, as one without a driver does.
+const FULL: Duration = Duration::from_millis(1);
+const FULL_MAX: Duration = Duration::from_millis(128);
 
 /// One NIC's two ends and what lies between them.
 pub(crate) struct Pump {
-    pub(crate) qemu: UnixStream,
+    pub(crate) wire: Wire,
     pub(crate) tap: Tap,
     /// Somebody has deleted the TAP: nothing passes until there is another.
     pub(crate) tap_is_gone: bool,
     pub(crate) gate: Gate,
     pub(crate) counters: Counters,
     stamp: Generation,
-    reader: FrameReader,
-    queue: FrameQueue,
-    scratch: Box<[u8]>,
+    /// The last frame from the bridge.
+    inbound: Box<[u8]>,
+    /// It found no room on the wire.
+    stuck: Option<Stuck>,
     announcement: Option<Announcement>,
     /// Output of the guest waits for its second node.
     hold: Option<Hold>,
     held_for: u64,
 }
 
+/// A frame that waits for a guest that does not keep up. Later ones stay in the TAP, where those that are too many are
+/// dropped at no cost.
+#[derive(Debug, Clone, Copy)]
+struct Stuck {
+    bytes: usize,
+    pause: Duration,
+    until: Instant,
+}
+
 impl Pump {
-    pub(crate) fn new(qemu: UnixStream, tap: Tap, stamp: Generation) -> Self {
-        let reader = FrameReader::new(tap.frame_bytes_max());
+    pub(crate) fn new(wire: Wire, tap: Tap, stamp: Generation) -> Self {
         Self {
-            qemu,
+            wire,
             tap,
             tap_is_gone: false,
             gate: Gate::closed(),
             counters: Counters::default(),
             stamp,
-            reader,
-            queue: FrameQueue::new(),
-            scratch: vec![0; FRAME_BYTES_MAX].into_boxed_slice(),
+            inbound: vec![0; OFFLOAD_BYTES + FRAME_BYTES_MAX].into_boxed_slice(),
+            stuck: None,
             announcement: None,
             hold: None,
             held_for: 0,
@@ -72,40 +81,15 @@ impl Pump {
 
     /// One turn in each direction.
     pub(crate) fn turn(&mut self) -> Result<(), PortEnd> {
-        match self.qemu.try_read(self.reader.space()) {
-            Ok(0) => return Err(PortEnd::QemuClosed),
-            Ok(count) => self.emit(count),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(socket_failed(error)),
-        }
-        if !self.tap_is_gone {
-            self.take_in();
-        }
-        self.flush()
+        self.take_out(FRAMES_PER_TURN, Wire::try_recv)?;
+        self.take_in()
     }
 
-    /// Reads QEMU's socket until nothing is left in it, whatever tokio believes about its readiness: the kernel decides.
+    /// Reads the wire until nothing is left in it, whatever tokio believes about its readiness: the kernel decides.
     pub(crate) fn drain(&mut self) -> Result<Drained, PortEnd> {
         let before = self.counters;
-        let mut read = 0;
-        let mut complete = false;
-        while read < DRAIN_BYTES_MAX {
-            match recv(&self.qemu, self.reader.space(), RecvFlags::DONTWAIT) {
-                Ok((_, 0)) => return Err(PortEnd::QemuClosed),
-                Ok((_, count)) => {
-                    read += count;
-                    self.emit(count);
-                }
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => {
-                    complete = true;
-                    break;
-                }
-                Err(error) => return Err(socket_failed(error.into())),
-            }
-        }
-        let frames = self.counters.seen_out() - before.seen_out();
-        Ok(Drained { frames, partial_bytes: self.reader.partial_bytes(), complete })
+        let complete = self.take_out(DRAIN_FRAMES_MAX, Wire::recv_now)?;
+        Ok(Drained { frames: self.counters.seen_out() - before.seen_out(), complete })
     }
 
     /// From here on QEMU runs under `stamp`. What it emitted before was emitted under the former one and is judged so.
@@ -199,7 +183,7 @@ impl Pump {
             self.announcement = None;
             return Err(reason);
         }
-        let frame = announcement.frame();
+        let frame = plain(&announcement.frame());
         match &mut self.hold {
             Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
             None => match self.tap.try_send(&frame) {
@@ -216,84 +200,97 @@ impl Pump {
     fn ask_for_groups(&mut self) {
         for query in queries(self.tap.own_address()) {
             // One that does not fit is lost, like any frame.
-            let _ = self.queue.push_with(|space| {
-                space[..query.len()].copy_from_slice(&query);
-                Ok::<_, std::convert::Infallible>(query.len())
-            });
+            let _ = self.wire.try_send(&plain(&query));
         }
     }
 
-    /// A frame from the bridge has somewhere to go: to the owner's guest, if there is room on the way, or nowhere at all. One
-    /// for a guest that does not keep up stays in the TAP, where what is too much is dropped at no cost.
+    /// A frame from the bridge has somewhere to go: to the owner's guest, if there is room on the way, or nowhere at all.
     pub(crate) fn takes_in(&self) -> bool {
-        !self.tap_is_gone && (self.gate.open_at() != Some(self.stamp) || self.queue.has_room())
+        !self.tap_is_gone && self.stuck.is_none()
     }
 
-    pub(crate) fn has_waiting(&self) -> bool {
-        !self.queue.waiting().is_empty()
+    /// The time at which a full wire is tried again.
+    pub(crate) fn stuck_until(&self) -> Option<Instant> {
+        self.stuck.map(|stuck| stuck.until)
     }
 
-    /// `count` bytes came from QEMU: judges every whole frame in them and puts those that pass onto the bridge.
-    fn emit(&mut self, count: usize) {
-        self.reader.filled(count);
-        while let Some(cut) = self.reader.next() {
-            let Cut::Frame(frame) = cut else {
-                self.counters.oversize_out += 1;
-                continue;
-            };
-            if frame.len() < FRAME_BYTES_MIN {
-                self.counters.malformed_out += 1;
-                continue;
+    /// Judges at most so many frames of the guest. True if there are no more.
+    fn take_out(&mut self, most: usize, take: fn(&mut Wire) -> io::Result<Range<usize>>) -> Result<bool, PortEnd> {
+        for _ in 0..most {
+            match take(&mut self.wire) {
+                Ok(place) => self.emit(place),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(true),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // The kernel has no header for its kind of segments, and has dropped it.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.counters.malformed_out += 1,
+                Err(error) => return Err(wire_failed(error)),
             }
-            // Judged one by one, directly before the write: no answer is kept for a later frame.
-            if let Verdict::Refuse(reason) = self.gate.check(self.stamp) {
-                self.counters.refuse(reason);
-                continue;
-            }
-            match &mut self.hold {
-                Some(hold) => self.counters.lost_out += u64::from(!hold.push(frame)),
-                None => self.tap_is_gone |= put(&self.tap, &mut self.counters, frame),
-            }
+        }
+        Ok(false)
+    }
+
+    /// Judges a frame from QEMU, and puts it onto the bridge if it passes.
+    fn emit(&mut self, place: Range<usize>) {
+        let frame = self.wire.frame(place);
+        match frames::fits(frame, self.tap.frame_bytes_max()) {
+            Err(Misfit::Short) => return self.counters.malformed_out += 1,
+            Err(Misfit::Oversize) => return self.counters.oversize_out += 1,
+            Ok(()) => {}
+        }
+        // Judged one by one, directly before the write: no answer is kept for a later frame.
+        if let Verdict::Refuse(reason) = self.gate.check(self.stamp) {
+            return self.counters.refuse(reason);
+        }
+        match &mut self.hold {
+            Some(hold) => self.counters.lost_out += u64::from(!hold.push(frame)),
+            None => self.tap_is_gone |= put(&self.tap, &mut self.counters, frame),
         }
     }
 
-    /// Takes what the bridge sent to this TAP.
-    fn take_in(&mut self) {
-        for _ in 0..FRAMES_IN_PER_TURN {
-            let for_the_owner = self.gate.open_at() == Some(self.stamp);
-            let taken = if for_the_owner {
-                // A guest that does not keep up: see `takes_in`.
-                let Some(queued) = self.queue.push_with(|space| self.tap.try_recv(space)) else { break };
-                queued.map(|bytes| {
-                    self.counters.frames_in += 1;
-                    self.counters.bytes_in += bytes as u64;
-                })
-            } else {
+    /// Hands to QEMU what the bridge sent to this TAP.
+    fn take_in(&mut self) -> Result<(), PortEnd> {
+        let for_the_owner = self.gate.open_at() == Some(self.stamp);
+        for _ in 0..FRAMES_PER_TURN {
+            let stuck = self.stuck.take();
+            let Some(bytes) = stuck.map(|stuck| stuck.bytes).or_else(|| self.read_tap()) else { break };
+            if !for_the_owner {
                 // Read all the same: what waits in the TAP would reach the guest much later, as old news.
-                self.tap.try_recv(&mut self.scratch).map(|_| self.counters.dropped_in_closed += 1)
-            };
-            match taken {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => {
-                    self.tap_is_gone |= is_gone(&error);
-                    tracing::debug!(tap = self.tap.name(), %error, "the TAP could not be read");
+                self.counters.dropped_in_closed += 1;
+                continue;
+            }
+            match self.wire.try_send(&self.inbound[..bytes]) {
+                Ok(()) => {
+                    self.counters.frames_in += 1;
+                    self.counters.bytes_in += bytes.saturating_sub(OFFLOAD_BYTES) as u64;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    let now = Instant::now();
+                    let pause = stuck.map_or(FULL, |stuck| FULL_MAX.min(2 * stuck.pause));
+                    let next = Stuck { bytes, pause, until: now + pause };
+                    self.stuck = Some(stuck.filter(|stuck| now < stuck.until).unwrap_or(next));
                     break;
                 }
-            }
-        }
-    }
-
-    /// Gives QEMU what waits for it, as far as it takes it now.
-    fn flush(&mut self) -> Result<(), PortEnd> {
-        while self.has_waiting() {
-            match self.qemu.try_write(self.queue.waiting()) {
-                Ok(count) => self.queue.written(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(socket_failed(error)),
+                Err(error) if wire::is_closed(&error) => return Err(PortEnd::QemuClosed),
+                Err(error) => tracing::debug!(tap = self.tap.name(), %error, "the kernel takes a frame for no guest"),
             }
         }
         Ok(())
+    }
+
+    /// Reads the next frame from the bridge, if there is one. Returns its length.
+    fn read_tap(&mut self) -> Option<usize> {
+        if self.tap_is_gone {
+            return None;
+        }
+        let error = match self.tap.try_recv(&mut self.inbound) {
+            Ok(bytes) => return Some(bytes.min(self.inbound.len())),
+            Err(error) => error,
+        };
+        if error.kind() != io::ErrorKind::WouldBlock {
+            self.tap_is_gone |= is_gone(&error);
+            tracing::debug!(tap = self.tap.name(), %error, "the TAP could not be read");
+        }
+        None
     }
 }
 
@@ -301,13 +298,13 @@ impl Pump {
 fn put(tap: &Tap, counters: &mut Counters, frame: &[u8]) -> bool {
     match tap.try_send(frame) {
         // One that was held, or QEMU's own when a guest that it has loaded goes on: no word of the guest.
-        Ok(()) if announces(frame) => counters.announced += 1,
+        Ok(()) if announces(ethernet(frame)) => counters.announced += 1,
         Ok(()) => {
             counters.frames_out += 1;
-            counters.bytes_out += frame.len() as u64;
+            counters.bytes_out += ethernet(frame).len() as u64;
         }
-        // An interface that is full, down or gone loses frames, as a wire would. Waiting for it would stop the reading of QEMU's
-        // socket, and QEMU drops what it cannot send without telling anyone.
+        // An interface that is full, down or gone loses frames, as a wire would. Waiting for it would stop the reading of the
+        // wire, which then loses them.
         Err(error) => {
             counters.lost_out += 1;
             return is_gone(&error);
@@ -316,11 +313,8 @@ fn put(tap: &Tap, counters: &mut Counters, frame: &[u8]) -> bool {
     false
 }
 
-fn socket_failed(error: io::Error) -> PortEnd {
-    match Errno::from_io_error(&error) {
-        Some(Errno::CONNRESET | Errno::PIPE) => PortEnd::QemuClosed,
-        _ => PortEnd::Socket { source: Arc::new(error) },
-    }
+fn wire_failed(error: io::Error) -> PortEnd {
+    if wire::is_closed(&error) { PortEnd::QemuClosed } else { PortEnd::Socket { source: Arc::new(error) } }
 }
 
 /// The interface was deleted under the open file.

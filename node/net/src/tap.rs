@@ -2,7 +2,10 @@
 //! owner: when the file closes, on purpose or because the process was killed, the interface disappears and the bridge
 //! forgets it.
 
-use std::{fs::File, io};
+use std::{
+    fs::File,
+    io::{self, IoSliceMut},
+};
 
 use pollux_wire::id::{MacAddr, VmId};
 use rustix::io::Errno;
@@ -10,7 +13,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
     bridge::{self, BRIDGE, Carried, MTU_DEFAULT, bridges, carried},
-    frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN},
+    frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, plain},
     netlink::{self, Change},
     sys::{self, NAME_BYTES_MAX},
 };
@@ -173,7 +176,8 @@ impl Tap {
         }
         let failed = |what| move |source| TapError::Kernel { name: name.to_owned(), what, source };
         let bridge_index = find_bridge(name, bridge, mtu)?;
-        let file = sys::make_tap(name).map_err(|source| refine(name, source))?;
+        let file = sys::make_tap(name, true).map_err(|source| refine(name, source))?;
+        sys::take_offloads(&file).map_err(failed("switching offloads on"))?;
         let made = netlink::link(name)
             .and_then(|link| link.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound)))
             .map_err(failed("finding the new interface"))?;
@@ -265,20 +269,23 @@ impl Tap {
         &self.name
     }
 
-    /// Reads the next frame the bridge sent here, and waits for it.
+    /// Reads the next frame the bridge sent here, without its offload header, and waits for it.
     ///
     /// # Errors
     /// The interface is gone.
     pub async fn recv(&self, frame: &mut [u8]) -> io::Result<usize> {
-        self.file.async_io(Interest::READABLE, |file| Ok(rustix::io::read(file, &mut *frame)?)).await
+        let mut header = [0; OFFLOAD_BYTES];
+        let mut parts = [IoSliceMut::new(&mut header), IoSliceMut::new(frame)];
+        let read = self.file.async_io(Interest::READABLE, |file| Ok(rustix::io::readv(file, &mut parts)?)).await?;
+        Ok(read.saturating_sub(OFFLOAD_BYTES))
     }
 
-    /// Puts one frame onto the bridge, and waits until the kernel takes it.
+    /// Puts one frame without an offload header onto the bridge, and waits until the kernel takes it.
     ///
     /// # Errors
     /// The interface is gone or down, or the frame is no frame.
     pub async fn send(&self, frame: &[u8]) -> io::Result<()> {
-        self.file.async_io(Interest::WRITABLE, |file| Ok(rustix::io::write(file, frame)?)).await.map(drop)
+        self.file.async_io(Interest::WRITABLE, |file| Ok(rustix::io::write(file, &plain(frame))?)).await.map(drop)
     }
 
     /// Waits until there may be a frame to read.
@@ -287,12 +294,12 @@ impl Tap {
         self.file.readable().await.map(drop)
     }
 
-    /// The next frame, if there is one.
+    /// The next frame with its offload header, if there is one.
     pub(crate) fn try_recv(&self, frame: &mut [u8]) -> io::Result<usize> {
         self.file.try_io(Interest::READABLE, |file| Ok(rustix::io::read(file, &mut *frame)?))
     }
 
-    /// One frame, if the kernel takes it at once. A TAP takes a frame whole or not at all.
+    /// One frame with its offload header, if the kernel takes it at once. A TAP takes a frame whole or not at all.
     pub(crate) fn try_send(&self, frame: &[u8]) -> io::Result<()> {
         Ok(rustix::io::write(self.file.get_ref(), frame).map(drop)?)
     }

@@ -4,7 +4,9 @@
 mod world;
 
 use std::{
-    os::fd::AsFd as _,
+    fs::File,
+    io::Write as _,
+    os::fd::AsRawFd as _,
     process::{Child, Command, Stdio},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
@@ -14,13 +16,13 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_net::{Fence, FenceError, Port, PortConfig, Tap, nic_socket_pair, tap_name};
+use pollux_net::{Fence, FenceError, Tap, tap_name};
 use pollux_wire::id::{Generation, VmId};
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     net::{UnixListener, UnixStream, unix},
 };
-use tokio_util::task::TaskTracker;
 use world::*;
 
 const G1: Generation = Generation(1);
@@ -38,7 +40,8 @@ fn tables() -> String {
 /// A port in a process of its own, which keeps its fence unlocked as long as it is awake.
 struct Sleeper {
     process: Child,
-    qemu: UnixStream,
+    /// QEMU's end of its wire.
+    qemu: File,
     says: Lines<BufReader<unix::OwnedReadHalf>>,
     hears: unix::OwnedWriteHalf,
     _dir: tempfile::TempDir,
@@ -49,18 +52,18 @@ impl Sleeper {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sleeper");
         let listener = UnixListener::bind(&path).unwrap();
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
-        ours.set_nonblocking(true).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "sleeper", "--ignored", "--nocapture"]).env(SOCKET, &path);
         if !fenced {
             command.env(UNFENCED, "yes");
         }
-        let stdin = Stdio::from(std::os::fd::OwnedFd::from(theirs));
-        let process = command.stdin(stdin).stdout(Stdio::null()).spawn().unwrap();
+        let process = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let (says, hears) = listener.accept().await.unwrap().0.into_split();
-        let says = BufReader::new(says).lines();
-        Self { process, qemu: UnixStream::from_std(ours).unwrap(), says, hears, _dir: dir }
+        let mut says = BufReader::new(says).lines();
+        let number = says.next_line().await.unwrap().expect("the sleeper lives").parse().unwrap();
+        let pidfd = pidfd_open(rustix::process::Pid::from_child(&process), PidfdFlags::empty()).unwrap();
+        let qemu = pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty()).unwrap().into();
+        Self { process, qemu, says, hears, _dir: dir }
     }
 
     fn signal(&self, signal: Signal) {
@@ -82,8 +85,8 @@ impl Sleeper {
         self.says.next_line().await.unwrap().expect("the sleeper lives")
     }
 
-    async fn emits(&mut self, number: u32) {
-        self.qemu.write_all(&prefixed(&frame(WORLD, GUEST, number, 60))).await.unwrap();
+    fn emits(&mut self, number: u32) {
+        self.qemu.write_all(&plain(&frame(WORLD, GUEST, number, 60))).unwrap();
     }
 
     /// Waits until its own gate has let that many frames out.
@@ -99,7 +102,7 @@ impl Sleeper {
     async fn sleeps_over_a_frame(&mut self, pause: Duration) {
         self.signal(Signal::SIGSTOP);
         until("it stopped", || self.is_stopped()).await;
-        self.emits(2).await;
+        self.emits(2);
         tokio::time::sleep(pause).await; // the kernel's clock is what is tested
         self.signal(Signal::SIGCONT);
         self.has_written(2).await;
@@ -113,27 +116,25 @@ impl Drop for Sleeper {
     }
 }
 
-/// Not a test: the process that the tests here put to sleep. Its standard input is QEMU.
+/// Not a test: the process that the tests here put to sleep. Its first word is the descriptor of QEMU's end of its wire.
 #[test]
 #[ignore = "a part of other tests, which start it"]
 fn sleeper() {
     let Ok(path) = std::env::var(SOCKET) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let qemu = std::os::unix::net::UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().unwrap());
-        qemu.set_nonblocking(true).unwrap();
         let tap = Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU).unwrap();
         let fence = match std::env::var(UNFENCED) {
             Ok(_) => None,
             Err(_) => Some(Fence::raise(&tap, TIME).await.unwrap()),
         };
-        let config = PortConfig { vm: VmId(1), nic: 0, runs_under: G1 };
-        let port = Port::start(config, UnixStream::from_std(qemu).unwrap(), tap, fence, &TaskTracker::new());
+        let Guest { port, qemu, .. } = Guest::behind(tap, fence, G1).await;
         port.open_gate(G1).await.unwrap();
         let mut questions = 1;
         port.note(questions).unwrap();
         port.unlock(questions).unwrap();
         let (hears, mut says) = UnixStream::connect(path).await.unwrap().into_split();
+        says.write_all(format!("{}\n", qemu.as_raw_fd()).as_bytes()).await.unwrap();
         let mut hears = BufReader::new(hears).lines();
         let mut kept = Ok(());
         let mut beat = tokio::time::interval(TIME / 6);
@@ -168,14 +169,14 @@ fn a_daemon_that_slept_too_long_emits_nothing_until_it_has_asked_again() {
     in_a_namespace(|| async {
         let world = World::join();
         let mut sleeper = Sleeper::start(true).await;
-        sleeper.emits(1).await;
+        sleeper.emits(1);
         assert_eq!(world.sees_number().await, 1);
 
         sleeper.sleeps_over_a_frame(TIME * 2).await;
         until("its fence ran out", || tables().contains("counter packets 1 ")).await;
         assert_eq!(sleeper.ask("kept").await, "false", "nothing but a question opens the fence again");
         assert_eq!(sleeper.ask("ask the log").await, "true");
-        sleeper.emits(3).await;
+        sleeper.emits(3);
 
         assert_eq!(world.sees_number().await, 3, "the frame of the sleep was let out");
     });
@@ -186,7 +187,7 @@ fn a_short_nap_costs_nothing() {
     in_a_namespace(|| async {
         let world = World::join();
         let mut sleeper = Sleeper::start(true).await;
-        sleeper.emits(1).await;
+        sleeper.emits(1);
         assert_eq!(world.sees_number().await, 1);
 
         sleeper.sleeps_over_a_frame(Duration::from_millis(1)).await;
@@ -202,7 +203,7 @@ fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
     in_a_namespace(|| async {
         let world = World::join();
         let mut sleeper = Sleeper::start(false).await;
-        sleeper.emits(1).await;
+        sleeper.emits(1);
         assert_eq!(world.sees_number().await, 1);
 
         sleeper.sleeps_over_a_frame(TIME * 2).await;
@@ -243,10 +244,8 @@ fn a_tap_that_is_made_again_lets_nothing_out_before_the_log_was_asked_again() {
         let name = tap_name(VmId(1), 0).unwrap();
         let tap = Tap::open(&name, BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, PATIENCE).await.unwrap();
-        let (ours, qemus) = nic_socket_pair().unwrap();
-        let mut qemu = UnixStream::from_std(qemus.into()).unwrap();
-        let config = PortConfig { vm: VmId(1), nic: 0, runs_under: G1 };
-        let port = Port::start(config, ours, tap, Some(fence), &TaskTracker::new());
+        let guest = Guest::behind(tap, Some(fence), G1).await;
+        let port = &guest.port;
         port.open_gate(G1).await.unwrap();
         port.note(1).unwrap();
         port.unlock(1).unwrap();
@@ -254,14 +253,33 @@ fn a_tap_that_is_made_again_lets_nothing_out_before_the_log_was_asked_again() {
 
         ip(&["link", "delete", &name]);
         until("there is another TAP", || has_interface(&name)).await;
-        qemu.write_all(&prefixed(&frame(WORLD, GUEST, 1, 60))).await.unwrap();
+        guest.says(1);
         until("its fence has refused a frame", || tables().contains("counter packets 1 ")).await;
         assert!(matches!(port.renew(), Err(FenceError::Expired { .. })));
 
         port.note(2).unwrap();
         port.unlock(2).unwrap();
-        qemu.write_all(&prefixed(&frame(WORLD, GUEST, 2, 60))).await.unwrap();
+        guest.says(2);
         assert_eq!(world.sees_number().await, 2);
+    });
+}
+
+#[test]
+fn a_frame_of_many_segments_is_fenced_like_any_other() {
+    in_a_namespace(|| async {
+        let world = World::join();
+        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
+        let fence = Fence::raise(&tap, PATIENCE).await.unwrap();
+        let guest = Guest::behind(tap, Some(fence), G1).await;
+        guest.port.open_gate(G1).await.unwrap();
+
+        guest.hands_over(&stream(WORLD, GUEST, &[], 65_000));
+        until("its fence has refused it", || tables().contains("counter packets 1 ")).await;
+        guest.port.note(1).unwrap();
+        guest.port.unlock(1).unwrap();
+        guest.hands_over(&stream(WORLD, GUEST, &[], 64_000));
+
+        assert_eq!(world.sees().await.len(), 54 + 64_000);
     });
 }
 

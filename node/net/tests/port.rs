@@ -5,31 +5,32 @@ mod world;
 
 use std::{io::Write as _, time::Duration};
 
-use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortEnd};
-use pollux_wire::id::Generation;
-use tokio::io::AsyncWriteExt as _;
+use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortEnd, Tap};
+use pollux_wire::id::{Generation, MacAddr};
 use world::*;
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
 const G3: Generation = Generation(3);
+/// Size of a small frame that is held, with its offload header.
+const HELD: u64 = 70;
 
 #[test]
 fn frames_leave_only_under_the_committed_generation() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G2);
+        let guest = Guest::start(G2).await;
 
-        guest.says(1).await; // closed
+        guest.says(1); // closed
         until("the first frame was refused", || guest.port.counters().refused_closed == 1).await;
         guest.port.open_gate(G1).await.unwrap();
-        guest.says(2).await; // ahead of the commit
+        guest.says(2); // ahead of the commit
         until("the second frame was refused", || guest.port.counters().refused_ahead == 1).await;
         guest.port.open_gate(G2).await.unwrap();
-        guest.says(3).await;
+        guest.says(3);
         assert_eq!(world.sees_number().await, 3, "no refused frame reached the bridge before this one");
         guest.port.open_gate(G3).await.unwrap();
-        guest.says(4).await; // the VM has moved on
+        guest.says(4); // the VM has moved on
         until("the fourth frame was refused", || guest.port.counters().refused_stale == 1).await;
 
         let counters = guest.port.stop().await;
@@ -40,7 +41,7 @@ fn frames_leave_only_under_the_committed_generation() {
 #[test]
 fn a_gate_never_reopens_below_what_it_has_seen() {
     in_a_namespace(|| async {
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         guest.port.fence(G2).await;
@@ -54,17 +55,17 @@ fn a_gate_never_reopens_below_what_it_has_seen() {
 fn what_a_guest_in_lockstep_says_waits_for_its_epoch() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.hold(2).await.unwrap();
         let mut held = guest.port.held();
 
-        guest.says(1).await;
+        guest.says(1);
         held.wait_for(|bytes| *bytes > 0).await.unwrap();
-        guest.says(2).await;
-        assert_eq!(guest.port.seal().await.unwrap(), 1, "what lies in the socket belongs to it");
-        guest.says(3).await;
-        until("the third frame was read", || *guest.port.held().borrow() == 180).await;
+        guest.says(2);
+        assert_eq!(guest.port.seal().await.unwrap(), 1, "what lies in the wire belongs to it");
+        guest.says(3);
+        until("the third frame was read", || *guest.port.held().borrow() == 3 * HELD).await;
         guest.port.advance(G2).await.unwrap();
         assert_eq!(guest.port.counters().frames_out, 0);
 
@@ -72,9 +73,9 @@ fn what_a_guest_in_lockstep_says_waits_for_its_epoch() {
         assert_eq!((world.sees_number().await, world.sees_number().await), (1, 2));
         assert_eq!(guest.port.counters().frames_out, 2);
         guest.port.let_go(1).await;
-        assert_eq!(*guest.port.held().borrow(), 60, "that was about an earlier second node");
+        assert_eq!(*guest.port.held().borrow(), HELD, "that was about an earlier second node");
         guest.port.let_go(2).await;
-        guest.says(4).await;
+        guest.says(4);
         assert_eq!((world.sees_number().await, world.sees_number().await), (3, 4));
         assert_eq!(guest.port.counters().refused(), 0, "the right went on without a gap");
     });
@@ -84,12 +85,12 @@ fn what_a_guest_in_lockstep_says_waits_for_its_epoch() {
 #[test]
 fn after_the_gate_has_closed_nothing_leaves() {
     in_a_namespace(|| async {
-        let guest = Guest::start(G1);
-        let mut flood = guest.qemu.into_std().unwrap();
-        flood.set_nonblocking(false).unwrap();
+        let guest = Guest::start(G1).await;
+        let (mut qemu, (floods, ends)) = (guest.qemu, std::sync::mpsc::sync_channel::<()>(1));
         let flood = std::thread::spawn(move || {
-            let burst: Vec<u8> = (0..50).flat_map(|number| prefixed(&frame(WORLD, GUEST, number, 1000))).collect();
-            while flood.write_all(&burst).is_ok() {}
+            while ends.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+                qemu.write_all(&plain(&frame(WORLD, GUEST, 0, 1000))).unwrap();
+            }
         });
 
         for round in 0..20 {
@@ -107,7 +108,7 @@ fn after_the_gate_has_closed_nothing_leaves() {
             assert_eq!(guest.port.frames_out(), entered, "round {round}: the port's count is the kernel's");
         }
 
-        guest.port.stop().await; // which closes the socket, which ends the flood
+        drop(floods);
         flood.join().unwrap();
     });
 }
@@ -115,17 +116,15 @@ fn after_the_gate_has_closed_nothing_leaves() {
 #[test]
 fn draining_judges_everything_qemu_emitted_before_it() {
     in_a_namespace(|| async {
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         for number in 0..100 {
-            guest.says(number).await;
+            guest.says(number);
         }
-        guest.qemu.write_all(&prefixed(&frame(WORLD, GUEST, 100, 60))[..10]).await.unwrap();
 
         let drained = guest.port.drained().await.unwrap();
 
         assert!(drained.complete);
-        assert_eq!(drained.partial_bytes, 10, "the frame that is not whole waits for its rest");
         assert_eq!((guest.port.frames_out(), guest.port.counters().frames_out), (100, 100));
         assert_eq!(packets_received(&guest.tap), Some(100));
     });
@@ -136,12 +135,12 @@ fn draining_judges_everything_qemu_emitted_before_it() {
 fn what_was_emitted_before_a_new_stamp_keeps_the_old_one() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G3).await.unwrap();
 
-        guest.says(1).await;
+        guest.says(1);
         guest.port.runs_under(G3).await.unwrap();
-        guest.says(2).await;
+        guest.says(2);
 
         assert_eq!(world.sees_number().await, 2);
         assert_eq!(guest.port.counters().refused_stale, 1);
@@ -153,32 +152,87 @@ fn what_was_emitted_before_a_new_stamp_keeps_the_old_one() {
 fn a_frame_larger_than_its_card_carries_is_counted_and_skipped() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         for bytes in [69_632, FRAME_BYTES_MAX, MTU as usize + 23] {
-            guest.emits(1, bytes).await;
+            guest.emits(1, bytes);
         }
-        guest.emits(7, MTU as usize + 18).await;
+        guest.emits(7, MTU as usize + 18);
 
         assert_eq!(world.sees_number().await, 7);
         assert_eq!((guest.port.counters().oversize_out, guest.port.frames_out()), (3, 1));
     });
 }
 
+/// The tag of VLAN 42.
+const TAG: [u8; 4] = [0x81, 0, 0, 42];
+
 #[test]
-fn a_frame_too_short_for_ethernet_is_counted_and_skipped() {
+fn vlan_tags_pass_both_ways() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
+        let tagged =
+            |to: MacAddr, from: MacAddr, tags: &[u8]| [&to.0, &from.0, tags, &frame(to, from, 1, 1514)[12..]].concat();
 
-        guest.qemu.write_all(&prefixed(&[1, 2, 3])).await.unwrap();
-        guest.qemu.write_all(&prefixed(&[])).await.unwrap();
-        guest.says(7).await;
+        for tags in [&TAG[..], &[0x88, 0xa8, 0x20, 7, 0x81, 0, 0, 42]] {
+            guest.hands_over(&plain(&tagged(WORLD, GUEST, tags)));
+            assert_eq!(world.sees().await, tagged(WORLD, GUEST, tags));
+            world.hands_over(&tagged(GUEST, WORLD, tags)).await;
+            assert_eq!(guest.sees().await, tagged(GUEST, WORLD, tags));
+        }
+    });
+}
 
-        assert_eq!(world.sees_number().await, 7);
-        assert_eq!(guest.port.counters().malformed_out, 2);
+/// It passes gate and hold in one piece. The second guest's driver takes no large frames.
+#[test]
+fn a_large_part_of_a_stream_is_cut_into_segments_only_where_it_has_to_be() {
+    in_a_namespace(|| async {
+        let other = Guest::behind(Tap::open("px2n0", BRIDGE, MTU).unwrap(), None, G1).await;
+        let guest = Guest::start(G1).await;
+        for port in [&guest.port, &other.port] {
+            port.open_gate(G1).await.unwrap();
+        }
+        guest.port.hold(1).await.unwrap();
+
+        for tag in [&[][..], &TAG] {
+            let stream = stream(WORLD, GUEST, tag, 65_000);
+            guest.hands_over(&stream);
+            let epoch = guest.port.seal().await.unwrap();
+            assert_eq!(*guest.port.held().borrow(), stream.len() as u64);
+            guest.port.release(epoch).await;
+
+            for _ in 0..65 {
+                let segment = other.sees().await;
+                assert_eq!((segment.len(), &segment[12..12 + tag.len()]), (54 + tag.len() + 1_000, tag));
+                assert_eq!(segment[54 + tag.len()..], [0x5a; 1_000]);
+            }
+        }
+        assert_eq!((guest.port.frames_out(), other.port.counters().frames_in), (2, 2));
+    });
+}
+
+/// A guest that got at the host's own network by its wire would go round gate and fence.
+#[test]
+fn the_host_has_no_interface_for_a_wire() {
+    in_a_namespace(|| async {
+        let before = interfaces();
+        let _wire = pollux_net::Wire::open(true).await.unwrap();
+        assert_eq!(interfaces(), before);
+    });
+}
+
+#[test]
+fn frames_that_find_no_room_on_the_wire_are_counted() {
+    in_a_namespace(|| async {
+        let guest = Guest::start(G1).await;
+        // The port's task does not run meanwhile.
+        (0..20_000).for_each(|number| guest.emits(number, 1_000));
+
+        until("each frame is in a counter", || guest.port.counters().seen_out() == 20_000).await;
+        assert!((1..19_000).contains(&guest.port.counters().lost_out), "{:?}", guest.port.counters());
     });
 }
 
@@ -186,7 +240,7 @@ fn a_frame_too_short_for_ethernet_is_counted_and_skipped() {
 fn an_announcement_teaches_the_bridge_where_the_guest_is() {
     in_a_namespace(|| async {
         let world = World::join();
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
 
         assert!(matches!(guest.port.announce(GUEST).await, Err(AnnounceError::Refused(_))));
         assert_eq!(learnt_port(GUEST), None, "a closed gate announces nothing");
@@ -207,12 +261,12 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
 fn an_announcement_in_lockstep_waits_for_its_epoch() {
     in_a_namespace(|| async {
         let _world = World::join();
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.hold(1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
-        until("all three frames wait", || *guest.port.held().borrow() == 180).await;
+        until("all three frames wait", || *guest.port.held().borrow() == 3 * HELD).await;
         assert_eq!((learnt_port(GUEST), guest.port.counters().announced), (None, 0));
 
         let epoch = guest.port.seal().await.unwrap();
@@ -230,7 +284,7 @@ fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {
         ip(&["link", "set", BRIDGE, "type", "bridge", "forward_delay", "200", "stp_state", "1"]);
         let outlook = pollux_net::outlook(BRIDGE).unwrap();
         assert_eq!(outlook.held_back_ms, 4_000);
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
@@ -251,7 +305,7 @@ fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {
 #[test]
 fn a_guest_that_is_announced_is_asked_for_its_groups() {
     in_a_namespace(|| async {
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.announce(GUEST).await.unwrap();
 
@@ -266,16 +320,16 @@ fn a_guest_that_is_announced_is_asked_for_its_groups() {
 fn an_announcement_of_qemus_own_is_no_word_of_the_guest() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.announce(GUEST).await.unwrap();
         let announcement = world.sees().await;
 
-        guest.qemu.write_all(&prefixed(&announcement)).await.unwrap();
+        guest.hands_over(&plain(&announcement));
         until("it was passed on", || guest.port.counters().announced == 4).await;
         assert_eq!((guest.port.frames_out(), guest.port.counters().seen_out()), (0, 0));
 
-        guest.says(1).await;
+        guest.says(1);
         assert_eq!(world.sees_number().await, 1);
         assert_eq!(guest.port.frames_out(), 1);
     });
@@ -285,7 +339,7 @@ fn an_announcement_of_qemus_own_is_no_word_of_the_guest() {
 fn an_announcement_ends_with_the_right_to_make_it() {
     in_a_namespace(|| async {
         let world = World::join();
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.announce(GUEST).await.unwrap();
 
@@ -307,7 +361,7 @@ fn an_announcement_ends_with_the_right_to_make_it() {
 fn the_worlds_frames_reach_the_guest_while_the_gate_is_open() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
 
         world.says(1, 60).await;
         until("the first frame was dropped", || guest.port.counters().dropped_in_closed == 1).await;
@@ -325,7 +379,7 @@ fn the_worlds_frames_reach_the_guest_while_the_gate_is_open() {
 fn a_guest_that_does_not_read_loses_only_what_was_sent_to_it() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         let mut said = 0;
@@ -334,12 +388,13 @@ fn a_guest_that_does_not_read_loses_only_what_was_sent_to_it() {
             said += 1;
             tokio::task::yield_now().await;
         }
-        guest.says(1).await;
+        guest.says(1);
         assert_eq!(world.sees_number().await, 1, "the guest still reaches the world");
 
         let kept = guest.port.counters().frames_in;
         let mut last = None;
-        for _ in 0..kept {
+        // One more: then the TAP has room again.
+        for _ in 0..=kept {
             let seen = guest.sees().await;
             let number = number(&seen).expect("a frame of the test's own");
             assert!(seen.len() == 1514 && last < Some(number), "frame {number} came after {last:?}");
@@ -365,11 +420,11 @@ fn large_frames_pass_whole_both_ways_where_the_card_carries_them() {
     in_a_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
         let world = World::join_with(9_000);
-        let mut guest = Guest::start_with(G1, 9_000);
+        let guest = Guest::start_with(G1, 9_000).await;
         guest.port.open_gate(G1).await.unwrap();
 
         for number in 1..=100 {
-            guest.emits(number, LARGE).await;
+            guest.emits(number, LARGE);
             let out = world.sees().await;
             assert_eq!((out.len(), self::number(&out)), (LARGE, Some(number)));
             world.says(number, LARGE).await;
@@ -389,7 +444,7 @@ fn a_large_frame_does_not_reach_a_card_of_the_default() {
     in_a_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
         let world = World::join_with(9_000);
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         world.says(1, LARGE).await;
@@ -402,7 +457,7 @@ fn a_large_frame_does_not_reach_a_card_of_the_default() {
 #[test]
 fn a_port_ends_with_its_qemu() {
     in_a_namespace(|| async {
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
 
         drop(guest.qemu);
 
@@ -415,7 +470,7 @@ fn a_port_ends_with_its_qemu() {
 #[test]
 fn a_port_ends_with_its_handle() {
     in_a_namespace(|| async {
-        let guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         assert!(has_interface(&guest.tap));
 
         drop(guest.port);
@@ -430,14 +485,14 @@ fn a_port_ends_with_its_handle() {
 fn a_tap_deleted_by_someone_else_is_made_again() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         ip(&["link", "delete", &guest.tap]);
-        guest.says(1).await;
+        guest.says(1);
         until("the frame was lost", || guest.port.counters().lost_out == 1).await;
         until("there is another TAP", || has_interface(&guest.tap)).await;
-        guest.says(2).await;
+        guest.says(2);
 
         assert_eq!(world.sees_number().await, 2);
         world.says(3, 60).await;
@@ -449,7 +504,7 @@ fn a_tap_deleted_by_someone_else_is_made_again() {
 #[test]
 fn a_bridge_that_is_deleted_is_missed_and_has_its_ports_again_when_it_is_back() {
     in_a_namespace(|| async {
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         for interface in [BRIDGE, &guest.tap.clone()] {
@@ -467,7 +522,7 @@ fn a_bridge_that_is_deleted_is_missed_and_has_its_ports_again_when_it_is_back() 
         until("nothing is to be told any more", || guest.port.trouble().is_none()).await;
 
         let world = World::join();
-        guest.says(1).await;
+        guest.says(1);
         assert_eq!(world.sees_number().await, 1);
     });
 }
@@ -476,14 +531,14 @@ fn a_bridge_that_is_deleted_is_missed_and_has_its_ports_again_when_it_is_back() 
 fn an_interface_that_is_down_loses_frames_and_nothing_else() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(G1);
+        let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         ip(&["link", "set", &guest.tap, "down"]);
-        guest.says(1).await;
+        guest.says(1);
         until("the frame was lost", || guest.port.counters().lost_out == 1).await;
         ip(&["link", "set", &guest.tap, "up"]);
-        guest.says(2).await;
+        guest.says(2);
 
         assert_eq!(world.sees_number().await, 2);
     });

@@ -136,7 +136,7 @@ fn the_default_is_asked_of_no_bridge() {
 fn the_host_itself_says_nothing_to_the_guest() {
     in_a_namespace(|| async {
         let world = World::join();
-        let mut guest = Guest::start(Generation(1));
+        let guest = Guest::start(Generation(1)).await;
         guest.port.open_gate(Generation(1)).await.unwrap();
 
         // The kernel's own IPv6 traffic would come within its first second on an interface.

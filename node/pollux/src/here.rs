@@ -52,6 +52,7 @@ fn config(socket: &Path, verb: Run) -> RunConfig {
         bulk_bandwidth: verb.bulk_bandwidth,
         metrics: verb.metrics,
         users: Users { first, count: last - first + 1 },
+        ioeventfd: verb.ioeventfd,
         cgroup: verb.cgroup,
         scrub: ScrubSettings { bytes_per_s: verb.scrub_rate, every: verb.scrub_every },
         stop_guests: verb.stop_guests,

@@ -88,7 +88,7 @@ pub async fn known_virtio_options(binary: &Path) -> Result<VirtioOptions, AskErr
 fn virtio_options(answers: &[Value]) -> VirtioOptions {
     let properties = answers.iter().find(|answer| answer["id"] == "properties").and_then(|it| it["return"].as_array());
     let knows = |name: &str| properties.is_some_and(|all| all.iter().any(|property| property["name"] == name));
-    VirtioOptions { short_states: knows(MIGRATE_EXTRA) }
+    VirtioOptions { short_states: knows(MIGRATE_EXTRA), ..VirtioOptions::default() }
 }
 
 /// Names the features of a model that the host lacks; the properties of `max` list all that it has.

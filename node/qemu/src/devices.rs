@@ -27,16 +27,16 @@ const PORT_SLOTS: [(&str, usize); 2] =
 const FUNCTIONS: usize = 8;
 const _: () = assert!(NICS_MAX <= FUNCTIONS && DISKS_MAX <= FUNCTIONS);
 
-/// A network card: its address, and the socket its frames go through (a connected `AF_UNIX` stream; each frame follows
-/// its length, 32 bits big-endian).
+/// A network card: its address, and the TAP that its frames go through. If that has offload headers, the card offers its
+/// guest to make checksums and segments, and its state loads only into a card that does, too.
 #[derive(Debug)]
 pub struct NicFd {
     /// Its place among the network cards, below [`NICS_MAX`]. Must be equal on both sides of a move.
     pub at: usize,
     /// Address, six hexadecimal bytes with colons.
     pub mac: String,
-    /// QEMU's end of the connection.
-    pub socket: OwnedFd,
+    /// The TAP.
+    pub tap: OwnedFd,
     /// The MTU that the card reports to the guest, in bytes. `None`: it reports none, which makes it a different
     /// device. Must be equal on both sides of a move.
     pub mtu: Option<u16>,
@@ -63,6 +63,9 @@ pub struct VirtioOptions {
     /// Leaves the registers of 1,024 possible queues out of each device's state, which would be most of the work of a save.
     /// They only matter while a driver sets the device up ([`crate::being_set_up`]). QEMU 10.1 and later always saves them.
     pub short_states: bool,
+    /// A vCPU that notifies a device does the device's work itself, instead of waking QEMU's main thread by an eventfd. QEMU
+    /// removes these eventfds at each stop and adds them again, which is a fifth of a pause in lockstep.
+    pub without_ioeventfd: bool,
 }
 
 /// A device as QEMU takes it.
@@ -79,10 +82,11 @@ impl Device {
     /// A virtio device with these options.
     fn virtio(
         driver: &'static str,
-        VirtioOptions { short_states }: VirtioOptions,
+        VirtioOptions { short_states, without_ioeventfd }: VirtioOptions,
         properties: impl IntoIterator<Item = (&'static str, Value)>,
     ) -> Self {
-        Self::new(driver, properties.into_iter().chain(short_states.then_some((MIGRATE_EXTRA, json!(false)))))
+        let off = [without_ioeventfd.then_some("ioeventfd"), short_states.then_some(MIGRATE_EXTRA)];
+        Self::new(driver, properties.into_iter().chain(off.into_iter().flatten().map(|name| (name, json!(false)))))
     }
 
     /// For `-device`.
@@ -145,6 +149,9 @@ pub(crate) fn nic(nic: &NicFd, ports: bool, virtio: VirtioOptions) -> Device {
         ("netdev", json!(format!("net{at}"))),
         ("mac", json!(mac)),
         place("nic", *at, FIRST_NIC_SLOT, ports),
+        // Packet sockets do not carry UDP that is still to be cut into fragments.
+        ("host_ufo", json!(false)),
+        ("guest_ufo", json!(false)),
         ("romfile", json!("")),
     ];
     properties.extend(mtu.map(|mtu| ("host_mtu", json!(mtu))));

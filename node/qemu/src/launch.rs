@@ -259,8 +259,7 @@ impl Launch {
         }
         for nic in &self.nics {
             use std::os::fd::AsRawFd;
-            let (at, socket) = (nic.at, nic.socket.as_raw_fd());
-            line.with("-netdev", format!("stream,id=net{at},server=off,addr.type=fd,addr.str={socket}"));
+            line.with("-netdev", format!("tap,id=net{},fd={}", nic.at, nic.tap.as_raw_fd()));
             line.with("-device", devices::nic(nic, self.ports, self.virtio).words());
         }
         for (number, disk) in self.disks.iter().enumerate() {
@@ -357,7 +356,7 @@ mod tests {
             uuid: None,
             watchdog: false,
             virtio: VirtioOptions::default(),
-            nics: vec![NicFd { at: 0, mac: "52:54:00:00:00:01".to_owned(), socket: null(), mtu: None }],
+            nics: vec![NicFd { at: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
             disks: vec![DiskFd { at: 0, serial: "volume-7".to_owned(), socket: null() }],
             agent: Some(null()),
             firmware: None,
@@ -389,7 +388,7 @@ mod tests {
         assert_eq!(target.split_off(target.len() - 2), ["-incoming", "defer"]);
         let socketless = |arguments: Vec<String>| {
             let own = |argument: &String| {
-                ["stream,", "driver=nbd,", "socket,id=agent,"].iter().any(|start| argument.starts_with(start))
+                ["tap,", "driver=nbd,", "socket,id=agent,"].iter().any(|start| argument.starts_with(start))
             };
             arguments.into_iter().filter(|argument| !own(argument)).collect::<Vec<_>>()
         };
@@ -408,7 +407,7 @@ mod tests {
             ",dump-guest-core=off",
             "share=on,size=67108864,mem-path=/proc/self/fd/901",
             "-chardev socket,id=qmp,fd=902",
-            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,addr=0x8,romfile=",
+            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,addr=0x8,host_ufo=false,guest_ufo=false,romfile=",
             "virtserialport,bus=channels.0,nr=1,chardev=agent,name=org.qemu.guest_agent.0",
             "-append a b,c",
             "virtio-blk-pci,id=vd0,drive=disk0,addr=0x10,serial=volume-7,werror=stop,rerror=stop",
@@ -469,7 +468,7 @@ mod tests {
         for part in [
             "pcie-root-port,id=disk-port0,bus=pcie.0,addr=0x18.0,chassis=1,io-reserve=0,multifunction=on",
             "pcie-root-port,id=nic-port7,bus=pcie.0,addr=0x19.7,chassis=16,io-reserve=0",
-            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,bus=nic-port0,romfile=",
+            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,bus=nic-port0,host_ufo=false,guest_ufo=false,romfile=",
             "virtio-blk-pci,id=vd5,drive=disk5,bus=disk-port5,serial=volume-7",
         ] {
             assert!(line.contains(part), "`{part}` is missing in `{line}`");
@@ -479,12 +478,13 @@ mod tests {
     #[test]
     fn every_virtio_device_has_the_options_that_its_qemu_knows() {
         let with = |short_states| {
-            let line = line(&Launch { virtio: VirtioOptions { short_states }, ..launch(Role::Fresh) });
+            let virtio = VirtioOptions { short_states, without_ioeventfd: short_states };
+            let line = line(&Launch { virtio, ..launch(Role::Fresh) });
             line.into_iter().filter(|argument| argument.starts_with("virtio-")).collect::<Vec<_>>()
         };
         let devices = with(true);
         assert_eq!(devices.len(), 3);
-        assert!(devices.iter().all(|device| device.ends_with(",migrate-extra=false")), "{devices:?}");
+        assert!(devices.iter().all(|device| device.ends_with(",ioeventfd=false,migrate-extra=false")), "{devices:?}");
         assert!(!with(false).join(" ").contains("migrate-extra"), "QEMU would not start");
     }
 

@@ -64,11 +64,8 @@ impl Machine {
     pub async fn plug_nic(&self, nic: NicFd) -> Result<(), QmpError> {
         let (device, at) = (devices::nic(&nic, true, self.virtio), nic.at);
         self.drop_netdev(at).await;
-        let lent = self.lend(format!("nic{at}"), nic.socket).await?;
-        // Not `stream`, as on the command line: that looks for the descriptor where no monitor is, and finds none. Both
-        // speak the same, and the guest cannot tell.
-        let socket = json!({ "type": "socket", "id": format!("net{at}"), "fd": lent });
-        self.add("netdev_add", socket).await?;
+        let lent = self.lend(format!("nic{at}"), nic.tap).await?;
+        self.add("netdev_add", json!({ "type": "tap", "id": format!("net{at}"), "fd": lent })).await?;
         let plugged = self.add_device(&device).await;
         if matches!(plugged, Err(QmpError::Rejected { .. })) {
             self.drop_netdev(at).await;

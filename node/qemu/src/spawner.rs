@@ -205,7 +205,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     let arguments: Vec<OsString> = launch.arguments(&inherited);
     let mut descriptors = vec![inherited.memory, inherited.qmp, inherited.saves, inherited.serial];
     descriptors.extend(boot.descriptors());
-    descriptors.extend(launch.nics.iter().map(|nic| nic.socket.as_raw_fd()));
+    descriptors.extend(launch.nics.iter().map(|nic| nic.tap.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
     descriptors.extend(launch.agent.iter().map(AsRawFd::as_raw_fd));
     let flash = launch.firmware.iter().flat_map(|firmware| [&firmware.code, &firmware.variables]);

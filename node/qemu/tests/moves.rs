@@ -2,10 +2,7 @@
 
 mod guest;
 
-use std::{
-    io::{ErrorKind, Read},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use guest::{Disguise, PAGES_WRITTEN, PATIENCE, World, copy, counts_on, kvm_opens, memory, numbers, until, writes_all};
@@ -140,12 +137,12 @@ async fn a_guest_goes_on_in_another_qemu() {
     {
         let world = World::new();
         let (here, there) = (memory(), memory());
-        let ((first, _wire1), (second, _wire2)) = (guest::nic(1), guest::nic(2));
+        let ((first, _wire1), (second, _wire2)) = (guest::nic(1, true).await, guest::nic(2, true).await);
         let launch = Launch { nics: vec![first, second], ..world.launch("castor", &here, disguise, Role::Fresh) };
         let source = Machine::start(&world.spawner, launch).await.unwrap();
         source.cont().await.unwrap();
         counts_on(&source, 20).await;
-        let ((first, mut wire), (second, _wire4)) = (guest::nic(1), guest::nic(2));
+        let ((first, mut wire), (second, _wire4)) = (guest::nic(1, true).await, guest::nic(2, true).await);
         let launch = Launch { nics: vec![first, second], ..world.launch("castor", &there, disguise, Role::Incoming) };
         let mut target = Machine::start(&world.spawner, launch).await.unwrap();
         assert_eq!(target.status().await.unwrap(), Status::Incoming);
@@ -196,12 +193,9 @@ async fn a_guest_goes_on_in_another_qemu() {
         );
 
         // QEMU announced the card once, when the guest ran: the rest belongs to whoever knows that the move is committed.
-        wire.set_nonblocking(true).unwrap();
-        let mut heard = [0; 256];
-        assert_eq!(wire.read(&mut heard).unwrap(), PREFIXED_RARP_BYTES);
-        assert_eq!(heard[16..18], [0x80, 0x35], "a RARP frame");
-        let more = wire.read(&mut heard).map_err(|error| error.kind());
-        assert_eq!(more, Err(ErrorKind::WouldBlock));
+        let heard = guest::frame(&mut wire, PATIENCE).await.unwrap();
+        assert_eq!((heard.len(), &heard[12..14]), (60, &[0x80, 0x35][..]), "a RARP frame");
+        assert_eq!(guest::frame(&mut wire, Duration::ZERO).await, None);
 
         // And on from there.
         target.stop().await.unwrap();
@@ -210,9 +204,6 @@ async fn a_guest_goes_on_in_another_qemu() {
         counts_on(&target, 2).await;
     }
 }
-
-/// An announcement behind its length, as QEMU sends it.
-const PREFIXED_RARP_BYTES: usize = 4 + 60;
 
 /// Has a driver for its first network card, says so, and starts over when something is typed at it.
 ///
@@ -238,7 +229,7 @@ const DRIVER: [u8; 56] = [
 #[tokio::test]
 async fn a_guest_with_a_network_driver_starts_over_after_a_move() {
     let (world, here, there) = (World::new(), memory(), memory());
-    let (first, _wire1) = guest::nic(1);
+    let (first, _wire1) = guest::nic(1, true).await;
     let launch = |boot, nic, memory, role| Launch {
         boot,
         nics: vec![nic],
@@ -251,7 +242,7 @@ async fn a_guest_with_a_network_driver_starts_over_after_a_move() {
 
     source.stop().await.unwrap();
     let state = source.save_state().await.unwrap();
-    let (second, _wire2) = guest::nic(1);
+    let (second, _wire2) = guest::nic(1, true).await;
     let target = Machine::start(&world.spawner, launch(boot, second, &there, Role::Incoming)).await.unwrap();
     copy(&here, &there);
     target.load_state(state).await.unwrap();

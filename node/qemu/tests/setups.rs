@@ -2,14 +2,11 @@
 
 mod guest;
 
-use std::{
-    io::Read,
-    os::unix::net::UnixStream,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use guest::{Disguise, World, copy, memory, qemu, sector, until};
 use pollux_memory::GuestMemory;
+use pollux_net::Wire;
 use pollux_qemu::{Launch, Machine, Role, VirtioOptions, being_set_up, known_virtio_options};
 
 /// Sets up the card in slot 8 through its PCI configuration, step by step: see [`disk`].
@@ -117,9 +114,19 @@ async fn says(machine: &Machine, letter: char) {
 }
 
 /// Starts the guest, or a machine that it goes on in.
-async fn start(world: &World, memory: &GuestMemory, role: Role, short_states: bool) -> (Machine, UnixStream) {
-    let (card, wire) = guest::nic(1);
-    let (boot, virtio) = (sector(&world.path("driver"), &disk()), VirtioOptions { short_states });
+async fn start(world: &World, memory: &GuestMemory, role: Role, short_states: bool) -> (Machine, Wire) {
+    start_with(world, memory, role, VirtioOptions { short_states, without_ioeventfd: short_states }, true).await
+}
+
+async fn start_with(
+    world: &World,
+    memory: &GuestMemory,
+    role: Role,
+    virtio: VirtioOptions,
+    offloads: bool,
+) -> (Machine, Wire) {
+    let (card, wire) = guest::nic(1, offloads).await;
+    let boot = sector(&world.path("driver"), &disk());
     let launch = Launch { boot, virtio, nics: vec![card], ..world.launch("castor", memory, Disguise::Sector, role) };
     (Machine::start(&world.spawner, launch).await.unwrap(), wire)
 }
@@ -144,16 +151,35 @@ async fn a_card_counts_as_being_set_up_until_it_knows_its_queues() {
 const FRAME_MAX: Duration = Duration::from_millis(500);
 
 /// Waits for the guest's frame, among announcements of its card.
-fn sends(mut wire: UnixStream) -> bool {
-    let until = Instant::now() + FRAME_MAX;
-    let mut frame = [0; 4 + 60];
-    loop {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() || wire.set_read_timeout(Some(left)).is_err() || wire.read_exact(&mut frame).is_err() {
-            return false;
-        }
-        if frame[4..].iter().all(|byte| *byte == 0) {
+async fn sends(mut wire: Wire) -> bool {
+    while let Some(frame) = guest::frame(&mut wire, FRAME_MAX).await {
+        if frame.iter().all(|byte| *byte == 0) {
             return true;
+        }
+    }
+    false
+}
+
+/// Why cards get offloads only once all nodes have them.
+#[tokio::test]
+async fn a_guest_goes_on_with_a_card_that_has_got_offloads_and_not_with_one_that_has_lost_them() {
+    for (before, after) in [(false, false), (false, true), (true, false)] {
+        let (world, here, there, virtio) = (World::new(), memory(), memory(), VirtioOptions::default());
+        let (source, _wire) = start_with(&world, &here, Role::Fresh, virtio, before).await;
+        source.cont().await.unwrap();
+        says(&source, 'd').await;
+        source.stop().await.unwrap();
+        let (target, wire) = start_with(&world, &there, Role::Incoming, virtio, after).await;
+        copy(&here, &there);
+
+        let loaded = target.load_state(source.save_state().await.unwrap()).await;
+
+        assert_eq!(loaded.is_ok(), after || !before, "from {before} to {after}: {loaded:?}");
+        if loaded.is_ok() {
+            target.cont().await.unwrap();
+            assert_eq!(target.console().type_in(b"x").unwrap(), 1);
+            says(&target, 'e').await;
+            assert!(sends(wire).await, "from {before} to {after}");
         }
     }
 }
@@ -182,7 +208,7 @@ async fn a_card_without_its_registers_is_lost_only_while_it_is_being_set_up() {
                 assert_eq!(target.console().type_in(b"x").unwrap(), 1);
                 says(&target, next).await;
             }
-            assert_eq!(sends(wire), survives, "cut at `{letter}`, short states: {short_states}");
+            assert_eq!(sends(wire).await, survives, "cut at `{letter}`, short states: {short_states}");
             source.cont().await.unwrap();
             assert_eq!(source.console().type_in(b"x").unwrap(), 1);
         }

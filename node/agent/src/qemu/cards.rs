@@ -3,13 +3,11 @@
 //!
 //! Made with the machine, or plugged in later; their gates are closed then. They end with the machine.
 
-use std::{os::fd::OwnedFd, time::Duration};
+use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use pollux_hooks::protections::{self, Protection};
-use pollux_net::{
-    Counters, Fence, FenceError, GateError, Port, PortConfig, PortHandle, Tap, nic_socket_pair, tap_name,
-};
+use pollux_net::{Counters, Fence, FenceError, GateError, Port, PortConfig, PortHandle, Tap, Wire, tap_name};
 use pollux_qemu::NicFd;
 use pollux_replication::GuestError;
 use pollux_state::{
@@ -234,16 +232,16 @@ impl Maker {
         vm: VmId,
         generation: Generation,
         (nic, at): (&Nic, usize),
+        offloads: bool,
     ) -> Result<(NicPort, NicFd), GuestError> {
         let number = u8::try_from(at).map_err(failed("a network card's number"))?;
-        let (ours, theirs) = nic_socket_pair().map_err(failed("a network card's socket"))?;
-        let card = card((nic, at), theirs)?;
+        let (wire, card) = card((nic, at), offloads).await?;
         let name = tap_name(vm, number).map_err(failed("a network card"))?;
         let tap = Tap::open(&name, &nic.bridge, nic.mtu).map_err(failed("a network card"))?;
         let fence =
             Fence::raise(&tap, fence_time(Duration::from_millis(FENCE_MS))).await.map_err(failed("a network card"))?;
         let config = PortConfig { vm, nic: number, runs_under: generation };
-        Ok(((nic.mac, Port::start(config, ours, tap, Some(fence), &self.tasks)), card))
+        Ok(((nic.mac, Port::start(config, wire, tap, Some(fence), &self.tasks)), card))
     }
 }
 
@@ -252,10 +250,11 @@ fn fence_time(time: Duration) -> Duration {
     if protections::is_off(Protection::Fence) { Duration::from_secs(86_400) } else { time }
 }
 
-/// A network card whose frames go through `socket`.
-pub(super) fn card((nic, at): (&Nic, usize), socket: OwnedFd) -> Result<NicFd, GuestError> {
+/// A network card, and the wire that its frames go through.
+pub(super) async fn card((nic, at): (&Nic, usize), offloads: bool) -> Result<(Wire, NicFd), GuestError> {
     let mtu = nic.told_mtu().map(u16::try_from).transpose().map_err(failed("a network card's MTU"))?;
-    Ok(NicFd { at, mac: nic.mac.to_string(), socket, mtu })
+    let (wire, tap) = Wire::open(offloads).await.map_err(failed("a network card"))?;
+    Ok((wire, NicFd { at, mac: nic.mac.to_string(), tap, mtu }))
 }
 
 /// Ends network cards; when this returns, their TAPs are gone.

@@ -58,6 +58,8 @@ const CONSOLE_END_MS: u64 = 2_000;
 /// A guest in QEMU.
 pub(super) struct QemuGuest {
     vm: VmId,
+    /// See [`Order::offloads`].
+    offloads: bool,
     maker: Arc<Maker>,
     machine: Machine,
     memory: Arc<GuestMemory>,
@@ -114,6 +116,7 @@ impl QemuGuest {
         let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()));
         Arc::new(Self {
             vm: order.vm,
+            offloads: order.offloads,
             trial: Trial::of(maker.clone(), order),
             maker,
             cards: Cards::new(machine.name(), ports),

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex as StdMutex, atomic::Ordering};
 use bytes::Bytes;
 use pollux_cgroup::Group;
 use pollux_memory::GuestMemory;
-use pollux_net::nic_socket_pair;
 use pollux_qemu::{Outline, Role};
 use pollux_replication::GuestError;
 use pollux_wire::fault::in_words;
@@ -19,7 +18,7 @@ use super::{
     Maker, Order,
     cards::card,
     drives::{Drives, locked},
-    end_group, failed,
+    end_group,
 };
 
 /// Tries states of one VM's guest.
@@ -75,9 +74,9 @@ impl Maker {
     ) -> Result<(), GuestError> {
         let (mut nics, mut wires) = (Vec::new(), Vec::new());
         for nic in order.spec.nic_places() {
-            let (ours, theirs) = nic_socket_pair().map_err(failed("a network card's socket"))?;
-            wires.push(ours);
-            nics.push(card(nic, theirs)?);
+            let (wire, card) = card(nic, order.offloads).await?;
+            wires.push(wire);
+            nics.push(card);
         }
         let (drives, sockets) = Drives::make(order, self.disks.get().cloned(), &self.uefi).await?;
         let loaded = match self.start(order, memory, Role::Trial, nics, sockets, group).await {

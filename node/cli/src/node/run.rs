@@ -50,6 +50,10 @@ pub struct Run {
     /// Range of user IDs for the VMs, one each; reserve it for them.
     #[arg(long, env = "POLLUX_GUEST_USERS", value_name = "FIRST-LAST", default_value = "1879048192-1880096767", value_parser = users)]
     pub guest_users: RangeInclusive<u32>,
+    /// Have QEMU's main thread, not the guest's processor, work on requests to disks and network cards: `on` or `off`. With `off` a guest in
+    /// lockstep is paused for a shorter time, and each request keeps its processor for longer [default: on under KVM, otherwise off].
+    #[arg(long, env = "POLLUX_IOEVENTFD", value_name = "ON|OFF", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    pub ioeventfd: Option<bool>,
     /// Grace period for the guests when the daemon is told to stop. VMs protected by restart move to other nodes; the others get a press of
     /// their power button, and start again with the next daemon. A second signal ends the wait.
     #[arg(long, env = "POLLUX_STOP_GUESTS", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]

@@ -1,15 +1,16 @@
 //! A network namespace of a test's own, with one bridge in it. It belongs to the thread that runs the test and vanishes
 //! with it, whatever happens: nothing is ever given a name outside.
 
-use std::{process::Command, time::Duration};
+use std::{
+    fs::File,
+    io::{ErrorKind, Read as _, Write as _},
+    process::Command,
+    time::Duration,
+};
 
 use nix::sched::{CloneFlags, unshare};
-use pollux_net::{Port, PortConfig, PortHandle, Tap, nic_socket_pair, tap_name};
+use pollux_net::{Fence, OFFLOAD_BYTES, Port, PortConfig, PortHandle, Tap, Wire, tap_name};
 use pollux_wire::id::{Generation, MacAddr, VmId};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UnixStream,
-};
 use tokio_util::task::TaskTracker;
 
 pub(crate) const BRIDGE: &str = "br0";
@@ -46,6 +47,11 @@ pub(crate) fn ip(arguments: &[&str]) {
     assert!(done.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
+/// Number of interfaces in the calling thread's namespace.
+pub(crate) fn interfaces() -> usize {
+    std::fs::read_to_string("/proc/thread-self/net/dev").unwrap().matches(':').count()
+}
+
 /// Does the calling thread's namespace have this interface?
 pub(crate) fn has_interface(name: &str) -> bool {
     packets_received(name).is_some()
@@ -78,9 +84,24 @@ pub(crate) fn number(frame: &[u8]) -> Option<u32> {
     (frame.get(12..14)? == ETHERTYPE).then(|| u32::from_be_bytes(frame[14..18].try_into().unwrap()))
 }
 
-/// A frame as QEMU's stream netdev sends it.
-pub(crate) fn prefixed(frame: &[u8]) -> Vec<u8> {
-    [&u32::try_from(frame.len()).unwrap().to_be_bytes(), frame].concat()
+/// A frame behind an offload header that asks for nothing.
+pub(crate) fn plain(frame: &[u8]) -> Vec<u8> {
+    [&[0; OFFLOAD_BYTES], frame].concat()
+}
+
+/// `payload` bytes of a TCP stream in one frame with this VLAN tag or none, behind the offload header that has them cut into
+/// segments of 1,000.
+pub(crate) fn stream(to: MacAddr, from: MacAddr, tag: &[u8], payload: u16) -> Vec<u8> {
+    let tcp_at = 34 + u16::try_from(tag.len()).unwrap();
+    let header =
+        [[1, 1], (tcp_at + 20).to_ne_bytes(), 1_000_u16.to_ne_bytes(), tcp_at.to_ne_bytes(), 16_u16.to_ne_bytes()];
+    let mut ip =
+        [&[0x45, 0][..], &(40 + payload).to_be_bytes(), &[0, 1, 0x40, 0, 64, 6, 0, 0, 10, 0, 0, 1, 10, 0, 0, 2]]
+            .concat();
+    let sum: u32 = ip.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
+    ip[10..12].copy_from_slice(&(!u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap()).to_be_bytes());
+    let tcp = [0, 1, 0, 2, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 0, 0, 0, 0, 0];
+    [header.as_flattened(), &to.0, &from.0, tag, &[8, 0], &ip, &tcp, &vec![0x5a; payload.into()]].concat()
 }
 
 /// Waits for a condition of the world that nothing announces.
@@ -109,7 +130,7 @@ impl World {
 
     /// The next frame, whatever it is.
     pub(crate) async fn sees(&self) -> Vec<u8> {
-        let mut frame = vec![0; 65_550];
+        let mut frame = vec![0; pollux_net::FRAME_BYTES_MAX];
         let bytes = self.tap.recv(&mut frame).await.unwrap();
         frame.truncate(bytes);
         frame
@@ -125,46 +146,65 @@ impl World {
     }
 
     pub(crate) async fn says(&self, number: u32, bytes: usize) {
-        self.tap.send(&frame(GUEST, WORLD, number, bytes)).await.unwrap();
+        self.hands_over(&frame(GUEST, WORLD, number, bytes)).await;
+    }
+
+    pub(crate) async fn hands_over(&self, frame: &[u8]) {
+        self.tap.send(frame).await.unwrap();
     }
 }
 
 /// A port with a stand-in for QEMU at its other end.
 pub(crate) struct Guest {
     pub(crate) port: PortHandle,
-    pub(crate) qemu: UnixStream,
+    /// QEMU's end of the wire.
+    pub(crate) qemu: File,
     pub(crate) tap: String,
     pub(crate) tasks: TaskTracker,
 }
 
 impl Guest {
     /// A guest whose QEMU runs under `generation`; its gate is closed.
-    pub(crate) fn start(generation: Generation) -> Self {
-        Self::start_with(generation, MTU)
+    pub(crate) async fn start(generation: Generation) -> Self {
+        Self::start_with(generation, MTU).await
     }
 
-    pub(crate) fn start_with(generation: Generation, mtu: u32) -> Self {
-        let tasks = TaskTracker::new();
-        let tap = tap_name(VmId(1), 0).unwrap();
-        let (ours, qemus) = nic_socket_pair().unwrap();
+    pub(crate) async fn start_with(generation: Generation, mtu: u32) -> Self {
+        let tap = Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, mtu).unwrap();
+        Self::behind(tap, None, generation).await
+    }
+
+    pub(crate) async fn behind(tap: Tap, fence: Option<Fence>, generation: Generation) -> Self {
+        let (tasks, name) = (TaskTracker::new(), tap.name().to_owned());
+        let (wire, qemu) = Wire::open(true).await.unwrap();
         let config = PortConfig { vm: VmId(1), nic: 0, runs_under: generation };
-        let port = Port::start(config, ours, Tap::open(&tap, BRIDGE, mtu).unwrap(), None, &tasks);
-        let qemu = UnixStream::from_std(qemus.into()).unwrap();
-        Self { port, qemu, tap, tasks }
+        Self { port: Port::start(config, wire, tap, fence, &tasks), qemu: qemu.into(), tap: name, tasks }
     }
 
-    pub(crate) async fn says(&mut self, number: u32) {
-        self.emits(number, 60).await;
+    pub(crate) fn says(&self, number: u32) {
+        self.emits(number, 60);
     }
 
-    pub(crate) async fn emits(&mut self, number: u32, bytes: usize) {
-        self.qemu.write_all(&prefixed(&frame(WORLD, GUEST, number, bytes))).await.unwrap();
+    pub(crate) fn emits(&self, number: u32, bytes: usize) {
+        self.hands_over(&plain(&frame(WORLD, GUEST, number, bytes)));
     }
 
-    /// The next frame handed to the guest.
-    pub(crate) async fn sees(&mut self) -> Vec<u8> {
-        let mut frame = vec![0; self.qemu.read_u32().await.unwrap() as usize];
-        self.qemu.read_exact(&mut frame).await.unwrap();
-        frame
+    /// Sends a frame that has its offload header.
+    pub(crate) fn hands_over(&self, frame: &[u8]) {
+        assert_eq!((&self.qemu).write(frame).unwrap(), frame.len());
+    }
+
+    /// The next frame handed to the guest, without its offload header. Its driver takes no large ones.
+    pub(crate) async fn sees(&self) -> Vec<u8> {
+        let mut frame = vec![0; OFFLOAD_BYTES + pollux_net::FRAME_BYTES_MAX];
+        loop {
+            match (&self.qemu).read(&mut frame) {
+                Ok(bytes) => return frame[OFFLOAD_BYTES..bytes].to_vec(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    tokio::time::sleep(Duration::from_millis(1)).await
+                }
+                Err(error) => panic!("the wire is gone: {error}"),
+            }
+        }
     }
 }

@@ -253,6 +253,7 @@ impl Drop for Cluster {
 /// Settings of a daemon whose guests are those of the tests.
 pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> RunConfig {
     RunConfig {
+        ioeventfd: None,
         dir,
         socket,
         qemu: PathBuf::new(),

@@ -3,12 +3,12 @@
 
 use std::{
     fs,
-    os::{fd::OwnedFd, unix::net::UnixStream},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use pollux_memory::GuestMemory;
+use pollux_net::{OFFLOAD_BYTES, Wire};
 use pollux_qemu::{Accelerator, Boot, Identity, Launch, Machine, NicFd, Role, Spawner, TrackingWish, VirtioOptions};
 
 pub const MIB: u64 = 1 << 20;
@@ -232,8 +232,13 @@ pub fn exists(pid: i32) -> bool {
 }
 
 /// A network card and the other end of its wire.
-pub fn nic(number: u8) -> (NicFd, UnixStream) {
-    let (ours, theirs) = UnixStream::pair().unwrap();
+pub async fn nic(number: u8, offloads: bool) -> (NicFd, Wire) {
+    let (wire, tap) = Wire::open(offloads).await.unwrap();
     let at = usize::from(number) - 1;
-    (NicFd { at, mac: format!("52:54:00:00:00:{number:02x}"), socket: OwnedFd::from(theirs), mtu: None }, ours)
+    (NicFd { at, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
+}
+
+/// The next frame on a wire, if one comes within this time.
+pub async fn frame(wire: &mut Wire, within: Duration) -> Option<Vec<u8>> {
+    Some(tokio::time::timeout(within, wire.recv()).await.ok()?.unwrap()[OFFLOAD_BYTES..].to_vec())
 }

@@ -23,7 +23,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use nix::sched::{CloneFlags, unshare};
 use pollux_bench::{Row, Spread};
-use pollux_net::{Fence, MTU_DEFAULT, Port, PortConfig, PortHandle, Tap, nic_socket_pair};
+use pollux_net::{Fence, MTU_DEFAULT, Port, PortConfig, PortHandle, Tap, Wire};
 use pollux_probe::guest::{Guest, TCP_PORT, UDP_PORT};
 use pollux_wire::id::{Generation, VmId};
 use rustix::io::FdFlags;
@@ -79,7 +79,7 @@ enum Card {
     Gate,
     /// QEMU's own TAP, as it does it by itself.
     Tap,
-    /// The same without the offload header, which a stream cannot carry: the guest does the same work as behind the gate.
+    /// The same without the offload header: the guest makes checksums and segments itself.
     TapPlain,
 }
 
@@ -235,10 +235,10 @@ impl Machine {
         let port = match card {
             Card::Gate => {
                 let _entered = runtime.enter();
-                let (ours, theirs) = nic_socket_pair()?;
+                let (ours, theirs) = runtime.block_on(Wire::open(true))?;
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
                 let number = theirs.as_fd().as_raw_fd();
-                command.args(["-netdev", &format!("stream,id=net0,server=off,addr.type=fd,addr.str={number}")]);
+                command.args(["-netdev", &format!("tap,id=net0,fd={number}")]);
                 inherited = Some(theirs);
                 let tap = Tap::open(TAP, BRIDGE, mtu)?;
                 let fence = runtime.block_on(Fence::raise(&tap, FENCE))?;

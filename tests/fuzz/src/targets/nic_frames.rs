@@ -1,6 +1,5 @@
-//! Bytes that QEMU writes into a network card's socket, in pieces of any size.
+//! A frame that a guest hands to its network card, with its offload header.
 
 pub(crate) fn run(bytes: &[u8]) {
-    let Some((piece, bytes)) = bytes.split_first() else { return };
-    pollux_net::fuzzing::frames(usize::from(*piece).max(1), bytes);
+    pollux_net::fuzzing::frames(bytes);
 }

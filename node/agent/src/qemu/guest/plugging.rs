@@ -58,7 +58,7 @@ impl QemuGuest {
         if self.cards.has(nic.mac).await {
             return Ok(());
         }
-        let made = self.maker.card(self.vm, generation, (nic, at)).await;
+        let made = self.maker.card(self.vm, generation, (nic, at), self.offloads).await;
         let (port, card) = made.map_err(PlugError::Without)?;
         self.cards.add(port).await;
         // Lockstep begins with that, and holds the frames of all cards there are afterwards.
