@@ -37,7 +37,7 @@ const ROUNDS_MAX: u32 = 16;
 const TRIAL_MS_MAX: u64 = 60_000;
 /// Maximum round trip to the secondary, in milliseconds: an epoch has to be sent, taken in and acknowledged within the
 /// time of the kernel's fence (safety rule 11).
-const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
+pub(super) const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
 /// Number of round trips of which one has to be short enough.
 const ROUND_TRIPS: u32 = 5;
 

@@ -25,7 +25,7 @@ use tokio::{
 };
 use tracing::Instrument as _;
 
-use super::{Epochs, Session, aside::Aside};
+use super::{Epochs, Session, aside::Aside, copy::ROUND_TRIP_MS_MAX};
 use crate::{
     ConsoleLog, GuestError,
     control::{send_console, send_message},
@@ -49,8 +49,9 @@ const SILENCE_MS_MAX: u64 = 1_000;
 /// It also does after this many epochs in a row that it acknowledged too late for the kernel. A busy moment of a host
 /// passes before.
 const LATE_MAX: u32 = 3;
-/// One less will do if the link is to blame: its mean round trip has grown to this.
-const SLOW_LINK: Duration = Duration::from_millis(PAIR_FENCE_MS / 2);
+/// Fewer will do if the link is to blame: one less for each of these that its mean round trip has grown to. At the second no
+/// pair would begin.
+const SLOW_LINK_MS: [u64; 2] = [PAIR_FENCE_MS / 2, ROUND_TRIP_MS_MAX];
 
 /// The result of an epoch.
 pub(super) struct Ended {
@@ -227,7 +228,9 @@ impl Session {
         tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
         // Otherwise the guest would not be heard for as long as the link is slow.
         there.late += 1;
-        if there.late + u32::from(self.services.round_trip(&self.to) >= SLOW_LINK) >= LATE_MAX {
+        let round_trip = self.services.round_trip(&self.to);
+        let slowness: u32 = SLOW_LINK_MS.map(|ms| u32::from(round_trip >= Duration::from_millis(ms))).iter().sum();
+        if there.late + slowness >= LATE_MAX {
             let took = noted.elapsed().as_millis();
             return Err(format!("the secondary takes {took} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}"));
         }
