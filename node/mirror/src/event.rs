@@ -6,7 +6,7 @@ use core::ops::Range;
 use pollux_wire::id::{Generation, ReplicaId};
 
 use crate::{
-    grains::Grains,
+    grains::{Extents, Grains},
     request::{Answer, Digest, Failure, Part, Request, RequestId, Tag},
     seal::Seal,
 };
@@ -36,6 +36,9 @@ pub enum Event {
         /// The replica.
         replica: ReplicaId,
     },
+    /// These extents are active on a member with which there is a new session. It may have marked some [ahead](crate::Ahead)
+    /// and forgotten that since: they settle like the others.
+    Active(Extents),
     /// The log has decided on the set.
     Decided {
         /// The set's version, which rises with each entry about it.

@@ -76,6 +76,16 @@ impl Heat {
         }
     }
 
+    /// Adds extents that are marked although they do not differ. They settle with the next flush.
+    pub(crate) fn adopt(&mut self, extents: &Extents) {
+        for extent in extents.iter() {
+            if !self.hot.contains_key(&extent) {
+                self.clock += 1;
+                self.hot.insert(extent, Extent { under_way: 0, changed: self.clock });
+            }
+        }
+    }
+
     /// The clock that a flush covers if it begins now.
     pub(crate) fn now(&self) -> u64 {
         self.clock

@@ -300,6 +300,7 @@ impl Mirror {
             Event::Done { tag, outcome } => self.done(tag, outcome, &mut fx),
             Event::Lost { replica, why } => self.lost(replica, &why, &mut fx),
             Event::Forgot { replica } => self.forgot(replica, &mut fx),
+            Event::Active(extents) => self.heat.adopt(&extents),
             Event::Decided { version, members } => self.decided(version, members, &mut fx),
             Event::Catch { replica, lacks } => self.catch(replica, &lacks),
             Event::Credit(bytes) => {

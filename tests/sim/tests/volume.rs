@@ -75,6 +75,11 @@ fn taking_writes_of_an_older_generation_is_found() {
 }
 
 #[test]
+fn taking_back_a_mark_that_a_write_has_used_is_found() {
+    must_break(Control::UsedMarkTakenBack, &["which it may not", "the replicas differ", "rule 14"]);
+}
+
+#[test]
 fn writing_without_the_activity_log_is_found() {
     must_break(Control::NoActivityLog, &["which it may not", "the replicas differ", "rule 14"]);
 }

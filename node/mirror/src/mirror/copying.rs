@@ -58,7 +58,11 @@ impl Mirror {
                 if self.credit <= 0 || self.copies.len() >= self.pieces_max() {
                     return;
                 }
-                let Some(run) = self.lacking(to, from, self.piece_bytes).filter(|run| run.end > from) else { break };
+                // A large piece may never be free of writes.
+                let is_free = |run: &Range<u64>| !self.ranges.conflicts(run, false);
+                let large = self.lacking(to, from, self.piece_bytes).filter(is_free);
+                let run = large.or_else(|| self.lacking(to, from, self.limits.copy_bytes));
+                let Some(run) = run.filter(|run| run.end > from) else { break };
                 from = run.end;
                 if self.copy(to, &run, fx) {
                     self.pay(run.end - run.start);

@@ -113,6 +113,7 @@ impl Mirror {
             | Event::Digest { .. }
             | Event::Lost { .. }
             | Event::Forgot { .. }
+            | Event::Active(_)
             | Event::Catch { .. } => {}
             Event::Compare { .. } | Event::Fenced => {}
             Event::Credit(_) | Event::Holes { .. } | Event::Tick | Event::Finish | Event::Release { .. } => {}

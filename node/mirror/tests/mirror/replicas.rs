@@ -38,6 +38,19 @@ fn one_that_is_added_lacks_everything_and_the_members_note_so_before_anything_is
 }
 
 #[test]
+fn a_large_piece_in_which_a_guest_writes_is_copied_in_small_ones() {
+    let mut world = World::new(&[R1], &[(R2, Grains::default())]);
+    world.tell(Event::Catch { replica: R2, lacks: Grains::touching(&(0..EXTENT_BYTES)) });
+    world.does(R1, &Ok(()));
+    (0..8).for_each(|_| world.tell(Event::Holes { of_bytes: 1, bytes: 1 }));
+    world.write(EXTENT_BYTES - 512..EXTENT_BYTES);
+
+    world.tell(Event::Credit(u64::MAX));
+
+    assert!(world.is_asked(R1, |part| *part == Part::Read), "{:?}", world.asked);
+}
+
+#[test]
 fn it_is_copied_to_no_faster_than_credit_comes_however_little_that_is() {
     const TICK_BYTES: u64 = 20_000;
     let mut world = World::new(&[R1], &[(R2, Grains::default())]);

@@ -13,7 +13,7 @@ use futures::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use pollux_disk::Piece;
-use pollux_mirror::{Epoch, Event, Grains, Hash, Millis, Mirror, Part, Tag};
+use pollux_mirror::{Epoch, Event, Extents, Grains, Hash, Millis, Mirror, Part, Tag};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::oneshot;
 
@@ -309,10 +309,11 @@ impl Volume {
         let Poll::Ready(opened) = taking.opening.as_mut().poll(cx) else { return false };
         let Some(TakingBack { done, .. }) = self.taking_back.take() else { return false };
         self.peers.rests = false;
-        let (mut lost, mut forgot) = (Vec::new(), Vec::new());
+        let (mut lost, mut forgot, mut active) = (Vec::new(), Vec::new(), Extents::default());
         for (replica, opened) in opened {
             match opened {
-                Ok(Reached { client, boot, .. }) => {
+                Ok(Reached { client, report, boot, .. }) => {
+                    active.union(report.active());
                     if self.peers.forgot(replica, &boot) {
                         forgot.push(replica);
                         lost.push((replica, "its host has rebooted".to_owned()));
@@ -323,6 +324,7 @@ impl Volume {
             }
         }
         self.apply(Event::Unseal);
+        self.apply(Event::Active(active));
         // Apply the decisions made meanwhile.
         self.released.clear();
         if let Some(set) = self.latest.clone() {
@@ -363,7 +365,9 @@ impl Volume {
             if forgot {
                 self.apply(Event::Forgot { replica });
             }
-            if outside && self.mirror.is_outside(replica) {
+            if self.mirror.is_sound(replica) {
+                self.apply(Event::Active(report.active().clone()));
+            } else if outside && self.mirror.is_outside(replica) {
                 // The mirror knows the rest.
                 let mut lacks = Grains::from(report.active());
                 lacks.clip(self.size);

@@ -13,6 +13,8 @@ pub enum Control {
     AcceptOlder,
     /// A replica writes without marking the extent on disk first.
     NoActivityLog,
+    /// A replica does not notice a write to an extent that it has marked ahead, and takes that mark back.
+    UsedMarkTakenBack,
     /// A replica forgets one grain of what another one lacks.
     ForgetOneGrain,
     /// A replica says that it has flushed, and has not.

@@ -347,6 +347,7 @@ impl World {
             if forgot {
                 self.apply(Event::Forgot { replica: id });
             }
+            self.tell_marks(store);
             if outside
                 && !self.catch_up(store)
                 && let Some(host) = &mut self.host
@@ -364,6 +365,14 @@ impl World {
         (it.generation, it.session) = (host.generation, self.sessions);
         host.sessions[store] = Some(self.sessions);
         host.boots[store] != Some(it.boot)
+    }
+
+    /// Tells the mirror of the marks of a member with which it has a new session.
+    pub(super) fn tell_marks(&mut self, store: usize) {
+        let Some(host) = &self.host else { return };
+        if host.sessions[store].is_some() && host.mirror.is_sound(replica(store)) {
+            self.apply(Event::Active(self.stores[store].marks().active().clone()));
+        }
     }
 
     fn catch_up(&mut self, store: usize) -> bool {

@@ -194,6 +194,7 @@ impl World {
             }
         }
         self.apply(Event::Unseal);
+        (0..self.stores.len()).for_each(|store| self.tell_marks(store));
         self.tell_replicas();
         for store in 0..self.stores.len() {
             let Some(host) = &self.host else { return };

@@ -324,6 +324,10 @@ impl World {
             return self.answer(&asked, Err(Failure::Io("input/output error".into())), Vec::new());
         }
         let it = &mut self.stores[store];
+        if matches!(asked.part, Part::Change { .. } | Part::Copy { .. }) && control != Some(Control::UsedMarkTakenBack)
+        {
+            it.mark_ahead(&asked.range, self.size, control);
+        }
         match &asked.part {
             Part::Read | Part::Digest(_) => {
                 let data = units(&asked.range).map(|unit| (unit, it.get(unit))).collect();
