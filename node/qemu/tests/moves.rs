@@ -121,6 +121,29 @@ async fn two_hundred_cycles_of_stop_save_cont() {
     assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "no number is missing or twice");
 }
 
+/// An epoch has the pages that a scan beside the save finds.
+#[tokio::test]
+async fn saving_the_devices_writes_no_memory_of_the_guest() {
+    let (world, memory) = (World::new(), memory());
+    let (card, _wire) = guest::nic(1, true).await;
+    let launch =
+        Launch { nics: vec![card], ports: true, ..world.launch("castor", &memory, Disguise::Sector, Role::Fresh) };
+    let mut machine = Machine::start(&world.spawner, launch).await.unwrap();
+    let mut tracker = track(&mut machine, &memory);
+    // The first is a whole state.
+    for _ in 0..3 {
+        machine.cont().await.unwrap();
+        writes_all(&memory).await;
+        machine.stop().await.unwrap();
+        let mut written = PageSet::empty(memory.pages());
+        assert!(tracker.scan(&mut written).unwrap().pages > 0);
+
+        machine.checkpoint().await.unwrap();
+
+        assert_eq!(tracker.scan(&mut written).unwrap().pages, 0);
+    }
+}
+
 /// The way in which a device state is saved.
 #[derive(Clone, Copy, PartialEq)]
 enum Way {

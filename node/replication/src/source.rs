@@ -334,7 +334,7 @@ impl Session {
         (report.parts.pages_us, report.parts.save_us) = (pages_us, save_us);
         let state = state.map_err(|error| format!("the device state could not be saved: {error}"))?;
         sent.map_err(|error| error.to_string())?;
-        // Saving may itself write guest memory, so scan once more.
+        // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
         if self.scan_pending().await? > 0 {
             let sent = self.send_pending(round, &tally, Arc::new(AtOnce(self.clone()))).await;
             sent.map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use pollux_wire::limits::PAGE_BYTES;
 use super::{GuestError, Memory};
 
 /// Maximum size of the staged pages of one epoch, in bytes. An owner sends less, and waits for the acknowledgement
-/// before the next epoch.
+/// before the next epoch; of epochs that it merges it sends few pages.
 pub(crate) const STAGED_BYTES_MAX: usize = 1 << 30;
 
 /// See the module's text.

@@ -198,7 +198,6 @@ impl Session {
         let (halted, mut written) = (Instant::now(), PageSet::empty(self.greeting.pages));
         let looked = async {
             let state = self.guest.sample_state().await.map_err(in_words)?;
-            // Saving may itself write guest memory, so scan afterwards.
             self.guest.scan(turn, &mut written).await.map_err(tracked)?;
             pending.union_with(&written);
             if pending.len() > ASIDE_PAGES_MAX {

@@ -90,7 +90,7 @@ struct Pages {
     place: Whereabouts,
     /// A part of the memory to compare.
     slice: Option<Slice>,
-    /// The time from which they are sent, or can be.
+    /// The time from which the guest waits for nothing but them.
     begun: Instant,
 }
 
@@ -158,9 +158,8 @@ impl Session {
         let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.place, Whereabouts::Leaving(_)));
         // A lost secondary will never receive it, and the guest must not stay paused for that.
         let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, dirty)));
-        let stood = Instant::now();
         let sent = if stand.is_zero() { None } else { timeout(stand, &mut sending).await.ok() };
-        let held_back = if are_few { stood.elapsed() } else { begun.elapsed() };
+        let held_back = begun.elapsed();
         let (halted, wire_bytes) = match sent {
             Some(sent) => (go_on.await?, sent?),
             None if are_few => {
@@ -251,7 +250,12 @@ impl Session {
             state.map_err(|error| error.to_string())
         };
         let (pages, state) = tokio::join!(biased; self.pages(epoch, turn, dirty, copies), state);
-        Ok(Snapshot { state: state?, pages: pages?, said: self.guest.said_since(self.said.load(Ordering::Relaxed)) })
+        let (state, mut pages) = (state?, pages?);
+        if !matches!(pages.place, Whereabouts::Sent) {
+            // The link is not to blame for the save.
+            pages.begun = Instant::now();
+        }
+        Ok(Snapshot { state, pages, said: self.guest.said_since(self.said.load(Ordering::Relaxed)) })
     }
 
     /// Finds the pages that a paused guest has written. When this returns, the guest may write them again.

@@ -18,7 +18,7 @@ use super::{
 
 /// Shortest and longest time in which devices are saved, in milliseconds.
 const SAVE_MS: (u64, u64) = (3, 10);
-/// The same for the halt of an epoch. A busy guest runs for three times as long before the next one.
+/// The same for the halt of an epoch. A busy guest runs for five times as long before the next one.
 const HALT_MS: (u64, u64) = (5, 15);
 /// Words of a guest that wait at most; it stands still then (safety rule 11).
 const HELD_MAX: u64 = 60;
