@@ -18,6 +18,9 @@ pub const FRAME_BYTES_MIN: usize = 14;
 pub(crate) const TAG_BYTES: usize = 4;
 
 const NEEDS_CHECKSUM: u8 = 1;
+const UDP_SEGMENTS: u8 = 5;
+const UDP_HEADER_BYTES: usize = 8;
+const TCP_HEADER_BYTES_MIN: usize = 20;
 const SEGMENTS_AT: usize = 1;
 const HEADERS_AT: usize = 2;
 const SEGMENT_AT: usize = 4;
@@ -50,13 +53,17 @@ pub(crate) fn fits(frame: &[u8], largest: usize) -> Result<(), Misfit> {
     if bytes < FRAME_BYTES_MIN {
         return Err(Misfit::Short);
     }
-    let on_a_wire =
-        if frame[SEGMENTS_AT] == 0 { bytes } else { FRAME_BYTES_MIN + usize::from(number(frame, SEGMENT_AT)) };
+    let segment = |header| usize::from(number(frame, CHECKSUMMED_AT)) + header + usize::from(number(frame, SEGMENT_AT));
+    let on_a_wire = match frame[SEGMENTS_AT] {
+        0 => bytes,
+        UDP_SEGMENTS => segment(UDP_HEADER_BYTES),
+        _ => segment(TCP_HEADER_BYTES_MIN),
+    };
     if on_a_wire <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(Misfit::Oversize) }
 }
 
 /// Puts back the VLAN tag that the kernel has taken out of a frame. `spaced`: room for a tag, then the frame; afterwards
-/// all of it is the frame. One without both addresses stays as it is, and has no Ethernet header afterwards either.
+/// all of it is the frame. The kernel finds no tag in one without both addresses.
 pub(crate) fn put_tag_back(spaced: &mut [u8], tag: [u8; TAG_BYTES]) {
     if spaced.len() < TAG_AT + TAG_BYTES {
         return;
@@ -99,7 +106,7 @@ mod tests {
         );
         assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX), Ok(()));
         assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(Misfit::Oversize));
-        assert_eq!(of(segments(8_960, 34), 20_000), Err(Misfit::Oversize));
+        assert_eq!(of(segments(1_469, 34), 20_000), Err(Misfit::Oversize));
         assert_eq!(fits(&[], 1_522), Err(Misfit::Short));
     }
 

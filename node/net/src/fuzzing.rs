@@ -7,11 +7,12 @@ use crate::frames::{FRAME_BYTES_MAX, TAG_BYTES, ethernet, fits, put_tag_back};
 /// # Panics
 /// If one that is let through is not the guest's frame with that tag.
 pub fn frames(bytes: &[u8]) {
+    // The kernel finds a tag only behind both addresses.
+    let Some((addresses, rest)) = ethernet(bytes).split_at_checked(12) else { return };
     let tag = [0x81, 0, 0, 7];
     let mut spaced = [&[0; TAG_BYTES], bytes].concat();
     put_tag_back(&mut spaced, tag);
     if fits(&spaced, FRAME_BYTES_MAX).is_ok() {
-        let (addresses, rest) = ethernet(bytes).split_at(12);
         assert_eq!(ethernet(&spaced), [addresses, &tag, rest].concat());
     }
 }

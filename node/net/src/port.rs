@@ -62,8 +62,8 @@ pub enum PortEnd {
     /// QEMU closed its end, most likely because it is no more.
     #[error("QEMU closed the NIC's wire")]
     QemuClosed,
-    /// The socket failed otherwise.
-    #[error("the NIC's socket failed")]
+    /// The wire failed otherwise.
+    #[error("the NIC's wire failed")]
     Socket {
         /// The cause.
         #[source]
