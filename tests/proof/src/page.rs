@@ -27,6 +27,27 @@ on what, and with which result.
 
 ";
 
+/// The negative controls of labs.
+const NOTICED: &str = "
+## Would a run notice?
+
+`pollux chaos run --lab --for 10m --seed 1` ends with PASS. The same faults end with FAIL if one protection is switched off, which only the program that
+`deploy/test` builds can do:
+
+    POLLUX_LATE_WORDS=1 POLLUX_WITHOUT=fence target/debug/pollux chaos run chaos-1/run.toml --lab
+
+| `POLLUX_WITHOUT` | First found after | As |
+|---|---|---|
+| `fence` | fault 4, a host stands still for 13 s | a VM is heard from two nodes |
+| `leases` | fault 4 | an earlier boot answers after the next one has the right to run |
+| `held-output` | fault 5, the owner of a VM in lockstep is cut off | acknowledged answers are forgotten |
+| `undoing` | fault 5 | the guest's disk holds a block that it has not written |
+| `generations` | fault 24, half a minute after a VM's process was killed | the VM boots anew without a reason |
+
+Each was run once, on 2 cores without KVM; on another machine a later fault may be the first. `POLLUX_LATE_WORDS` has daemons repeat their proposals
+later: without that no fault of a lab needs the comparison of generations. `deploy/mutants` does the same for the simulations.
+";
+
 /// Limits of all that, whatever the evidence says.
 const UNSEEN: &str = "
 ## Not looked at
@@ -54,7 +75,7 @@ pub fn page(evidence: &[Entry], level: u32) -> String {
     faults(&mut text, &sums);
     milestones(&mut text, &sums);
     commits(&mut text, &sums);
-    text + UNSEEN
+    text + NOTICED + UNSEEN
 }
 
 /// Adds a line. Writing to a string cannot fail.
