@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
 use pollux_chaos::views::Failover;
-use pollux_lab::{Host, Lab};
+use pollux_lab::Host;
 use serde::Serialize;
 
 use crate::{
@@ -49,7 +49,7 @@ type Parts = [(&'static str, f64); 6];
 pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure>> {
     eprintln!("bench: bringing up three nodes");
     let stage = Stage::set_up(workspace)?;
-    let lab = Lab::open(&workspace.lab)?;
+    let lab = &stage.lab;
     let vm = Vm::start(&stage)?;
     let boot = stage.booted()?.boot;
     let (mut owner, mut secondary) = vm.protected(&stage.source)?;

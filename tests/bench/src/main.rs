@@ -5,10 +5,12 @@
 //! The benchmark itself runs on one thread; this one waits for its end or for a signal, and takes down what there is in
 //! either case. A process of its own does so should this one be killed ([`stage::Sweeper`]).
 
+mod busy;
 mod case;
 mod failover;
 mod figures;
 mod lockstep;
+mod machine;
 mod migrate;
 mod mover;
 mod outage;
@@ -32,8 +34,6 @@ use tokio::{
     sync::oneshot,
 };
 
-use case::Case;
-use mover::System;
 use stage::{Programs, Workspace, WorkspaceHandle};
 
 /// Measures Pollux beside its peers. Needs root: everything happens in network namespaces of its own.
@@ -52,6 +52,8 @@ enum Bench {
     StorageMove(StorageMove),
     /// Has clients talk to the same guest in lockstep and without protection, in turn.
     Lockstep(Lockstep),
+    /// Stops, saves and continues the same guest in QEMU alone, with the devices that Pollux gives it and with others, in turn.
+    Machine(Machine),
     /// Kills the host under a VM in lockstep again and again, and tells what takes the time until it is heard of again.
     Failover(Failover),
     /// Kills the host under a VM that is to be started elsewhere again and again, and tells what takes the time until it is.
@@ -99,6 +101,14 @@ struct Lockstep {
 }
 
 #[derive(Args)]
+struct Machine {
+    #[command(flatten)]
+    wish: machine::Wish,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
 struct Failover {
     #[command(flatten)]
     wish: failover::Wish,
@@ -132,15 +142,8 @@ struct Steady {
 
 #[derive(Args)]
 struct Migrate {
-    /// Moves with each, per case.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    runs: u32,
-    /// Only this case; may be given several times [default: all of them].
-    #[arg(long = "case", value_enum)]
-    cases: Vec<Case>,
-    /// Only this system, to profile it; may be given several times. Without Pollux and a peer there is nothing to compare.
-    #[arg(long = "system", value_enum)]
-    systems: Vec<System>,
+    #[command(flatten)]
+    wish: migrate::Wish,
     #[command(flatten)]
     common: Common,
 }
@@ -164,15 +167,15 @@ fn main() -> ExitCode {
 
 fn run(bench: Bench) -> Result<ExitCode> {
     match bench {
-        Bench::Migrate(Migrate { runs, cases, systems, common }) => {
-            let cases = if cases.is_empty() { Case::ALL.to_vec() } else { cases };
-            let systems = if systems.is_empty() { System::ALL.to_vec() } else { systems };
-            in_workspace(common, move |workspace, handle| {
-                let comparisons = migrate::run(workspace, handle, &cases, &systems, runs)?;
-                let (rows, table) = (report::rows(&comparisons), report::table(&comparisons));
-                Ok(Told { rows: json(&rows)?, table, verdicts: report::verdicts(&comparisons) })
-            })
-        }
+        Bench::Migrate(Migrate { wish, common }) => in_workspace(common, move |workspace, handle| {
+            let comparisons = migrate::run(workspace, handle, &wish)?;
+            let (rows, table) = (report::rows(&comparisons), report::table(&comparisons));
+            Ok(Told { rows: json(&rows)?, table, verdicts: report::verdicts(&comparisons) })
+        }),
+        Bench::Machine(Machine { wish, common }) => in_workspace(common, move |workspace, handle| {
+            let rows = machine::run(workspace, handle, &wish)?;
+            Ok(Told { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
+        }),
         Bench::StorageMove(StorageMove { wish, common }) => in_workspace(common, move |workspace, handle| {
             let comparisons = storage::run(workspace, handle, &wish)?;
             let (rows, table) = (storage::rows(&comparisons), storage::table(&comparisons));

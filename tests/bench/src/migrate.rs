@@ -9,10 +9,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use clap::Args;
+use pollux_bench::Cables;
 use pollux_probe::blackout::BlackoutReport;
 use tokio::runtime::Handle;
 
 use crate::{
+    busy,
     case::Case,
     figures::{Comparison, Metric, Moved, compare},
     mover::System,
@@ -24,16 +27,33 @@ use crate::{
 /// The client watches this long before a move, and again after it.
 const BESIDE: Duration = Duration::from_secs(1);
 
-/// Measures all cases; the lab is left for its owner to take down.
-pub(crate) fn run(
-    workspace: &WorkspaceHandle,
-    runtime: &Handle,
-    cases: &[Case],
-    systems: &[System],
+/// The moves to measure.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Wish {
+    /// Moves with each, per case.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
-) -> Result<Vec<Comparison>> {
+    /// Only this case; may be given several times [default: all of them].
+    #[arg(long = "case", value_enum)]
+    cases: Vec<Case>,
+    /// Only this system, to profile it; may be given several times. Without Pollux and a peer there is nothing to compare.
+    #[arg(long = "system", value_enum)]
+    systems: Vec<System>,
+    /// Other work keeps each processor busy during the moves.
+    #[arg(long)]
+    busy: bool,
+    #[command(flatten)]
+    cables: Cables,
+}
+
+/// Measures all cases; the lab is left for its owner to take down.
+pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, wish: &Wish) -> Result<Vec<Comparison>> {
+    let cases = if wish.cases.is_empty() { &Case::ALL[..] } else { &wish.cases };
+    let systems = if wish.systems.is_empty() { &System::ALL[..] } else { &wish.systems };
+    let (runs, busy) = (wish.runs, if wish.busy { busy::all() } else { 0 });
     eprintln!("bench: bringing up three nodes");
     let stage = Stage::set_up(workspace)?;
+    wish.cables.lay(&stage.lab, &stage.nodes())?;
     let mut progress = Progress::new(cases.len() * systems.len() * runs as usize);
     let mut comparisons = Vec::new();
     for case in cases {
@@ -41,7 +61,8 @@ pub(crate) fn run(
         for run in 1..=runs {
             for system in systems {
                 let what = format!("{:7} {run}/{runs} {:16}", case.name(), system.name());
-                let moved = measure(&stage, runtime, *case, *system).with_context(|| format!("{what} failed"))?;
+                let moved = measure(&stage, runtime, *case, *system, busy);
+                let moved = moved.with_context(|| format!("{what} failed"))?;
                 progress.tell(&what, &moved, *case);
                 moves.push((*system, moved));
             }
@@ -52,7 +73,7 @@ pub(crate) fn run(
 }
 
 /// One guest: booted, moved, checked, ended.
-fn measure(stage: &Stage, runtime: &Handle, case: Case, system: System) -> Result<Moved> {
+fn measure(stage: &Stage, runtime: &Handle, case: Case, system: System, busy: usize) -> Result<Moved> {
     let mut mover = system.start(stage, runtime, case)?;
     let boot = stage.booted()?.boot;
     case.prepare(|patience| stage.talk(patience))?;
@@ -62,19 +83,26 @@ fn measure(stage: &Stage, runtime: &Handle, case: Case, system: System) -> Resul
     let quiet = outside.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
-    let wire = Wire::watch(&stage.source);
-    let begun = Instant::now();
-    let pause_ms = mover.migrate()?;
-    let total = begun.elapsed();
-    let traffic = wire.end()?;
-    thread::sleep(BESIDE);
+    let (pause, total, traffic) = busy::beside(busy, || {
+        let wire = Wire::watch(&stage.source);
+        let begun = Instant::now();
+        let moved = (mover.migrate()?, begun.elapsed(), wire.end()?);
+        thread::sleep(BESIDE);
+        anyhow::Ok(moved)
+    })?;
     let seen = outside.mark("move")?;
     drop(outside);
 
     credible(&seen, &boot)?;
     case.check(|patience| stage.talk(patience)).context("after the move")?;
     mover.end()?;
-    Ok(Moved { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms: seen.longest_gap_ms, pause_ms })
+    if !pause.parts_us.is_empty() {
+        let part =
+            |(name, us): (&String, &u32)| format!("{} {:.1}", name.trim_end_matches("_us"), f64::from(*us) / 1e3);
+        eprintln!("bench: parts of the pause, ms: {}", pause.parts_us.iter().map(part).collect::<Vec<_>>().join("  "));
+    }
+    let (blackout_ms, pause_ms) = (seen.longest_gap_ms, pause.ms);
+    Ok(Moved { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
 }
 
 /// It was one guest, it came through, and the gap was its own.

@@ -6,6 +6,8 @@ mod peer;
 mod pollux;
 pub(crate) mod qemu;
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use clap::ValueEnum;
 use tokio::runtime::Handle;
@@ -55,11 +57,18 @@ impl System {
     }
 }
 
+/// The pause of a move, as the hypervisor reports it.
+pub(crate) struct Pause {
+    pub(crate) ms: f64,
+    /// Its parts, as far as they are told.
+    pub(crate) parts_us: BTreeMap<String, u32>,
+}
+
 /// A guest that one of the systems runs.
 pub(crate) trait Mover {
     /// Moves it from source to target: from the wish to the answer that it is done, with whatever has to be started at the
-    /// target. Returns the pause as the hypervisor reports it, in milliseconds.
-    fn migrate(&mut self) -> Result<f64>;
+    /// target.
+    fn migrate(&mut self) -> Result<Pause>;
 
     /// Ends the guest. When this returns, nothing of it runs.
     fn end(self: Box<Self>) -> Result<()>;

@@ -6,7 +6,6 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
 use pollux_chaos::views::Failover;
-use pollux_lab::Lab;
 use serde::Serialize;
 
 use crate::{
@@ -38,7 +37,7 @@ pub(crate) struct Figure {
 pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure>> {
     eprintln!("bench: bringing up three nodes");
     let stage = Stage::set_up(workspace)?;
-    let lab = Lab::open(&workspace.lab)?;
+    let lab = &stage.lab;
     let _vm = Vm::start(&stage)?;
     stage.pollux(&["vm", "protect", NAME, "restart"])?;
     let (mut owner, mut boot) = (stage.source.name().to_owned(), stage.booted()?.boot);

@@ -10,7 +10,6 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
-use pollux_lab::Lab;
 use serde::Serialize;
 
 use crate::{
@@ -49,7 +48,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure
     let mut workspace = workspace.clone();
     workspace.programs.pollux = as_a_unit(&workspace)?;
     let stage = Stage::set_up(&workspace)?;
-    let lab = Lab::open(&workspace.lab)?;
+    let lab = &stage.lab;
     let vm = Vm::start(&stage)?;
     let boot = stage.booted()?.boot;
     // Both live through all restarts: a lost connection ends the run.

@@ -124,6 +124,7 @@ impl Sweeper {
 /// The stage, set up.
 #[derive(Debug)]
 pub(crate) struct Stage {
+    pub(crate) lab: Lab,
     pub(crate) source: Host,
     pub(crate) target: Host,
     /// For the quorum.
@@ -139,7 +140,8 @@ impl Stage {
         let daemon = Daemon::Pollux(programs.pollux.clone());
         let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
         let host = |name| lab.host(name);
-        Ok(Self { source: host("n1")?, target: host("n2")?, third: host("n3")?, client: host("lan")?, files, programs })
+        let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
+        Ok(Self { lab, source, target, third, client, files, programs })
     }
 
     pub(crate) fn nodes(&self) -> [&Host; 3] {

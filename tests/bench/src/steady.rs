@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    busy,
     lockstep::{Load, Vm},
     stage::{Stage, WorkspaceHandle},
     vm::NAME,
@@ -82,14 +83,8 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Watched> {
         Kind::Restart => stage.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
     }
     [Load::Disk, Load::Dirty20].iter().try_for_each(|load| load.begin(&stage))?;
-    let busy = wish.busy.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
-    let (begun, time) = (Instant::now(), Duration::from_secs(60 * wish.minutes));
-    let watched = thread::scope(|scope| {
-        for _ in 0..busy {
-            scope.spawn(|| while begun.elapsed() < time {});
-        }
-        watch(&stage, begun, time)
-    })?;
+    let time = Duration::from_secs(60 * wish.minutes);
+    let watched = busy::beside(wish.busy.unwrap_or_else(busy::all), || watch(&stage, Instant::now(), time))?;
     vm.end()?;
     Ok(watched)
 }

@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
+use pollux_bench::Cables;
 use tokio::runtime::Handle;
 
 pub(crate) use self::figures::{Comparison, Moved, rows, table, verdicts};
@@ -45,9 +46,8 @@ pub(crate) struct Wish {
     /// The guest's load on it, in requests per second.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
-    /// The cables between the nodes carry so many 10^6 bits per second at most, in each direction [default: as many as they can].
-    #[arg(long, value_parser = clap::value_parser!(u32).range(10..=100_000))]
-    link_mbit: Option<u32>,
+    #[command(flatten)]
+    cables: Cables,
     /// Only this system, to profile it; may be given several times.
     #[arg(long = "system", value_enum)]
     systems: Vec<System>,
@@ -90,9 +90,7 @@ trait Guest {
 pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, wish: &Wish) -> Result<Vec<Comparison>> {
     eprintln!("bench: bringing up three nodes");
     let stage = Stage::set_up(workspace)?;
-    if let Some(mbit) = wish.link_mbit {
-        [&stage.source, &stage.target].into_iter().try_for_each(|node| pollux_bench::slow_down(node, mbit))?;
-    }
+    wish.cables.lay(&stage.lab, &stage.nodes())?;
     let image = stage.files.join("image");
     image::make(&image, wish.size * MIB).context("cannot make the image")?;
     crate::vm::make_pools(&stage, [&stage.source, &stage.target])?;

@@ -57,7 +57,8 @@ pub(crate) struct Comparison {
     case: &'static str,
     metric: &'static str,
     protected: Spread,
-    alone: Spread,
+    /// `None`: only lockstep has it.
+    alone: Option<Spread>,
 }
 
 pub(super) fn compare(case: &'static str, protected: &[Worked], alone: &[Worked]) -> Vec<Comparison> {
@@ -68,14 +69,14 @@ pub(super) fn compare(case: &'static str, protected: &[Worked], alone: &[Worked]
     };
     metrics
         .filter_map(|(metric, _)| {
-            Some(Comparison { case, metric, protected: spread(protected, metric)?, alone: spread(alone, metric)? })
+            Some(Comparison { case, metric, protected: spread(protected, metric)?, alone: spread(alone, metric) })
         })
         .collect()
 }
 
 pub(crate) fn rows(comparisons: &[Comparison]) -> Vec<Row> {
-    let row = |it: &Comparison| Row::of(it.case, it.metric, it.protected.median, it.alone.median, PEER);
-    comparisons.iter().map(row).collect()
+    let row = |it: &Comparison| Some(Row::of(it.case, it.metric, it.protected.median, it.alone?.median, PEER));
+    comparisons.iter().filter_map(row).collect()
 }
 
 /// Medians, and in parentheses the least and the most.
@@ -90,9 +91,9 @@ pub(crate) fn table(comparisons: &[Comparison]) -> String {
             it.metric.to_owned(),
             format!("{:.2}", it.protected.median),
             range(it.protected),
-            format!("{:.2}", it.alone.median),
-            range(it.alone),
-            format!("{:.2}", it.protected.median / it.alone.median),
+            it.alone.map(|alone| format!("{:.2}", alone.median)).unwrap_or_default(),
+            it.alone.map(range).unwrap_or_default(),
+            it.alone.map(|alone| format!("{:.2}", it.protected.median / alone.median)).unwrap_or_default(),
         ]);
     }
     for column in [2, 4, 6] {
@@ -107,9 +108,9 @@ pub(crate) fn table(comparisons: &[Comparison]) -> String {
 pub(crate) fn verdicts(comparisons: &[Comparison]) -> Vec<String> {
     let added = |it: &&Comparison| it.metric.starts_with("request_ms");
     let told = |it: &Comparison| {
-        format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.alone.median)
+        Some(format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.alone?.median))
     };
-    comparisons.iter().filter(added).map(told).collect()
+    comparisons.iter().filter(added).filter_map(told).collect()
 }
 
 #[cfg(test)]

@@ -32,8 +32,28 @@ pub(crate) struct Machine<'a> {
     pub(crate) role: Role,
     /// With these it can encrypt a migration, under the name `tls`.
     pub(crate) credentials: Option<&'a Path>,
-    /// A raw file that is its disk, by the name [`DISK`].
-    pub(crate) disk: Option<&'a Path>,
+    pub(crate) disk: Option<Disk<'a>>,
+    /// Further options of the machine and of each virtio device, each with a comma before it.
+    pub(crate) chipset: &'a str,
+    pub(crate) virtio: &'a str,
+}
+
+impl Machine<'_> {
+    /// One without a disk, with QEMU's defaults.
+    pub(crate) fn plain(memory_mib: u32, role: Role) -> Self {
+        Self { memory_mib, role, credentials: None, disk: None, chipset: "", virtio: "" }
+    }
+}
+
+/// A machine's disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Disk<'a> {
+    /// A raw file, by the name [`DISK`].
+    File(&'a Path),
+    /// The socket of an NBD server.
+    Nbd(&'a Path),
+    /// The socket of a vhost-user-blk server.
+    VhostUser(&'a Path),
 }
 
 /// The disk's name, for QMP.
@@ -41,14 +61,14 @@ pub(crate) const DISK: &str = "disk0";
 
 /// The program and its arguments.
 pub(super) fn line(programs: &Programs, machine: &Machine<'_>, tap: &str, qmp: &Path, console: &Path) -> Vec<String> {
-    let Machine { memory_mib, role, credentials, disk } = *machine;
+    let Machine { memory_mib, role, credentials, disk, chipset, virtio } = *machine;
     let mut line = vec![programs.qemu.to_string_lossy().into_owned()];
     let mut with = |flag: &str, value: String| line.extend([flag.to_owned(), value]);
     with("-name", "guest=bench".into());
     with("-display", "none".into());
     with("-nic", "none".into());
     with("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny".into());
-    with("-machine", format!("{MACHINE},memory-backend=ram,suppress-vmdesc=on"));
+    with("-machine", format!("{MACHINE},memory-backend=ram,suppress-vmdesc=on{chipset}"));
     with("-accel", "tcg".into());
     with("-cpu", CPU.into());
     with("-smp", VCPUS.into());
@@ -63,13 +83,29 @@ pub(super) fn line(programs: &Programs, machine: &Machine<'_>, tap: &str, qmp: &
     with("-mon", "chardev=qmp,mode=control".into());
     with("-chardev", format!("file,id=console,path={}", console.display()));
     with("-serial", "chardev:console".into());
+    with("-chardev", "null,id=agent".into());
+    with("-device", format!("virtio-serial-pci,id=channels,max_ports=2,addr=0x6{virtio}"));
+    with("-device", "virtserialport,bus=channels.0,nr=1,chardev=agent,name=org.qemu.guest_agent.0".into());
     with("-netdev", format!("tap,id=net0,ifname={tap},script=no,downscript=no,vhost=off"));
-    with("-device", format!("virtio-net-pci,id=nic0,netdev=net0,mac={MAC},addr=0x8,romfile="));
-    if let Some(disk) = disk {
-        let file = disk.display();
-        with("-blockdev", format!("driver=file,node-name=file0,filename={file},discard=unmap"));
-        with("-blockdev", format!("driver=raw,node-name={DISK},file=file0,discard=unmap"));
-        with("-device", format!("virtio-blk-pci,id=vd0,drive={DISK},addr=0x10,werror=stop,rerror=stop"));
+    with("-device", format!("virtio-net-pci,id=nic0,netdev=net0,mac={MAC},addr=0x8,romfile={virtio}"));
+    let virtio_blk = format!("virtio-blk-pci,id=vd0,drive={DISK},addr=0x10,werror=stop,rerror=stop{virtio}");
+    match disk {
+        None => {}
+        Some(Disk::File(file)) => {
+            with("-blockdev", format!("driver=file,node-name=file0,filename={},discard=unmap", file.display()));
+            with("-blockdev", format!("driver=raw,node-name={DISK},file=file0,discard=unmap"));
+            with("-device", virtio_blk);
+        }
+        Some(Disk::Nbd(socket)) => {
+            with("-blockdev", format!("driver=nbd,node-name={DISK},server.type=unix,server.path={}", socket.display()));
+            with("-device", virtio_blk);
+        }
+        Some(Disk::VhostUser(socket)) => {
+            with("-chardev", format!("socket,id={DISK},path={}", socket.display()));
+            // Its server hears of requests by nothing but an eventfd.
+            let virtio = virtio.replace(",ioeventfd=off", "");
+            with("-device", format!("vhost-user-blk-pci,id=vd0,chardev={DISK},addr=0x10{virtio}"));
+        }
     }
     with("-kernel", programs.kernel.to_string_lossy().into_owned());
     with("-initrd", programs.initrd.to_string_lossy().into_owned());

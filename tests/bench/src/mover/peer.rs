@@ -1,6 +1,6 @@
 //! QEMU's own migration, set up as its documentation has it: two QEMUs, one on each node, driven over QMP.
 
-use std::{path::PathBuf, thread, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, thread, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    BUDGET_MS, Mover, certificates,
+    BUDGET_MS, Mover, Pause, certificates,
     command::{Machine, Role},
     qemu::{Qemu, plug, unplug},
 };
@@ -60,7 +60,7 @@ impl<'a> Pair<'a> {
 }
 
 impl Mover for Pair<'_> {
-    fn migrate(&mut self) -> Result<f64> {
+    fn migrate(&mut self) -> Result<Pause> {
         let target = begin(self.stage, self.runtime, &self.tasks, self.case, self.way, Role::Target)?;
         let target = self.target.insert(target);
         let address = format!("tcp:{}:{PORT}", node_address(&self.stage.target)?);
@@ -80,7 +80,8 @@ impl Mover for Pair<'_> {
             }
             Err(_) => bail!("QEMU did not move the guest within {} s: it does not converge", MOVE_MAX.as_secs()),
         };
-        told["downtime"].as_f64().with_context(|| format!("QEMU tells no downtime: {told}"))
+        let ms = told["downtime"].as_f64().with_context(|| format!("QEMU tells no downtime: {told}"))?;
+        Ok(Pause { ms, parts_us: BTreeMap::new() })
     }
 
     fn end(self: Box<Self>) -> Result<()> {
@@ -94,7 +95,7 @@ impl Mover for Pair<'_> {
 /// Starts one, and has it know how to migrate.
 fn begin(stage: &Stage, runtime: &Handle, tasks: &TaskTracker, case: Case, way: Way, role: Role) -> Result<Qemu> {
     let keys = (way == Way::MultifdTls).then(|| credentials(stage));
-    let machine = Machine { memory_mib: case.memory_mib(), role, credentials: keys.as_deref(), disk: None };
+    let machine = Machine { credentials: keys.as_deref(), ..Machine::plain(case.memory_mib(), role) };
     Qemu::start(stage, runtime, tasks, &machine, setup(way, role))
 }
 

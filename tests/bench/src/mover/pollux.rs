@@ -1,9 +1,11 @@
 //! Pollux, asked as a user would ask it.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::{BUDGET_MS, CPU, MACHINE, Mover, VCPUS};
+use super::{BUDGET_MS, CPU, MACHINE, Mover, Pause, VCPUS};
 use crate::{
     case::Case,
     stage::{MAC, Stage},
@@ -28,6 +30,7 @@ struct Ended {
 #[derive(Debug, Deserialize)]
 struct Report {
     pause_ms: u32,
+    parts: BTreeMap<String, u32>,
 }
 
 impl<'a> Vm<'a> {
@@ -46,14 +49,14 @@ impl<'a> Vm<'a> {
 }
 
 impl Mover for Vm<'_> {
-    fn migrate(&mut self) -> Result<f64> {
+    fn migrate(&mut self) -> Result<Pause> {
         let budget = format!("{BUDGET_MS}ms");
         let to = self.stage.target.name();
         let answer = self.stage.pollux(&["vm", "migrate", NAME, "--to", to, "--max-blackout", &budget])?;
         let ended: Ended = serde_json::from_str(&answer).with_context(|| format!("pollux answered {answer:?}"))?;
         ensure!(ended.result.as_deref() == Some("succeeded"), "the move ended as {answer}");
         let report = ended.report.with_context(|| format!("a move that succeeded told no costs: {answer}"))?;
-        Ok(f64::from(report.pause_ms))
+        Ok(Pause { ms: report.pause_ms.into(), parts_us: report.parts })
     }
 
     fn end(self: Box<Self>) -> Result<()> {

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::Guest;
 use crate::{
     mover::{
-        command::{DISK, Machine, Role},
+        command::{DISK, Disk, Machine, Role},
         qemu::{Qemu, plug, unplug},
     },
     stage::{Stage, node_address},
@@ -63,7 +63,7 @@ impl<'a> Vm<'a> {
         File::open(&files[0])?.sync_all()?;
         let target = serve(stage, &files[1])?;
         plug(&stage.source)?;
-        let machine = Machine { memory_mib: MEMORY_MIB, role: Role::Source, credentials: None, disk: Some(&files[0]) };
+        let machine = Machine { disk: Some(Disk::File(&files[0])), ..Machine::plain(MEMORY_MIB, Role::Source) };
         let qemu = Qemu::start(stage, runtime, &TaskTracker::new(), &machine, Vec::new())?;
         Ok(Self { stage, runtime, qemu, copy_mode, target, files })
     }

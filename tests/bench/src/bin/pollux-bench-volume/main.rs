@@ -18,7 +18,7 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, sync::Arc, thread};
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
-use pollux_bench::{INTERRUPTED, Row, unless_interrupted};
+use pollux_bench::{Cables, INTERRUPTED, Row, unless_interrupted};
 use pollux_lab::{Lab, LabName};
 use tokio::{
     runtime::{Handle, Runtime},
@@ -71,9 +71,8 @@ struct Bench {
     /// Only this server; may be given several times [default: all but pollux-ring, pollux-threads and qemu-nbd-io-uring].
     #[arg(long = "server", value_enum)]
     servers: Vec<Server>,
-    /// The cables between the nodes carry so many 10^6 bits per second at most, in each direction [default: as many as they can].
-    #[arg(long, value_parser = clap::value_parser!(u32).range(10..=100_000))]
-    link_mbit: Option<u32>,
+    #[command(flatten)]
+    cables: Cables,
     /// A directory for the files, on the file system to be measured; up to 10 GiB.
     #[arg(long, default_value = "/var/tmp")]
     at: PathBuf,
@@ -148,7 +147,7 @@ fn run(place: &Place, options: &Bench, runtime: &Handle) -> Result<()> {
     place.fill(&files)?;
     if measured().any(|(server, _)| server.travels()) {
         eprintln!("bench: bringing up {} nodes", place::NODES);
-        place.set_up_nodes(options.link_mbit)?;
+        place.set_up_nodes(options.cables)?;
     }
     let mut taken = Vec::new();
     for run in 1..=options.runs {

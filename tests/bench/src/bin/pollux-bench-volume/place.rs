@@ -146,9 +146,8 @@ impl Place {
         outs.iter().try_for_each(|(out, _)| Ok(out.sync_all()?))
     }
 
-    /// Nodes, each in a network namespace of its own, with cables that carry `link_mbit` (10^6 bits per second) at most, and
-    /// certificates for them.
-    pub(crate) fn set_up_nodes(&self, link_mbit: Option<u32>) -> Result<()> {
+    /// Nodes, each in a network namespace of its own, with these cables, and certificates for them.
+    pub(crate) fn set_up_nodes(&self, cables: pollux_bench::Cables) -> Result<()> {
         let mut command = Command::new("setsid");
         command.args(["sh", "-c", SWEEP]).arg(std::env::current_exe()?).arg(self.lab.as_str()).arg(&self.path);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -161,9 +160,7 @@ impl Place {
             let name = format!("n{node}");
             fs::create_dir(self.identity(node))?;
             authority.identity(NodeId(node.into()), &name, Role::Member)?.save(&self.identity(node))?;
-            if let Some(mbit) = link_mbit {
-                pollux_bench::slow_down(&lab.host(&name)?, mbit)?;
-            }
+            cables.lay(&lab, &[&lab.host(&name)?])?;
         }
         Ok(())
     }
