@@ -35,6 +35,8 @@ pub enum Place {
     EpochHalted,
     /// Some pages of an epoch or a round have been sent, and others have not.
     Pages,
+    /// Owner: an epoch is merged into the next one, for a driver was setting up a device.
+    EpochMerged,
     /// A whole epoch has been sent.
     EpochSent,
     /// Secondary: it has received a whole epoch and applied nothing of it.
@@ -103,6 +105,7 @@ mod held {
                 Self::BeginEpochs => "begin-epochs",
                 Self::EpochHalted => "epoch-halted",
                 Self::Pages => "pages",
+                Self::EpochMerged => "epoch-merged",
                 Self::EpochSent => "epoch-sent",
                 Self::EpochTaken => "epoch-taken",
                 Self::EpochApplied => "epoch-applied",

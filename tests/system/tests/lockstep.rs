@@ -52,6 +52,31 @@ fn a_guest_in_lockstep_outlives_its_host_again_and_again() {
     watch.finish().nothing_lost(&boot);
 }
 
+/// Safety rule 24. The guest gives its disk to the driver again and again, and says so each time, which asks for an epoch.
+#[test]
+fn a_disk_works_after_its_host_has_died_while_the_driver_was_setting_it_up() {
+    const AGAIN_AND_AGAIN: &str = "cd /sys/bus/virtio/drivers/virtio_blk; disk=$(echo virtio*); \
+        (until [ -e /enough ]; do echo $disk > unbind; echo; echo $disk > bind; done; touch /done) > /dev/console 2>&1 &";
+    let world = World::start(3);
+    world.have_pools();
+    world.make_volume("data", "16M", &["n1", "n2", "n3"]);
+    let guest = world.create("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let boot = guest.boot();
+    let (owner, secondary) = world.protects("n1");
+    assert_eq!(guest.run(AGAIN_AND_AGAIN, SETTLE).code, 0);
+
+    let merged = Hold::make(&world, &owner, Place::EpochMerged);
+    merged.is_reached_soon();
+    world.kill(&owner);
+
+    world.runs_on(&secondary);
+    assert_eq!(guest.boot(), boot, "it goes on, and does not begin anew");
+    assert_eq!(guest.run("touch /enough; until [ -e /done ]; do sleep 0.1; done", SETTLE).code, 0);
+    guest.works_on_disk(BLOCKS, RATE);
+    guest.disk_goes_on(SETTLE);
+    guest.checks_disk();
+}
+
 #[test]
 fn an_owner_cut_off_from_everyone_says_nothing_more_and_its_secondary_goes_on() {
     let world = World::start(3);

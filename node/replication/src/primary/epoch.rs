@@ -200,6 +200,7 @@ impl Session {
                 // It is compared with the next epoch.
                 self.comparing.ended(0, 0);
             }
+            fault_points::at(Place::EpochMerged).await;
             return Ok(None);
         }
         let number = epoch - self.merged.load(Ordering::Relaxed);
