@@ -7,7 +7,8 @@
 //! [`Groups`] belongs to a daemon, [`Group`] to a machine. Making a group kills the processes that an earlier run left
 //! in it and waits until it is empty (safety rule 18); ending a group does the same and removes it. The caller names
 //! the node's own group. Two daemons on one host must not share that name, because each kills the processes it finds
-//! there. A [`Holder`] keeps a guest's memory in a group of its own while no daemon runs.
+//! there. A [`Holder`] keeps a guest's memory in a group of its own while no daemon runs, and [`Precedence`] lets a
+//! machine run before others.
 //!
 //! Limits need the controllers `memory` and `pids` in this hierarchy. If the host has them in another one (the hybrid
 //! layout) the groups have no limits, and [`Groups::unlimited`] gives the reason.
@@ -15,6 +16,7 @@
 //! It must never depend on what runs in the groups, such as QEMU: the lab, which only clears them, uses it, too.
 
 mod holder;
+mod precedence;
 
 use std::{
     fs, io,
@@ -29,6 +31,7 @@ use rustix::{
 };
 
 pub use holder::Holder;
+pub use precedence::Precedence;
 
 /// The controllers that limits need.
 const CONTROLLERS: [&str; 2] = ["memory", "pids"];

@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf, process::Command, process::Stdio};
 
 use pollux_system_tests::{
     World, census,
+    faults::{Hold, Place},
     waiting::{SETTLE, until},
 };
 
@@ -21,6 +22,14 @@ fn group(process: i32) -> PathBuf {
     let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).expect("it runs");
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).expect("the host has cgroup2");
     pollux_cgroup::mount().expect("the host has cgroup2").join(own)
+}
+
+/// True if it has more than the usual share of the processors, by its control group or that of its session.
+fn has_precedence(process: i32) -> bool {
+    match fs::read_to_string(group(process).join("cpu.weight")) {
+        Ok(weight) => weight.trim() != "100",
+        Err(_) => !fs::read_to_string(format!("/proc/{process}/autogroup")).expect("it runs").ends_with("nice 0\n"),
+    }
 }
 
 fn runs(process: u32) -> bool {
@@ -57,4 +66,20 @@ fn what_a_killed_daemons_qemu_left_behind_ends_before_the_vm_starts_again() {
     let _ = runaway.wait();
     assert_ne!(qemu(&world), process);
     world.settled("n1");
+}
+
+#[test]
+fn a_guest_that_arrives_runs_before_others_until_it_has_caught_up() {
+    let world = World::start(2);
+    world.boot("n2");
+    let load = Hold::make(&world, "n1", Place::Load);
+    let operation = world.begin_detached("n1", "n1");
+    load.is_reached(&world, "n1", &operation);
+    let process = qemu(&world);
+    assert!(has_precedence(process));
+
+    drop(load);
+
+    world.runs_on("n1");
+    until("its precedence to end", SETTLE, || if has_precedence(process) { Err("not yet".to_owned()) } else { Ok(()) });
 }

@@ -16,7 +16,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_cgroup::Group;
+use pollux_cgroup::{Group, Precedence};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
 use pollux_qemu::{GuestAgent, Machine, Processors, QmpError, Status};
@@ -34,7 +34,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::host::{Guest, Left, PlugError, ResumeError, Typed},
+    super::host::{Guest, Left, Origin, PlugError, ResumeError, Typed},
     Maker, Order,
     cards::{Cards, NicPort},
     drives::{Drives, locked},
@@ -54,6 +54,8 @@ const FLUSH_BEFORE_PAUSE_MAX: Duration = Duration::from_millis(1_000);
 /// Maximum time until the console of an ended QEMU has been read to its end, in milliseconds. Otherwise the guest
 /// counts as having written to it.
 const CONSOLE_END_MS: u64 = 2_000;
+/// Time for which a guest that goes on in another machine keeps its precedence: enough to answer those who have waited.
+const CATCHES_UP: Duration = Duration::from_millis(500);
 
 /// A guest in QEMU.
 pub(super) struct QemuGuest {
@@ -64,6 +66,8 @@ pub(super) struct QemuGuest {
     machine: Machine,
     memory: Arc<GuestMemory>,
     group: Option<Arc<Group>>,
+    /// Of a machine in which a guest is to go on, until it has: its clients wait, and those of other guests do not.
+    precedence: StdMutex<Option<Precedence>>,
     pub(super) cards: Cards,
     drives: Drives,
     tracker: Arc<Mutex<Tracked>>,
@@ -114,6 +118,12 @@ impl QemuGuest {
         drives: Drives,
     ) -> Arc<Self> {
         let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()));
+        let precedence = match order.from {
+            Origin::Nothing => None,
+            Origin::Standby | Origin::Left => Precedence::give(group.as_deref(), machine.child().pid())
+                .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
+                .ok(),
+        };
         Arc::new(Self {
             vm: order.vm,
             offloads: order.offloads,
@@ -123,6 +133,7 @@ impl QemuGuest {
             machine,
             memory,
             group,
+            precedence: StdMutex::new(precedence),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run: Run::default(),
@@ -197,6 +208,15 @@ impl QemuGuest {
         ResumeError::Unknown(why)
     }
 
+    /// The guest runs; its machine's precedence ends soon.
+    fn catches_up(&self) {
+        let Some(precedence) = locked(&self.precedence).take() else { return };
+        self.maker.tasks.spawn(self.over.clone().run_until_cancelled_owned(async move {
+            tokio::time::sleep(CATCHES_UP).await;
+            drop(precedence);
+        }));
+    }
+
     /// The guest was not resumed, and will not send anything.
     async fn stands_still(&self, why: GuestError) -> ResumeError {
         self.cards.close().await;
@@ -231,6 +251,7 @@ impl Guest for QemuGuest {
             Ok(stood) => {
                 self.run.resumed(&self.over, stood);
                 self.inside.look.notify_one();
+                self.catches_up();
                 Ok(())
             }
             Err(error @ (QmpError::Rejected { .. } | QmpError::Busy { .. })) => {
