@@ -29,8 +29,10 @@ const DISK_BYTES: u64 = 64 << 20;
 /// Number of halts for one figure, and the time for which the guest runs between two.
 const HALTS: usize = 200;
 const BETWEEN: Duration = Duration::from_millis(5);
-/// Number of writes for one figure, of 4 KiB and one at a time.
-const WRITES: u32 = 4_000;
+/// Number of writes in one attempt, of 4 KiB and one at a time, and of attempts. The best counts: the first waits for QEMU's
+/// translator, and others for whatever else the machine does.
+const WRITES: u32 = 1_500;
+const ATTEMPTS: usize = 8;
 /// Longest wait for the guest, and for the server of its disk.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 const METRICS: [&str; 2] = ["halt_ms", "writes_per_s"];
@@ -118,16 +120,15 @@ fn measure(stage: &Stage, runtime: &Handle, other: Option<Other>) -> Result<[f64
     };
     let qemu = Qemu::start(stage, runtime, &TaskTracker::new(), &machine, Vec::new())?;
     stage.booted()?;
-    // The first ones wait for QEMU's translator.
-    write(stage, WRITES / 10)?;
-    let writes_per_s = f64::from(WRITES) / write(stage, WRITES)?.as_secs_f64();
+    let fastest = (0..ATTEMPTS).try_fold(Duration::MAX, |fastest, _| write(stage).map(|took| took.min(fastest)))?;
+    let writes_per_s = f64::from(WRITES) / fastest.as_secs_f64();
     Ok([runtime.block_on(halt_ms(&qemu, &stage.files.join("state")))?, writes_per_s])
 }
 
-/// Time for so many writes of the guest.
-fn write(stage: &Stage, count: u32) -> Result<Duration> {
+/// Time for the writes of one attempt.
+fn write(stage: &Stage) -> Result<Duration> {
     let (mut guest, begun) = (stage.talk(ANSWER_MAX)?, Instant::now());
-    let ran = guest.run(&format!("dd if=/dev/zero of=/dev/vda bs=4k count={count} oflag=direct"))?;
+    let ran = guest.run(&format!("dd if=/dev/zero of=/dev/vda bs=4k count={WRITES} oflag=direct"))?;
     ensure!(ran.code == 0, "the guest could not write: {ran:?}");
     Ok(begun.elapsed())
 }

@@ -69,7 +69,7 @@ pub(super) fn line(programs: &Programs, machine: &Machine<'_>, tap: &str, qmp: &
     with("-nic", "none".into());
     with("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny".into());
     with("-machine", format!("{MACHINE},memory-backend=ram,suppress-vmdesc=on{chipset}"));
-    with("-accel", "tcg".into());
+    with("-accel", if pollux_qemu::kvm_usable() { "kvm" } else { "tcg" }.into());
     with("-cpu", CPU.into());
     with("-smp", VCPUS.into());
     with("-m", format!("{memory_mib}M"));
