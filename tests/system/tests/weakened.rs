@@ -10,18 +10,19 @@ use pollux_system_tests::built;
 const PASS: i32 = 0;
 const FAIL: i32 = 11;
 
-/// Each protection, with faults that do harm without it, and the number of times that they are played.
+/// Each protection, with faults that do harm without it, and the number of runs in which that has to show: some harm needs a fault at the
+/// right moment.
 const NEEDED: [(Protection, &str, usize); 5] = [
     // The daemon wakes with frames of a guest that was started elsewhere meanwhile.
     (Fence, r#"{ do = "pause", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Its guest runs on while the cluster starts it elsewhere.
     (Leases, r#"{ do = "cut", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Clients have answers that the secondary does not know of,
-    (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#, 1),
+    (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#, 12),
     // or its disk has writes that it does not, if the guest dies between one of them and the next epoch.
-    (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 3),
+    (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 12),
     // That its process died is said again once the guest runs anew, and while the second fault lasts.
-    (Generations, r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "clock", on = "leader", for = "50s" }"#, 1),
+    (Generations, r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "clock", on = "leader", for = "50s" }"#, 3),
 ];
 
 /// Plays faults in a lab: the exit code, and what was told.
@@ -55,10 +56,13 @@ fn with_all_protections_the_faults_are_harmless() {
 #[ignore = "takes minutes: deploy/test --all"]
 fn without_one_of_them_a_run_fails() {
     let mut unseen = Vec::new();
-    for (protection, faults, times) in NEEDED {
-        let (code, told) = play(&vec![faults; times].join(", "), Some(protection));
-        println!("without {}: {code:?}\n{told}", protection.name());
-        if code != Some(FAIL) {
+    for (protection, faults, runs) in NEEDED {
+        let fails = |_| {
+            let (code, told) = play(faults, Some(protection));
+            println!("without {}: {code:?}\n{told}", protection.name());
+            code == Some(FAIL)
+        };
+        if !(0..runs).any(fails) {
             unseen.push(protection.name());
         }
     }
