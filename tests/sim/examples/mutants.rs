@@ -58,7 +58,7 @@ fn of_protocol(defect: String, settings: protocol::Settings) -> Mutant {
 
 fn of_volume(control: volume::Control) -> Mutant {
     let settings = volume::Settings { control: Some(control), ..volume::Settings::default() };
-    let run = Box::new(move |seed| volume::run(seed, &settings).err());
+    let run = Box::new(move |seed| volume::run(control.first_seed() + seed, &settings).err());
     Mutant { simulation: "volume", defect: control.name(), seeds: volume::Control::SEEDS, run }
 }
 

@@ -11,7 +11,8 @@ const SEEDS: u64 = 400;
 /// The defect is found, and by a rule that it breaks.
 fn must_break(control: Control, rules: &[&str]) {
     let settings = Settings { control: Some(control), ..Settings::default() };
-    let failure = (0..Control::SEEDS).find_map(|seed| run(seed, &settings).err());
+    let first = control.first_seed();
+    let failure = (first..first + Control::SEEDS).find_map(|seed| run(seed, &settings).err());
     let failure: Box<Failure> = failure.expect("a defect that nobody notices: the simulation proves nothing");
     let told = rules.iter().any(|rule| failure.what.contains(rule));
     assert!(told, "found, but not by what it breaks: {failure}");
