@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_lab::{Host, Lab};
 
-/// What the cables between the nodes carry.
+/// The speed and the frame size of the cables between the nodes.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Cables {
     /// The cables between the nodes carry so many 10^6 bits per second at most, in each direction [default: as many as they can].
