@@ -4,8 +4,6 @@
 use std::{
     fs::{self, File},
     path::Path,
-    process::{Child, Stdio},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -21,6 +19,7 @@ use crate::{
         command::{Disk, Machine, Role},
         qemu::{Qemu, plug},
     },
+    server::Server,
     stage::{Stage, WorkspaceHandle},
 };
 
@@ -33,7 +32,7 @@ const BETWEEN: Duration = Duration::from_millis(5);
 /// translator, and others for whatever else the machine does.
 const WRITES: u32 = 1_500;
 const ATTEMPTS: usize = 8;
-/// Longest wait for the guest, and for the server of its disk.
+/// Longest wait for the guest.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 const METRICS: [&str; 2] = ["halt_ms", "writes_per_s"];
 
@@ -107,7 +106,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
 fn measure(stage: &Stage, runtime: &Handle, other: Option<Other>) -> Result<[f64; 2]> {
     let socket = stage.files.join("disk.socket");
     let by_vhost = other == Some(Other::VhostUserBlk);
-    let _server = Server::start(stage, &socket, by_vhost)?;
+    let _server = serve(stage, &socket, by_vhost)?;
     let machine = Machine {
         disk: Some(if by_vhost { Disk::VhostUser(&socket) } else { Disk::Nbd(&socket) }),
         chipset: if other == Some(Other::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
@@ -152,39 +151,22 @@ async fn halt_ms(qemu: &Qemu, state: &Path) -> Result<f64> {
     Ok(Spread::of(halts).context("no halt was measured")?.median)
 }
 
-/// The `qemu-storage-daemon` that serves the guest's disk either way. Dropping it kills it.
-struct Server(Child);
-
-impl Server {
-    fn start(stage: &Stage, socket: &Path, by_vhost: bool) -> Result<Self> {
-        let file = stage.files.join("disk");
-        File::create(&file)?.set_len(DISK_BYTES)?;
-        let ready = socket.with_extension("pid");
-        for of_the_one_before in [socket, &ready] {
-            let _ = fs::remove_file(of_the_one_before);
-        }
-        let address = format!("addr.type=unix,addr.path={}", socket.display());
-        let mut command = stage.source.command(&["qemu-storage-daemon"]);
-        command.args(["--blockdev", &format!("driver=file,node-name=disk,filename={}", file.display())]);
-        if by_vhost {
-            command.args(["--export", &format!("type=vhost-user-blk,id=disk,node-name=disk,writable=on,{address}")]);
-        } else {
-            command.args(["--nbd-server", &address, "--export", "type=nbd,id=disk,node-name=disk,name=,writable=on"]);
-        }
-        command.arg("--pidfile").arg(&ready).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut server = Self(command.spawn().context("qemu-storage-daemon does not start; run deploy/packages")?);
-        let deadline = Instant::now() + ANSWER_MAX;
-        while !ready.exists() {
-            ensure!(server.0.try_wait()?.is_none() && Instant::now() < deadline, "qemu-storage-daemon does not listen");
-            thread::sleep(BETWEEN);
-        }
-        Ok(server)
+/// Starts the `qemu-storage-daemon` that serves the guest's disk either way.
+fn serve(stage: &Stage, socket: &Path, by_vhost: bool) -> Result<Server> {
+    let file = stage.files.join("disk");
+    File::create(&file)?.set_len(DISK_BYTES)?;
+    let ready = socket.with_extension("pid");
+    for of_the_one_before in [socket, &ready] {
+        let _ = fs::remove_file(of_the_one_before);
     }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+    let address = format!("addr.type=unix,addr.path={}", socket.display());
+    let mut command = stage.source.command(&["qemu-storage-daemon"]);
+    command.args(["--blockdev", &format!("driver=file,node-name=disk,filename={}", file.display())]);
+    if by_vhost {
+        command.args(["--export", &format!("type=vhost-user-blk,id=disk,node-name=disk,writable=on,{address}")]);
+    } else {
+        command.args(["--nbd-server", &address, "--export", "type=nbd,id=disk,node-name=disk,name=,writable=on"]);
     }
+    command.arg("--pidfile").arg(&ready);
+    Server::start("qemu-storage-daemon", command, || Ok(ready.exists()))
 }

@@ -18,6 +18,7 @@ mod outside;
 mod report;
 mod restart;
 mod restart_daemon;
+mod server;
 mod stage;
 mod steady;
 mod storage;

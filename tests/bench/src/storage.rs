@@ -6,6 +6,7 @@
 
 mod figures;
 mod image;
+mod neighbour;
 mod pollux;
 mod qemu;
 
@@ -20,6 +21,7 @@ use pollux_bench::Cables;
 use tokio::runtime::Handle;
 
 pub(crate) use self::figures::{Comparison, Moved, rows, table, verdicts};
+use self::neighbour::Neighbour;
 use crate::{
     stage::{Stage, WorkspaceHandle},
     wire::Wire,
@@ -46,6 +48,9 @@ pub(crate) struct Wish {
     /// The guest's load on it, in requests per second.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
+    /// Pollux copies so many 10^6 bytes per second at most, and the neighbour writes as many [default: no limit; 200].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    bandwidth_mb: Option<u64>,
     #[command(flatten)]
     cables: Cables,
     /// Only this system, to profile it; may be given several times.
@@ -62,17 +67,20 @@ pub(crate) enum System {
     QemuMirror,
     /// The same with `copy-mode=write-blocking`: what is written meanwhile goes to both at once, as with Pollux.
     QemuMirrorBlocking,
+    /// No move: a guest in QEMU alone, beside a program that writes as much to another file. Only by `--system`.
+    Neighbour,
 }
 
 impl System {
     const ALL: [Self; 3] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorBlocking];
-    const PEERS: [Self; 2] = [Self::QemuMirror, Self::QemuMirrorBlocking];
+    const PEERS: [Self; 3] = [Self::QemuMirror, Self::QemuMirrorBlocking, Self::Neighbour];
 
     fn name(self) -> &'static str {
         match self {
             Self::Pollux => "pollux",
             Self::QemuMirror => "qemu-mirror",
             Self::QemuMirrorBlocking => "qemu-mirror-blocking",
+            Self::Neighbour => "neighbour",
         }
     }
 }
@@ -81,6 +89,11 @@ impl System {
 trait Guest {
     /// Moves the disk from source to target: from the wish to the answer that it is done. How long it took until both held the same.
     fn move_disk(&mut self) -> Result<Duration>;
+
+    /// True if its move sends anything to the target.
+    fn uses_the_cable(&self) -> bool {
+        true
+    }
 
     /// Ends the guest, and removes what there is of its disk.
     fn end(self: Box<Self>) -> Result<()>;
@@ -100,9 +113,15 @@ pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, wish: &Wish) ->
         for system in &systems {
             let what = format!("{run}/{} {:20}", wish.runs, system.name());
             let guest: Box<dyn Guest + '_> = match system {
-                System::Pollux => Box::new(pollux::Vm::start(&stage, &image)?),
+                System::Pollux => Box::new(pollux::Vm::start(&stage, &image, wish.bandwidth_mb)?),
                 System::QemuMirror => Box::new(qemu::Vm::start(&stage, runtime, &image, "background")?),
                 System::QemuMirrorBlocking => Box::new(qemu::Vm::start(&stage, runtime, &image, "write-blocking")?),
+                System::Neighbour => Box::new(Neighbour {
+                    guest: Box::new(qemu::Vm::start(&stage, runtime, &image, "background")?),
+                    file: stage.files.join("neighbour"),
+                    bytes: wish.size * MIB / 4,
+                    mb_per_s: wish.bandwidth_mb.unwrap_or(neighbour::MB_PER_S),
+                }),
             };
             let moved = measure(&stage, guest, wish).with_context(|| format!("{what} failed"))?;
             eprintln!("bench: {what} {moved}");
@@ -127,7 +146,8 @@ fn measure(stage: &Stage, mut guest: Box<dyn Guest + '_>, wish: &Wish) -> Result
     let equal = guest.move_disk()?;
     let total = begun.elapsed();
     let worked = Worked::of(&ask(stage, "DISK")?)?;
-    let traffic = wire.end()?;
+    let traffic = wire.end();
+    let wire_bytes = if guest.uses_the_cable() { traffic?.bytes } else { 0 };
 
     ensure!(worked.errors == 0 && worked.writes > idle.writes, "the guest could not write: {worked:?}");
     ask(stage, &format!("DISK /dev/vda {BLOCKS} 0"))?;
@@ -136,7 +156,7 @@ fn measure(stage: &Stage, mut guest: Box<dyn Guest + '_>, wish: &Wish) -> Result
     Ok(Moved {
         total,
         equal,
-        wire_bytes: traffic.bytes,
+        wire_bytes,
         idle_p99_us: idle.p99_us,
         p99_us: worked.p99_us,
         longest_ms: worked.longest_ms,

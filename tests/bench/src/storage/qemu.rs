@@ -4,8 +4,7 @@ use std::{
     fs::File,
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    thread,
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -20,14 +19,13 @@ use crate::{
         command::{DISK, Disk, Machine, Role},
         qemu::{Qemu, plug, unplug},
     },
+    server::Server,
     stage::{Stage, node_address},
 };
 
 /// Port of the target, on the network between the nodes.
 const PORT: u16 = 10809;
 const MEMORY_MIB: u32 = 256;
-/// Longest wait for `qemu-nbd`.
-const START_MAX: Duration = Duration::from_secs(20);
 /// Longest time a move may take.
 const MOVE_MAX: Duration = Duration::from_secs(900);
 const ASK_AGAIN: Duration = Duration::from_millis(5);
@@ -38,18 +36,8 @@ pub(super) struct Vm<'a> {
     runtime: &'a Handle,
     qemu: Qemu,
     copy_mode: &'static str,
-    target: Target,
+    target: Server,
     files: [PathBuf; 2],
-}
-
-/// The `qemu-nbd` on the target. Dropping it kills it.
-struct Target(Child);
-
-impl Drop for Target {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 impl<'a> Vm<'a> {
@@ -134,21 +122,11 @@ impl Guest for Vm<'_> {
     }
 }
 
-fn serve(stage: &Stage, file: &Path) -> Result<Target> {
+fn serve(stage: &Stage, file: &Path) -> Result<Server> {
     let (host, port) = (node_address(&stage.target)?, PORT.to_string());
     let path = file.to_string_lossy();
     let mut argv = vec!["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--discard=unmap"];
     argv.extend(["--shared=4", "--bind", &host, "--port", &port, &path]);
-    let mut command = stage.target.command(&argv);
-    let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    let mut target = Target(child.context("qemu-nbd does not start; run deploy/packages")?);
-    let deadline = Instant::now() + START_MAX;
-    while stage.source.within(|| TcpStream::connect((&*host, PORT)).is_err())? {
-        if let Some(status) = target.0.try_wait()? {
-            bail!("qemu-nbd ended: {status}");
-        }
-        ensure!(Instant::now() < deadline, "qemu-nbd does not listen");
-        thread::sleep(ASK_AGAIN);
-    }
-    Ok(target)
+    let listens = || Ok(stage.source.within(|| TcpStream::connect((&*host, PORT)).is_ok())?);
+    Server::start("qemu-nbd", stage.target.command(&argv), listens)
 }
