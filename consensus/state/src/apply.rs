@@ -23,11 +23,14 @@ mod removal;
 mod restarts;
 mod sets;
 mod snapshots;
+mod successors;
 mod vms;
 mod volume_moves;
 mod volumes;
 mod wishes;
 mod witnesses;
+
+pub use successors::Replace;
 
 use alloc::{
     collections::{BTreeMap, VecDeque},
@@ -356,10 +359,12 @@ impl Step<'_> {
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
         }?;
         self.end_pairs_without_disks();
+        self.review_successors();
         self.end_drains();
         // Any entry may have freed a slot, or made a waiting move pointless.
         self.advance_queue();
         self.forget_outages();
+        self.count_exposure();
         Ok(outcome)
     }
 
@@ -386,6 +391,9 @@ impl Step<'_> {
                 self.take_over(*vm, *op, *expect, *incarnation, reason)
             }
             VmCommand::EndPair { vm, op, expect, reason } => self.end_pair(*vm, *op, *expect, reason),
+            VmCommand::Regroup { vm, op, expect } => self.regroup(*vm, *op, *expect),
+            VmCommand::CallOff { vm, op, expect, reason } => self.call_off(*vm, *op, *expect, reason),
+            VmCommand::DismissSecondary { vm, expect } => self.dismiss_secondary(*vm, *expect),
             VmCommand::Leased { vm, expect, incarnation } => self.leased(*vm, *expect, *incarnation),
             VmCommand::Restart { vm, expect, to, term, silence } => self.restart(*vm, *expect, *to, *term, *silence),
             VmCommand::Place { vm, placement } => self.place_vm(*vm, placement),

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The highest level that this build understands. 0 stands for all versions from before there were levels.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 /// The level from which owners keep to leases.
 pub const LEASES_SINCE: u32 = 3;
 /// The level from which an owner can commit to a lease while its VM moves away.
@@ -57,6 +57,11 @@ pub const IN_VAIN_SINCE: u32 = 5;
 pub const FAILOVERS_SINCE: u32 = 5;
 /// The level from which network cards make checksums and segments: an older daemon could not load such a guest.
 pub const OFFLOADS_SINCE: u32 = 5;
+
+/// The level from which a VM in lockstep keeps a secondary while it moves, or gets another.
+pub const SUCCESSORS_SINCE: u32 = 6;
+/// The level from which the log counts the time for which VMs lack their protection.
+pub const EXPOSURE_SINCE: u32 = 6;
 
 impl Command {
     /// The cluster level that this entry needs.

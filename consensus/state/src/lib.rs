@@ -35,6 +35,7 @@ pub mod chaos;
 pub mod command;
 pub mod detector;
 pub mod event;
+pub mod exposure;
 pub mod failover;
 pub mod healing;
 pub mod invariant;
@@ -55,7 +56,7 @@ pub mod volume;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{ClusterState, Former, Place, Rules, View, recovery::Recovery};
+pub use apply::{ClusterState, Former, Place, Replace, Rules, View, recovery::Recovery};
 pub use command::{Applied, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand, VolumeCommand};
 pub use pollux_wire::id;
 

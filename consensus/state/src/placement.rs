@@ -154,11 +154,12 @@ impl<'a> Scheduler<'a> {
             let place = vm.phase.owner().map_or(vm.home, |owner| owner.node);
             places.insert(vm.id, place);
             let needs = needed_mib(&vm.spec);
-            headed.extend(vm.phase.moving().map(|(_, _, to)| (vm.id, to.node)));
+            headed.extend(vm.shown_phase().moving().map(|(_, _, to)| (vm.id, to.node)));
             let target = headed.get(&vm.id).copied().filter(|to| *to != place);
             let beside = vm.pair.as_ref().map(|pair| pair.secondary.node);
             let here = (vm.desired == Desired::Running || vm.phase.owner().is_some()).then_some(place);
-            for node in [here, target, beside].into_iter().flatten() {
+            let successor = vm.waiting_successor().map(|successor| successor.to.node);
+            for node in [here, target, beside, successor].into_iter().flatten().collect::<BTreeSet<_>>() {
                 *promised_mib.entry(node).or_default() += needs;
                 *promised_vcpus.entry(node).or_default() += u64::from(vm.spec.vcpus);
             }
@@ -223,13 +224,18 @@ impl<'a> Scheduler<'a> {
         let along: u64 = along.filter_map(|vm| self.state.vms.get(vm)).map(|vm| needed_mib(&vm.spec)).sum();
         let (needs, left) = (needed_mib(guest.spec) + along, self.left_mib(node));
         let there = guest.id.is_some_and(|vm| self.places.get(&vm) == Some(&node.id));
-        if needs > left && !there {
+        if needs > left && !there && !self.changes_places(guest, node.id) {
             no(About::Memory, format!("{name} has {left} MiB left that are promised to nobody, and it needs {needs}"));
         }
         found
     }
 
-    /// The best node for `guest`: the one with most of its volumes, then the one with the most free memory and
+    /// True if `node` is the secondary of `guest`, and would take it without a copy.
+    fn changes_places(&self, guest: Guest<'_>, node: NodeId) -> bool {
+        guest.id.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| self.state.changes_places(vm, node))
+    }
+
+    /// The best node for `guest`: its secondary, then the one with most of its volumes, then the one with the most free memory and
     /// processors.
     #[must_use]
     pub fn place(&self, guest: Guest<'_>, but: Option<NodeId>) -> Option<NodeId> {
@@ -244,7 +250,7 @@ impl<'a> Scheduler<'a> {
             .filter(|node| self.misfits(guest, node).is_empty())
             .map(|node| {
                 let full = self.promised_percent(node).max(self.busy_percent(node));
-                let order = (self.volumes_elsewhere(guest.spec, node.id), full);
+                let order = (!self.changes_places(guest, node.id), self.volumes_elsewhere(guest.spec, node.id), full);
                 (doubts(guest.spec, node), order, node.id)
             })
             .collect();

@@ -27,6 +27,7 @@ mod removal;
 mod restarts;
 mod sets;
 mod snapshots;
+mod successors;
 mod wishes;
 mod witnesses;
 mod world;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     detector::DOWN_AFTER_MS,
+    exposure::Exposure,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
     ports::Ports,
@@ -337,6 +338,41 @@ pub struct Pair {
     pub since: UnixMs,
 }
 
+/// A node that is to take the place of the owner or of the secondary, while the pair goes on protecting the VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successor {
+    /// The move, or the proposal that asked for another secondary.
+    pub op: OpId,
+    /// The place that it takes.
+    pub of: Part,
+    /// The incarnation that had this place when it began.
+    pub from: Owner,
+    /// The incarnation that takes it. For the owner's place that may be the secondary: the two change places then.
+    pub to: Owner,
+}
+
+/// A place in a pair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Part {
+    /// It runs the guest.
+    Owner,
+    /// It holds the copy.
+    Secondary,
+}
+
+impl Successor {
+    /// The owner and the secondary, once it has taken its place beside these two.
+    #[must_use]
+    pub fn regroups(&self, owner: Owner, secondary: Owner) -> (Owner, Owner) {
+        match self.of {
+            Part::Owner if self.to == secondary => (secondary, owner),
+            Part::Owner => (self.to, secondary),
+            Part::Secondary => (owner, self.to),
+        }
+    }
+}
+
 /// A takeover, until the VM's owner has committed to a lease. The previous owner keeps its paused copy of the guest that
 /// long: the new one may be lost before the guest runs there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -482,7 +518,7 @@ pub struct Vm {
     /// Limits to lockstep.
     #[serde(default)]
     pub terms: Terms,
-    /// The pair whose secondary the user wants to replace: the owner ends it.
+    /// The pair whose secondary has to go without a successor: the owner ends it.
     #[serde(default)]
     pub unwanted_pair: Option<OpId>,
     /// The last time at which a user asked for protection: asking again makes the leader retry at once.
@@ -507,6 +543,13 @@ pub struct Vm {
     /// The takeover that is not over yet. Only while it runs; no pair and no move begins meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken: Option<Taken>,
+    /// The node that is to become its owner or its secondary. Only while a secondary protects it; a new owner stays here until it
+    /// has said that the guest runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<Successor>,
+    /// The time for which it lacked its protection.
+    #[serde(default, skip_serializing_if = "Exposure::is_none")]
+    pub exposure: Exposure,
 }
 
 /// A requested reboot.
@@ -520,7 +563,32 @@ impl Vm {
     /// True if the move `op` has switched over: the target owns the VM and has not reported yet that it runs.
     #[must_use]
     pub fn has_switched_over(&self, op: OpId) -> bool {
-        matches!(self.phase, Phase::Arriving { op: arriving, .. } if arriving == op)
+        matches!(self.shown_phase(), Phase::Arriving { op: arriving, .. } if arriving == op)
+    }
+
+    /// The phase as people know it. A VM that moves in lockstep keeps [`Phase::Running`], with all of its rules.
+    #[must_use]
+    pub fn shown_phase(&self) -> Phase {
+        match self.successor {
+            Some(Successor { op, of: Part::Owner, from, to }) if self.phase.owner() == Some(to) => {
+                Phase::Arriving { op, from, to }
+            }
+            Some(Successor { op, of: Part::Owner, from, to }) => Phase::Moving { op, from, to },
+            Some(Successor { of: Part::Secondary, .. }) | None => self.phase.clone(),
+        }
+    }
+
+    /// The successor that has yet to take its place.
+    #[must_use]
+    pub fn waiting_successor(&self) -> Option<Successor> {
+        self.successor.filter(|successor| self.phase.owner() != Some(successor.to))
+    }
+
+    /// True if `node` holds a copy of its guest, or is making one, as the secondary or as a successor.
+    #[must_use]
+    pub fn has_copy_on(&self, node: NodeId) -> bool {
+        let beside = self.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+        beside || self.waiting_successor().is_some_and(|successor| successor.to.node == node)
     }
 
     /// The owner, and the secondary that may take over. The generation rises by one exactly when this changes.
@@ -593,10 +661,22 @@ impl Vm {
         self.change(self.phase.clone(), pair)
     }
 
-    /// The only place that writes `phase`, `pair` and `generation`. A change of owner ends a takeover.
+    /// Gives it another owner and keeps it protected. The caller also raises the generations of its volumes.
+    pub(crate) fn pass_to(&mut self, owner: Owner, pair: Pair, at: UnixMs) -> Generation {
+        let successor = self.successor;
+        let generation = self.change(Phase::Running { owner }, Some(pair));
+        (self.successor, self.home, self.since, self.failed_starts) = (successor, owner.node, at, 0);
+        generation
+    }
+
+    /// The only place that writes `phase`, `pair` and `generation`. A change of owner ends a takeover, and any change of rights a
+    /// succession that has not happened.
     fn change(&mut self, phase: Phase, pair: Option<Pair>) -> Generation {
-        let before = self.rights();
+        let (before, waits) = (self.rights(), self.waiting_successor().is_some());
         (self.phase, self.pair) = (phase, pair);
+        if self.phase.owner() != before.0 || (waits && self.rights() != before) {
+            self.successor = None;
+        }
         if self.phase.owner() != before.0 {
             // The new owner has a guest of its own, or boots one.
             self.taken = None;

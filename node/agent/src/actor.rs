@@ -15,12 +15,13 @@
 mod asking;
 mod lockstep;
 mod reach;
+mod regroup;
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use pollux_hooks::fault_points::{self, Place};
 use pollux_link::To;
-use pollux_replication::{ConsoleLog, Primary, STREAMS, STREAMS_MAX, Sink, Source, refuse};
+use pollux_replication::{Base, ConsoleLog, Primary, STREAMS, STREAMS_MAX, Sink, Source, Successor, refuse};
 use pollux_state::{
     UnixMs, View as Applied,
     id::{Generation, OpId, Owner, VmId},
@@ -97,6 +98,10 @@ pub(super) struct Actor {
     sink: Option<Sink>,
     /// The session with the secondary, if the guest is in lockstep.
     primary: Option<Primary>,
+    /// The session with a node that is to take a place in that pair.
+    successor: Option<Successor>,
+    /// The beginning of the pair whose owner this node has just become.
+    base: Option<Base>,
     /// Streams of a move that has been decided but not admitted yet, because this node is still cleaning up after the
     /// previous one.
     early: Vec<Stream>,
@@ -159,6 +164,8 @@ impl Actor {
             source: None,
             sink: None,
             primary: None,
+            successor: None,
+            base: None,
             early: Vec::new(),
             stopwatch: Stopwatch::default(),
             outage: OutageWatch::default(),
@@ -591,7 +598,7 @@ impl Actor {
                 self.sink = Some(Sink::new(self.shared.services(), self.vm, op, from, generation, reporter));
                 std::mem::take(&mut self.early).into_iter().for_each(|stream| self.stream(stream));
             }
-            Effect::Load => match self.sink.as_mut().and_then(Sink::device_state) {
+            Effect::Load => match self.device_state() {
                 Some((state, since)) => self.worker.queue(Job::Load(state, since)).await,
                 None => self.fail_later(Event::LoadFailed("the device state is not there".into())),
             },
@@ -623,6 +630,14 @@ impl Actor {
                 self.sink = Some(Sink::of_pair(self.shared.services(), self.vm, op, from, generation, reporter));
                 std::mem::take(&mut self.early).into_iter().for_each(|stream| self.stream(stream));
             }
+            Effect::Prepare { op, to, generation, bandwidth } => self.prepare(op, to, generation, bandwidth),
+            Effect::Stand { op, owner, secondary } => self.stand(op, owner, secondary),
+            Effect::CallOff => self.call_off(),
+            Effect::PairOn { op, to, generation } => self.pair_on(op, to, generation),
+            Effect::StepDown { op, from, generation } => self.step_down(op, from, generation).await,
+            Effect::StepOut => drop(self.end_old_pair()),
+            Effect::AdmitPairOn { op, from, generation } => self.admit_pair_on(op, from, generation).await,
+            Effect::StepUp => self.step_up().await,
             Effect::CloseCopy => {
                 if let Some(sink) = &self.sink {
                     sink.close().await;
@@ -735,6 +750,7 @@ impl Actor {
         if let Some(primary) = self.primary.take() {
             primary.end(reason);
         }
+        self.end_successor(Some(reason));
         self.progress = None;
     }
 

@@ -73,6 +73,7 @@ async fn granted_before_a_suspension(clock: Clock) -> Effects {
         wishes: None,
         protection: Protection::None,
         pair: None,
+        successor: None,
         unwanted_pair: None,
         departs: false,
         leases: true,

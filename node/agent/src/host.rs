@@ -105,6 +105,8 @@ pub enum Origin {
     Standby,
     /// The guest continues as an earlier incarnation of this daemon left it.
     Left,
+    /// A standby with the memory of the machine before it: see [`Guest::step_down`].
+    Own,
 }
 
 /// The volumes of a node, as its guests' disks.
@@ -216,6 +218,13 @@ pub trait Guest: GuestState {
     /// needs to continue with it. The end of this machine does not affect that any more.
     async fn leave(&self, _generation: Generation) -> Result<(), GuestError> {
         Err(GuestError("this guest cannot be left".into()))
+    }
+
+    /// The guest stands at the end of its last epoch here, and its gate is closed: ends the machine, and makes a standby with the same
+    /// memory, which may change meanwhile by the epochs of the next owner.
+    async fn step_down(&self, _order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+        self.end().await;
+        Err(GuestError("this guest cannot be protected".into()))
     }
 
     /// Ends the machine. When this returns, no process, TAP, socket or memory of it is left. May be called twice.

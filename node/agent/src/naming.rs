@@ -19,7 +19,8 @@ pub(super) fn span(vm: VmId, name: Option<&str>, before: &View, now: &View) -> S
 }
 
 fn operation(view: &View) -> Option<OpId> {
-    view.vm.as_ref()?.phase.moving().map(|(op, _, _)| op)
+    let seen = view.vm.as_ref()?;
+    seen.phase.moving().map(|(op, _, _)| op).or(seen.successor.map(|successor| successor.op))
 }
 
 /// Logs one line for a decision about the VM, if there was one.

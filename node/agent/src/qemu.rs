@@ -149,45 +149,7 @@ impl Host for QemuHost {
             maker.forget(order.vm).await?;
         }
         let (memory, left) = maker.memory(&order).await?;
-        let mut ports = Vec::new();
-        let group = maker.group("vm", &order).await?;
-        let made = async {
-            let (drives, sockets) = Drives::make(&order, maker.disks.get().cloned(), &maker.uefi).await?;
-            match maker.machine(&order, &memory, &mut ports, sockets, group.as_deref()).await {
-                Ok(machine) => Ok((machine, drives)),
-                Err(error) => {
-                    drives.end().await;
-                    Err(error)
-                }
-            }
-        };
-        let (machine, drives) = match made.await {
-            Ok(made) => made,
-            Err(error) => {
-                end_ports(&mut ports).await;
-                end_group(group).await;
-                return Err(error);
-            }
-        };
-        let guest = QemuGuest::new(maker.clone(), &order, machine, memory, group, ports, drives);
-        if let Some((state, since)) = left {
-            if let Some(since) = since {
-                guest.stands_since(clock::moment(since));
-            }
-            let loaded = guest.load(state).await;
-            // Forget the state that was left before its guest runs, and before its memory is freed.
-            let forgotten = maker.forget(order.vm).await;
-            guest.left.store(forgotten.is_err(), Ordering::Release);
-            if let Err(error) = loaded.and(forgotten) {
-                guest.end().await;
-                return Err(error);
-            }
-        }
-        maker.census.born(&guest);
-        let over = guest.over.clone();
-        maker.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().tend()));
-        maker.tasks.spawn(over.run_until_cancelled_owned(guest.clone().report(order.events)));
-        Ok(guest)
+        maker.launch(order, memory, left).await
     }
 
     fn left(&self, vm: VmId) -> Option<Left> {
@@ -205,6 +167,54 @@ impl Host for QemuHost {
 type LeftState = (Bytes, Option<Duration>);
 
 impl Maker {
+    /// Makes a machine with this memory, and loads the state that was `left` with it.
+    async fn launch(
+        self: &Arc<Self>,
+        order: Order,
+        memory: Arc<GuestMemory>,
+        left: Option<LeftState>,
+    ) -> Result<Arc<dyn Guest>, GuestError> {
+        let mut ports = Vec::new();
+        let group = self.group("vm", &order).await?;
+        let made = async {
+            let (drives, sockets) = Drives::make(&order, self.disks.get().cloned(), &self.uefi).await?;
+            match self.machine(&order, &memory, &mut ports, sockets, group.as_deref()).await {
+                Ok(machine) => Ok((machine, drives)),
+                Err(error) => {
+                    drives.end().await;
+                    Err(error)
+                }
+            }
+        };
+        let (machine, drives) = match made.await {
+            Ok(made) => made,
+            Err(error) => {
+                end_ports(&mut ports).await;
+                end_group(group).await;
+                return Err(error);
+            }
+        };
+        let guest = QemuGuest::new(self.clone(), &order, machine, memory, group, ports, drives);
+        if let Some((state, since)) = left {
+            if let Some(since) = since {
+                guest.stands_since(clock::moment(since));
+            }
+            let loaded = guest.load(state).await;
+            // Forget the state that was left before its guest runs, and before its memory is freed.
+            let forgotten = self.forget(order.vm).await;
+            guest.left.store(forgotten.is_err(), Ordering::Release);
+            if let Err(error) = loaded.and(forgotten) {
+                guest.end().await;
+                return Err(error);
+            }
+        }
+        self.census.born(&guest);
+        let over = guest.over.clone();
+        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().tend()));
+        self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().report(order.events)));
+        Ok(guest)
+    }
+
     /// The memory of a machine: new, or left by an earlier incarnation of this daemon with the matching device state.
     async fn memory(&self, order: &Order) -> Result<(Arc<GuestMemory>, Option<LeftState>), GuestError> {
         if order.from != Origin::Left {

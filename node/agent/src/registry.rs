@@ -57,7 +57,7 @@ pub struct Vms {
 pub(super) fn concerns(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
     state.vms.get(&vm).is_some_and(|vm| {
         let moving = vm.phase.moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-        let beside = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+        let beside = vm.has_copy_on(node);
         let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
         moving || beside || taken || vm.home == node || vm.phase.owner().is_some_and(|owner| owner.node == node)
     })

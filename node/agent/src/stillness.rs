@@ -195,10 +195,7 @@ mod tests {
     use async_trait::async_trait;
     use bytes::Bytes;
     use pollux_memory::PageSet;
-    use pollux_replication::{
-        ConsoleLog, GuestState, Memory,
-        turns::{Purpose, Turn},
-    };
+    use pollux_replication::{ConsoleLog, GuestState, Memory, readers::Reader};
     use tokio::sync::watch;
 
     use super::{
@@ -226,11 +223,11 @@ mod tests {
             unreachable!()
         }
 
-        async fn track(&self, _: Purpose) -> Result<Turn, GuestError> {
+        async fn track(&self) -> Result<Reader, GuestError> {
             unreachable!()
         }
 
-        async fn scan(&self, _: &Turn, _: &mut PageSet) -> Result<(), GuestError> {
+        async fn scan(&self, _: &Reader, _: &mut PageSet) -> Result<(), GuestError> {
             unreachable!()
         }
 

@@ -181,13 +181,24 @@ impl Bench {
     }
 
     async fn launch(&mut self, number: u64, order: Order, mut reports: mpsc::Receiver<GuestEvent>) {
+        let (vm, origin) = (order.vm, order.from);
+        let before = self.guest.take_if(|_| origin == Origin::Own);
         self.end().await;
         self.number = number;
-        let (vm, origin) = (order.vm, order.from);
         if origin == Origin::Left {
             fault_points::at(Place::TakeUp).await;
         }
-        let event = match self.host.launch(order).await {
+        let made = match before {
+            Some(before) => {
+                fault_points::at(Place::StepDown).await;
+                let made = before.step_down(order).await;
+                self.tell(Mail::GuestGone).await;
+                made
+            }
+            None if origin == Origin::Own => Err(GuestError("its machine is gone".into())),
+            None => self.host.launch(order).await,
+        };
+        let event = match made {
             Ok(guest) => {
                 self.guest = Some(guest.clone());
                 let mail = self.mail.clone();

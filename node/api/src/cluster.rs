@@ -44,6 +44,9 @@ pub struct ClusterView {
     /// Last failovers that worked.
     #[serde(default)]
     pub failovers: FailoversView,
+    /// Time without protection, summed over all existing VMs. Absent if there was none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<crate::Unprotected>,
 }
 
 /// A problem, with its remedy.

@@ -67,7 +67,7 @@ pub use placement::{LATELY_MAX, PlaceView, WhyView};
 pub use pool::{AddPool, PoolState, PoolView};
 pub use protection::{
     BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
-    SecondaryView,
+    SecondaryView, Unprotected,
 };
 pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
 pub use transfer::{

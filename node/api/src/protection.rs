@@ -26,15 +26,27 @@ pub struct SecondaryView {
     pub protects: bool,
     /// Time of the last change of `protects`.
     pub since: u64,
-    /// True if it is being replaced, because a user prefers another second node.
+    /// True if it is being replaced, because a user prefers another second node, or it is being drained, or a volume moves away from it.
     #[serde(default)]
     pub leaves: bool,
+    /// The node that is getting a copy, to replace it. Until then this one protects the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<String>,
     /// Current cost for the guest, as reported by its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost: Option<LockstepCost>,
     /// Progress of the comparison with the guest, if a user has requested one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<ComparisonView>,
+}
+
+/// Time for which VMs ran without the protection that their users wanted, as the cluster knew it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Unprotected {
+    /// Since midnight in UTC, in milliseconds.
+    pub today_ms: u64,
+    /// Altogether, in milliseconds.
+    pub total_ms: u64,
 }
 
 /// Comparison of a copy with its guest. It has ended when `bytes` equals `of_bytes`.

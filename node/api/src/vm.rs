@@ -165,6 +165,9 @@ pub struct VmView {
     /// True if it runs, and would not survive the loss of its host now.
     #[serde(default)]
     pub at_risk: bool,
+    /// Time for which that was so. Absent if it never was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<crate::Unprotected>,
     /// Placement rules.
     #[serde(default)]
     pub placement: PlaceVm,

@@ -169,7 +169,7 @@ fn status_text(cluster: &ClusterView) -> String {
         (false, Some(ms)) => format!(", as of {} ago", span(ms)),
         (false, None) => ", of unknown age".to_owned(),
     };
-    let mut text = list([
+    let mut rows = vec![
         ("cluster", cluster.id.clone()),
         ("state", state),
         ("leader", format!("{leader} (term {})", cluster.term)),
@@ -177,8 +177,12 @@ fn status_text(cluster: &ClusterView) -> String {
         ("level", cluster.level.to_string()),
         ("vms", format!("{}, {} of them running", cluster.vms, cluster.vms_running)),
         ("failover", last_proven(&cluster.failovers, now_ms())),
-        ("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)),
-    ]);
+    ];
+    rows.extend(
+        cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", crate::vm::view::unprotected(time)))),
+    );
+    rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
+    let mut text = list(rows);
     text.push('\n');
     text.push_str(&node::many(&cluster.nodes));
     for problem in &cluster.problems {
@@ -304,6 +308,7 @@ mod tests {
                 todo: "see whether its host and its daemon run".into(),
             }],
             failovers: FailoversView::default(),
+            unprotected: None,
         }
     }
 

@@ -257,6 +257,7 @@ mod tests {
             protects: true,
             since: NOW,
             leaves: false,
+            successor: None,
             cost: Some(cost),
             comparison: None,
         };
@@ -297,6 +298,7 @@ mod tests {
                 level: 4,
                 applied: 9,
                 failovers: FailoversView::default(),
+                unprotected: None,
             },
             vms: vec![db, lost],
             volumes: vec![VolumeView {

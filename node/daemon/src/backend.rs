@@ -198,6 +198,7 @@ impl Cluster for Api {
             nodes,
             problems,
             failovers: sight.failovers(),
+            unprotected: super::views::unprotected(state.vms.values(), pollux_agent::host_ms()),
         })
     }
 
@@ -414,6 +415,14 @@ impl Cluster for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let owner = in_lockstep(vm)?;
+        if let Some(second) = vm.rights().1.filter(|second| !request.hard && state.changes_places(vm, second.node)) {
+            // Not as a move that a user asks for: the secondary may take the VM whatever its placement says.
+            let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: throttle, warm, .. } = MigrateVm::to("");
+            let (wishes, along) = (MoveWishes { blackout_ms_max, bandwidth, throttle, warm }, Vec::new());
+            let swap = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: second.node, wishes, along };
+            self.propose(swap.into()).await?;
+            return self.named_vm(name).await;
+        }
         forward::order(&self.0, owner.node, ask::FailOver(vm.id, request.hard), "hand the VM over").await?;
         self.named_vm(name).await
     }

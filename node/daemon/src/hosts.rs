@@ -12,8 +12,9 @@ use pollux_state::{
     ClusterState, Command, VmCommand,
     healing::Healing,
     id::{NodeId, VmId},
+    level::SUCCESSORS_SINCE,
     node::{DrainWish, Node},
-    placement::{About, Guest, Misfit, Scheduler, in_order},
+    placement::{self, About, Guest, Misfit, Scheduler, in_order},
     vm::{Placement, Vm},
 };
 
@@ -231,8 +232,13 @@ fn notes(state: &ClusterState, node: &Node) -> Vec<String> {
         .then(|| format!("while {} is away, the loss of one more node makes changes impossible", node.name));
     let beside = state.vms.values().filter(|vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id));
     let beside = beside.map(|vm| {
-        let (vm, node) = (&vm.spec.name, &node.name);
-        format!("{node} is the second node of VM {vm}: the VM gets another one, and is unprotected until then")
+        let fits = |other: &&Node| state.has_replicas_on(&vm.spec, other.id);
+        let then = match placement::beside(state, vm).iter().any(fits) {
+            true if state.level >= SUCCESSORS_SINCE => "it stays until another one has a whole copy",
+            true => "the VM gets another one, and is unprotected until then",
+            false => "no other node has its volumes, so the VM will be unprotected",
+        };
+        format!("{} is the second node of VM {}: {then}", node.name, vm.spec.name)
     });
     let here = |volume: &&pollux_state::volume::Volume| {
         volume.set.len() > 1 && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))

@@ -90,6 +90,7 @@ async fn look(daemon: &Daemon) -> Sample {
     sample.proven.extend(last.into_iter().filter_map(|(kind, last)| Some((kind, proven(last.as_ref()?)))));
     let is_broken = |node: &Node| state.chaos.fault_of(node.id, host_ms()).is_some();
     sample.broken.extend(state.nodes.values().map(|node| (node.name.clone(), is_broken(node))));
+    sample.unprotected = views::unprotected(state.vms.values(), host_ms()).unwrap_or_default();
     for vm in state.vms.values() {
         *sample.phases.entry(phase(vm)).or_default() += 1;
         let start_failed = matches!(vm.phase, Phase::Stopped { cause: StopCause::StartFailed(_) });
@@ -119,7 +120,7 @@ async fn look(daemon: &Daemon) -> Sample {
 }
 
 fn phase(vm: &Vm) -> &'static str {
-    let at = match vm.phase {
+    let at = match vm.shown_phase() {
         Phase::Stopped { .. } => 0,
         Phase::Running { .. } => 1,
         Phase::Moving { .. } => 2,

@@ -118,7 +118,7 @@ async fn after_move(daemon: &Daemon, id: VmId) -> (bool, Option<NodeId>) {
     // This node may not have heard of the move yet. If nobody can say so, its own state has to do.
     let _ = daemon.consensus.linearizable(Duration::from_millis(CURRENT_MS_MAX)).await;
     let mut applied = daemon.consensus.watch();
-    let moves = |state: &ClusterState| state.vms.get(&id).is_some_and(|vm| vm.phase.moving().is_some());
+    let moves = |state: &ClusterState| state.vms.get(&id).is_some_and(|vm| vm.shown_phase().moving().is_some());
     let moved = moves(&applied.borrow().state);
     // If there are no more decisions, the daemon is ending.
     let _ = applied.wait_for(|view| !moves(&view.state)).await;

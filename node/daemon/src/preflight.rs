@@ -66,9 +66,9 @@ impl Checker<'_> {
     async fn obstacles(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
         let mut found: Vec<Obstacle> = of_phase(self.state, vm, to).into_iter().collect();
         let of_hosts = self.of_hosts(vm, to).await;
-        // A VM that stays stopped needs no memory now.
-        let stopped = vm.phase.owner().is_none();
-        found.extend(of_hosts.into_iter().filter(|it| !stopped || it.about != "memory"));
+        // A VM that stays stopped needs no memory now, and its secondary has it already.
+        let needs_none = vm.phase.owner().is_none() || self.state.changes_places(vm, to.id);
+        found.extend(of_hosts.into_iter().filter(|it| !needs_none || it.about != "memory"));
         found
     }
 
@@ -111,6 +111,10 @@ impl Checker<'_> {
             TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
         let (Some(wishes), Phase::Running { owner }) = (wishes, &vm.phase) else { return view };
         if !view.fits {
+            return view;
+        }
+        if self.state.changes_places(vm, to.id) {
+            view.no_forecast = Some("it is the second node and has the guest already, so nothing is copied".into());
             return view;
         }
         let held_back_ms = forward::reach(self.daemon, to.id, &vm.spec).await.held_back_ms;
@@ -215,7 +219,7 @@ async fn unheard(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node) -> Vec<
 }
 
 pub(super) fn of_phase(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
-    let what = match (&vm.phase, state.waiting_move_of(vm.id)) {
+    let what = match (&vm.shown_phase(), state.waiting_move_of(vm.id)) {
         (_, Some(waiting)) => format!("operation {waiting} waits to move it"),
         (Phase::Stopped { .. }, None) if vm.desired == Desired::Running => "it is starting".into(),
         (Phase::Stopped { .. }, None) if vm.home == to.id => "it is there already, stopped".into(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
-use pollux_agent::Status;
+use pollux_agent::{Status, host_ms};
 use pollux_raft::{LogHealth, NodeHealth, Status as ConsensusStatus, Verdict};
 use pollux_replication::{Compared, Cost};
 use pollux_state::{
@@ -68,6 +68,14 @@ fn log(health: Option<&NodeHealth>) -> (pollux_api::LogState, String) {
         }
         Some(LogHealth::Failed { why }) => (pollux_api::LogState::Failed, why.clone()),
     }
+}
+
+/// The time for which these VMs have lacked their protection until `now`, together; `None`: never.
+pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<pollux_api::Unprotected> {
+    let exposed = vms.into_iter().map(|vm| vm.exposure).filter(|exposure| !exposure.is_none());
+    let times = exposed.map(|exposure| (exposure.today_ms(now), exposure.total_ms(now)));
+    let (today_ms, total_ms) = times.reduce(|sum, it| (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1)))?;
+    Some(pollux_api::Unprotected { today_ms, total_ms })
 }
 
 impl Sight<'_> {
@@ -143,13 +151,14 @@ impl Sight<'_> {
 
     pub(super) fn vm(&self, vm: &Vm, doing: Doing) -> pollux_api::VmView {
         let spec = &vm.spec;
-        let (phase, peer, cause) = match &vm.phase {
+        let shown = vm.shown_phase();
+        let (phase, peer, cause) = match &shown {
             vm::Phase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
             vm::Phase::Running { .. } => (pollux_api::Phase::Running, None, None),
             vm::Phase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
             vm::Phase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
         };
-        let operation = vm.phase.moving().map(|(op, _, _)| op).or_else(|| self.state.waiting_move_of(vm.id));
+        let operation = shown.moving().map(|(op, _, _)| op).or_else(|| self.state.waiting_move_of(vm.id));
         pollux_api::VmView {
             id: vm.id.0,
             name: spec.name.clone(),
@@ -192,6 +201,7 @@ impl Sight<'_> {
             operation: operation.map(|op| op.to_string()),
             protection: care::shown_protection(vm.protection),
             at_risk: vm.is_at_risk(),
+            unprotected: unprotected([vm], host_ms()),
             placement: self.placement(&vm.placement),
             max_latency_ms: vm.terms.max_latency_ms,
             max_held_back_percent: vm.terms.max_held_back_percent,
@@ -209,11 +219,14 @@ impl Sight<'_> {
         cost: Option<pollux_api::LockstepCost>,
         comparison: Option<pollux_api::ComparisonView>,
     ) -> pollux_api::SecondaryView {
+        let successor = vm.successor.filter(|successor| successor.of == vm::Part::Secondary);
+        let has_to_go = self.state.why_replace(vm).is_some_and(pollux_state::Replace::is_forced);
         pollux_api::SecondaryView {
             node: self.node_name(pair.secondary.node),
             protects: pair.protects,
             since: pair.since,
-            leaves: self.state.unwanted_pair(vm).is_some(),
+            leaves: self.state.unwanted_pair(vm).is_some() || successor.is_some() || has_to_go,
+            successor: successor.map(|successor| self.node_name(successor.to.node)),
             // One that is held back before that stands still for a reason, too.
             cost: cost.filter(|cost| pair.protects || cost.held_back_percent > 0),
             comparison: comparison.filter(|_| pair.protects),

@@ -37,6 +37,10 @@ pub enum Place {
     Pages,
     /// Owner: an epoch is merged into the next one, for a driver was setting up a device.
     EpochMerged,
+    /// Owner: the guest stands for a new pair, all nodes of which have it, and the log has not been asked yet.
+    Standing,
+    /// Former owner: it is the secondary now, and has no standby yet.
+    StepDown,
     /// A whole epoch has been sent.
     EpochSent,
     /// Secondary: it has received a whole epoch and applied nothing of it.
@@ -106,6 +110,8 @@ mod held {
                 Self::EpochHalted => "epoch-halted",
                 Self::Pages => "pages",
                 Self::EpochMerged => "epoch-merged",
+                Self::Standing => "standing",
+                Self::StepDown => "step-down",
                 Self::EpochSent => "epoch-sent",
                 Self::EpochTaken => "epoch-taken",
                 Self::EpochApplied => "epoch-applied",

@@ -112,7 +112,7 @@ fn leaving(state: &ClusterState, node: NodeId) -> Vec<&Vm> {
 /// Takes the next steps for one node and the VMs that are to leave it.
 async fn empty(daemon: &dyn Daemon, state: &ClusterState, node: NodeId, vms: Vec<&Vm>, waiting: &mut Waiting) {
     waiting.retain(|vm, _| state.vms.contains_key(vm));
-    let goes = |vm: &&&Vm| matches!(vm.phase, Phase::Moving { .. }) || state.waiting_move_of(vm.id).is_some();
+    let goes = |vm: &&&Vm| matches!(vm.shown_phase(), Phase::Moving { .. }) || state.waiting_move_of(vm.id).is_some();
     let room = MOVES_PER_NODE_MAX.saturating_sub(vms.iter().filter(goes).count());
     let now = Instant::now();
     for vm in vms.iter().filter(|vm| !goes(vm)) {

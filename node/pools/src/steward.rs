@@ -50,7 +50,8 @@ fn bandwidth(state: &ClusterState, moving: VolumeMove) -> Option<u64> {
 
 /// The replicas that are to be removed at `now`, and the delay after which that may change without an entry in the log.
 pub(super) fn going(state: &ClusterState, volume: &Volume, now: UnixMs) -> (BTreeSet<ReplicaId>, Option<Duration>) {
-    let Some((moving, until)) = kept_until(state, volume) else { return (BTreeSet::new(), None) };
+    let kept = kept_until(state, volume).filter(|_| !state.stays_for_secondary(volume));
+    let Some((moving, until)) = kept else { return (BTreeSet::new(), None) };
     let left = until.saturating_sub(now);
     if left == 0 { ([moving.from].into(), None) } else { (BTreeSet::new(), Some(Duration::from_millis(left))) }
 }

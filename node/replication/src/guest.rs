@@ -7,11 +7,7 @@ use bytes::Bytes;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_wire::{fault::in_words, id::NodeId, limits::PAGE_BYTES};
 
-use super::{
-    Compared,
-    cost::Took,
-    turns::{Purpose, Turn},
-};
+use super::{Compared, cost::Took, readers::Reader};
 
 /// An operation on a guest or a machine failed, for this reason.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -20,6 +16,15 @@ pub struct GuestError(pub String);
 
 fn no_epochs() -> GuestError {
     GuestError("this guest cannot be stopped for an epoch".into())
+}
+
+/// The receiver of a guest's last state in a pair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Heir {
+    /// It goes on with the guest.
+    Owner,
+    /// It may have to take over from that, and to undo its writes.
+    Secondary,
 }
 
 /// The state of one guest, as far as a secondary or a target needs it.
@@ -31,13 +36,12 @@ pub trait GuestState: Send + Sync + 'static {
     /// Pages of its memory that were ever written; all others are zero.
     async fn populated(&self) -> Result<PageSet, GuestError>;
 
-    /// Restarts tracking: from here on [`GuestState::scan`] with the returned turn finds every write of the guest, and
-    /// scans with an earlier turn fail.
-    async fn track(&self, purpose: Purpose) -> Result<Turn, GuestError>;
+    /// A new reader: from here on [`GuestState::scan`] with it finds every write of the guest, whoever else scans.
+    async fn track(&self) -> Result<Reader, GuestError>;
 
-    /// Write-protects the pages again, then adds those written since the last scan (or since tracking began) to
+    /// Write-protects the pages again, then adds those written since the reader's last scan (or since it began) to
     /// `dirty`.
-    async fn scan(&self, turn: &Turn, dirty: &mut PageSet) -> Result<(), GuestError>;
+    async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError>;
 
     /// The device state of a paused guest, without its memory.
     async fn save(&self) -> Result<Bytes, GuestError>;
@@ -50,9 +54,20 @@ pub trait GuestState: Send + Sync + 'static {
 
     /// Holds the guest's output from here on, epoch by epoch, until `secondary`, the `number`th, has it. Fails if the
     /// output for that number has been released already.
-    async fn hold_output(&self, _number: u64, _secondary: NodeId) -> Result<(), GuestError> {
+    ///
+    /// `after`: the number by which the guest's volumes know the epoch that the secondary has already; 0: it has none.
+    async fn hold_output(&self, _number: u64, _secondary: NodeId, _after: u64) -> Result<(), GuestError> {
         Err(no_epochs())
     }
+
+    /// For a guest that is still halted at the end of the epoch with this `state`: the state with which `heir` takes its place in a new pair,
+    /// whose secondary is on the node `secondary`. For an owner the guest's volumes are handed over, until [`Self::take_back`].
+    async fn state_for(&self, _heir: Heir, _secondary: NodeId, _state: Bytes) -> Result<Bytes, GuestError> {
+        Err(no_epochs())
+    }
+
+    /// The guest stays here after all: takes its volumes back, if it may run. Call this before it goes on.
+    async fn take_back(&self) {}
 
     /// CPU time that each virtual processor has used so far. Empty: unknown.
     fn worked(&self) -> Vec<Duration> {
@@ -109,6 +124,11 @@ pub trait GuestState: Send + Sync + 'static {
     /// (safety rule 8).
     async fn try_state(&self, _state: Bytes) -> Result<(), GuestError> {
         Err(no_epochs())
+    }
+
+    /// The same for the state of an epoch.
+    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
+        self.try_state(state).await
     }
 
     /// For a copy: checks that the device state has the same form as the one that was tried.

@@ -38,6 +38,7 @@ impl Hearing {
     /// Begins to read. `heard` is updated with each message, and with everything else that the source sends.
     pub(crate) fn begin(services: &Services, heard: watch::Sender<Instant>, recv: RecvStream) -> Self {
         let (tell, said) = mpsc::channel(WAITING_MAX);
+        heard.send_replace(Instant::now());
         let last = heard.subscribe();
         services.spawn(async move {
             tokio::select! {
@@ -98,12 +99,14 @@ async fn with_state(
     let (state_bytes, packed_bytes) = match &message {
         ToTarget::Complete { state_bytes, packed_bytes, .. }
         | ToTarget::Epoch { state_bytes, packed_bytes, .. }
+        | ToTarget::Last { state_bytes, packed_bytes, .. }
         | ToTarget::Trial { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
         ToTarget::Abandon { .. }
         | ToTarget::RoundEnd { .. }
         | ToTarget::Console { .. }
         | ToTarget::BeginEpochs
         | ToTarget::Alive
+        | ToTarget::Regrouped
         | ToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
     };
     let alone = states.clone().acquire_owned().await.map_err(|error| error.to_string())?;

@@ -26,11 +26,11 @@ mod hearing;
 mod pace;
 mod pages;
 mod primary;
+pub mod readers;
 pub mod sample;
 mod sink;
 mod source;
 mod staging;
-pub mod turns;
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,9 +42,9 @@ use tracing::Instrument;
 pub use budget::Budget;
 pub use comparing::Compared;
 pub use cost::{Cost, Costs, Took};
-pub use guest::{ConsoleLog, GuestError, GuestState, Memory};
-pub use primary::Primary;
-pub use sink::{STREAMS_MAX, Sink, refuse};
+pub use guest::{ConsoleLog, GuestError, GuestState, Heir, Memory};
+pub use primary::{Base, Primary, Stand, Successor};
+pub use sink::{Kept, STREAMS_MAX, Sink, refuse};
 pub use source::{STREAMS, Source};
 
 /// The services of a node that replication uses.

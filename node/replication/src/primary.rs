@@ -8,6 +8,8 @@
 //! If a driver in the guest was setting up a device at that halt, its device state does not travel: the epoch is merged into the next one
 //! (safety rule 24).
 //!
+//! A pair that follows another needs no first copy ([`regroup`]).
+//!
 //! A single task does all of this. It starts and ends with one pair, and reports its end to the VM's core. A halted
 //! guest is always resumed, even if the session ends in between: whether its output may leave is up to the gate.
 
@@ -15,6 +17,8 @@ mod aside;
 mod brake;
 mod copy;
 mod epoch;
+mod regroup;
+mod successor;
 
 use std::{
     sync::{
@@ -31,6 +35,7 @@ use pollux_memory::PageSet;
 use pollux_state::vm::Terms;
 use pollux_vm::{
     Event,
+    event::RoundReport,
     message::{Greeting, ToSource, ToTarget},
 };
 use tokio::{
@@ -41,9 +46,13 @@ use tokio_util::sync::CancellationToken;
 
 use copy::Copied;
 use epoch::{Ended, Sent};
+use regroup::Regrouping;
+
+pub use regroup::{Base, Stand};
+pub use successor::Successor;
 
 use super::{
-    GuestState, Memory, Services,
+    Budget, GuestState, Memory, Services,
     comparing::Comparing,
     connection::Connection,
     control::{receive_message, send_message},
@@ -104,7 +113,7 @@ struct Session {
     lost: CancellationToken,
     connection: OnceCell<Connection>,
     /// The log has recorded that the secondary protects the guest.
-    protects: AtomicBool,
+    protects: watch::Sender<bool>,
     /// A user's limits.
     terms: watch::Sender<Terms>,
     /// The secondary was asked to take over the guest.
@@ -125,6 +134,21 @@ struct Session {
     comparing: Comparing,
     /// Pages that differ on the secondary, to be sent with the next epoch.
     wrong: Mutex<Vec<u64>>,
+    /// The number by which the guest's volumes know the epoch before this session's first.
+    after: u64,
+    /// A user's limit on the rate of the first copy.
+    budget: Budget,
+    /// All pages that were sent, and those of the round in progress.
+    tally: Mutex<Rounds>,
+    regrouping: Regrouping,
+}
+
+/// The pages of a first copy, for people.
+#[derive(Default)]
+struct Rounds {
+    count: u32,
+    ended: RoundReport,
+    current: Arc<Tally>,
 }
 
 impl Primary {
@@ -137,35 +161,28 @@ impl Primary {
         to: To,
         events: mpsc::Sender<Event>,
     ) -> Self {
-        let cancel = CancellationToken::new();
-        let session = Arc::new(Session {
-            services,
-            // Taken before anybody can release output for it.
-            number: guest.next_number(),
-            guest,
-            greeting,
-            to,
-            events,
-            lost: cancel.child_token(),
-            cancel,
-            connection: OnceCell::new(),
-            protects: AtomicBool::new(false),
-            terms: watch::Sender::default(),
-            offered: AtomicBool::new(false),
-            given_up: AtomicBool::new(false),
-            acknowledged: watch::Sender::new(0),
-            landed: watch::Sender::new(0),
-            tried: watch::Sender::default(),
-            merged: AtomicU64::new(0),
-            said: AtomicU64::new(0),
-            ready: watch::Sender::new(false),
-            comparing: Comparing::default(),
-            wrong: Mutex::default(),
-        });
+        Self::of(Session::new(services, guest, greeting, to, events), None)
+    }
+
+    /// Continues by epochs with a secondary that has the guest as it stands. Reports `PairCopied` once the guest may run, and a loss as
+    /// [`Self::start`] does.
+    #[must_use]
+    pub fn go_on(
+        services: Services,
+        guest: Arc<dyn GuestState>,
+        (greeting, to): (Greeting, To),
+        events: mpsc::Sender<Event>,
+        base: Base,
+    ) -> Self {
+        Self::of(Session { after: base.epoch, ..Session::new(services, guest, greeting, to, events) }, Some(base))
+    }
+
+    fn of(session: Session, base: Option<Base>) -> Self {
+        let session = Arc::new(session);
         let running = session.clone();
         session.services.spawn(async move {
             // Not cancelled from outside: see the module's text.
-            if let Err(why) = running.run().await
+            if let Err(why) = running.run(base).await
                 && !running.cancel.is_cancelled()
             {
                 running.give_up(Event::SessionLost(why));
@@ -178,7 +195,7 @@ impl Primary {
     /// The log has recorded that the secondary protects the guest: from the next epoch on, acknowledged output is
     /// released.
     pub fn protected(&self) {
-        self.session.protects.store(true, Ordering::Release);
+        self.session.protects.send_replace(true);
     }
 
     /// Applies these limits from here on.
@@ -237,6 +254,44 @@ impl Way for Epochs {
 }
 
 impl Session {
+    fn new(
+        services: Services,
+        guest: Arc<dyn GuestState>,
+        greeting: Greeting,
+        to: To,
+        events: mpsc::Sender<Event>,
+    ) -> Self {
+        let cancel = CancellationToken::new();
+        Self {
+            services,
+            // Taken before anybody can release output for it.
+            number: guest.next_number(),
+            guest,
+            greeting,
+            to,
+            events,
+            lost: cancel.child_token(),
+            cancel,
+            connection: OnceCell::new(),
+            protects: watch::Sender::new(false),
+            terms: watch::Sender::default(),
+            offered: AtomicBool::new(false),
+            given_up: AtomicBool::new(false),
+            acknowledged: watch::Sender::new(0),
+            landed: watch::Sender::new(0),
+            tried: watch::Sender::default(),
+            merged: AtomicU64::new(0),
+            said: AtomicU64::new(0),
+            ready: watch::Sender::new(false),
+            comparing: Comparing::default(),
+            wrong: Mutex::default(),
+            after: 0,
+            budget: Budget::new(None),
+            tally: Mutex::default(),
+            regrouping: Regrouping::default(),
+        }
+    }
+
     /// Sends a last message, and ends.
     fn part(self: &Arc<Self>, farewell: ToTarget) {
         self.cancel.cancel();
@@ -250,6 +305,7 @@ impl Session {
 
     /// The secondary is lost: stops sending, and reports it to the core, once.
     fn give_up(self: &Arc<Self>, event: Event) {
+        let event = self.regrouping.as_reported(self.greeting.op, event);
         self.lost.cancel();
         if self.given_up.swap(true, Ordering::AcqRel) {
             return;
@@ -268,22 +324,48 @@ impl Session {
         }));
     }
 
-    async fn run(self: &Arc<Self>) -> Result<(), String> {
-        let Copied { turn, pending: mut dirty, mut link, brake, .. } = self.unless_lost(self.copy()).await?;
-        tracing::trace!(pair = %self.greeting.op, "its output waits from here on");
-        self.guest.hold_output(self.number, self.to.node).await.map_err(|error| error.to_string())?;
-        fault_points::at(Place::BeginEpochs).await;
-        self.say(&ToTarget::BeginEpochs).await?;
-        let beating = self.lost.child_token();
-        let _ends = beating.clone().drop_guard();
+    /// Opens the streams, and listens to the answers.
+    async fn connect(self: &Arc<Self>) -> Result<(), String> {
+        let (connection, answers) = Connection::open(&self.services, &self.to, &self.greeting).await?;
+        if self.connection.set(connection).is_err() {
+            return Err("connected twice".into());
+        }
+        let listening = self.clone();
+        self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
+            if let Err(event) = listening.listen(answers).await {
+                listening.give_up(event);
+            }
+        }));
+        Ok(())
+    }
+
+    /// Sends signs of life until the secondary is lost, or the pair ends.
+    fn keep_alive(self: &Arc<Self>) {
         let alive = self.clone();
-        self.services.spawn(beating.run_until_cancelled_owned(async move {
+        self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
             while alive.say(&ToTarget::Alive).await.is_ok() {
                 sleep(Duration::from_millis(ALIVE_MS)).await;
             }
         }));
+    }
 
-        let (mut there, mut copied) = (Sent::default(), false);
+    /// Makes the first copy, and holds the guest's output from then on.
+    async fn begin(self: &Arc<Self>) -> Result<Copied, String> {
+        let copied = self.unless_lost(self.copy()).await?;
+        tracing::trace!(pair = %self.greeting.op, "its output waits from here on");
+        self.guest.hold_output(self.number, self.to.node, 0).await.map_err(|error| error.to_string())?;
+        fault_points::at(Place::BeginEpochs).await;
+        self.say(&ToTarget::BeginEpochs).await?;
+        self.keep_alive();
+        Ok(copied)
+    }
+
+    async fn run(self: &Arc<Self>, base: Option<Base>) -> Result<(), String> {
+        let Copied { reader, pending: mut dirty, mut link, brake, .. } = match base {
+            Some(base) => self.begin_after(base).await?,
+            None => self.begin().await?,
+        };
+        let (mut there, mut copied) = (Sent::default(), base.is_some());
         let (mut pace, mut stood) = (Pace::default(), Stood::default());
         let mut then = Instant::now();
         let mut run = Run {
@@ -298,14 +380,23 @@ impl Session {
         drop(brake);
         for epoch in 1.. {
             let due = async {
-                self.due(&run, &pace).await;
-                Ok(())
+                tokio::select! {
+                    biased;
+                    stand = self.wanted_stand() => Ok(Some(stand)),
+                    () = self.due(&run, &pace) => Ok(None),
+                }
             };
-            self.unless_lost(due).await?;
+            let stand = self.unless_lost(due).await?;
             self.guest.before_halt().await;
+            if let Some(stand) = stand {
+                self.last_epoch(stand, epoch, &reader, &mut dirty, &mut there).await?;
+                // That halt says nothing of the next ones.
+                (then, run.since, run.worked) = (Instant::now(), Instant::now(), self.guest.worked());
+                continue;
+            }
             let ran = run.since.elapsed();
             let Ended { sent, took, pages, worked, went_on, arrived } =
-                self.epoch(epoch, ran, &link, &turn, &mut dirty, &mut there).await?;
+                self.epoch(epoch, ran, &link, &reader, &mut dirty, &mut there).await?;
             self.guest.took(took);
             // Time for which it is paused because of the link does not count as a halt to be earned.
             let halted = took.halted - took.held_back;
@@ -404,8 +495,18 @@ impl Session {
         memory: Arc<dyn Memory>,
         way: Arc<dyn Way>,
     ) -> Result<u64, String> {
-        let round = u32::try_from(round).unwrap_or(u32::MAX);
-        let (tally, streams) = (Arc::new(Tally::default()), &self.connected()?.streams);
+        self.send_counted(round, set, memory, way, Arc::default()).await
+    }
+
+    async fn send_counted(
+        self: &Arc<Self>,
+        round: u64,
+        set: PageSet,
+        memory: Arc<dyn Memory>,
+        way: Arc<dyn Way>,
+        tally: Arc<Tally>,
+    ) -> Result<u64, String> {
+        let (round, streams) = (u32::try_from(round).unwrap_or(u32::MAX), &self.connected()?.streams);
         let sent = pages::send(&self.services.tasks, &self.lost, streams, round, set, memory, &tally, way);
         sent.await.map_err(|error| error.to_string())?;
         Ok(tally.sent().wire_bytes)
@@ -444,6 +545,7 @@ impl Session {
                 Ok(Some(ToSource::Landed { frames })) => drop(self.landed.send_replace(frames)),
                 Ok(Some(ToSource::Acknowledged { epoch })) => drop(self.acknowledged.send_replace(epoch)),
                 Ok(Some(ToSource::Tried { refused })) => drop(self.tried.send_replace(Some(refused))),
+                Ok(Some(ToSource::HasLast)) => self.regrouping.has_last(),
                 Ok(Some(ToSource::Compared { pages, differ })) => self.heard_of(pages, differ),
                 Ok(Some(ToSource::Refused { reason })) => {
                     return Err(Event::PeerRefused(format!("the secondary refused: {reason}")));

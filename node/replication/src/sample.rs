@@ -37,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     GuestState, STREAMS, Services, millis,
     pages::{self, PIECE_PAGES, PageStream, Tally, Way},
-    turns::Purpose,
 };
 
 /// Times of the two scans for written pages, in milliseconds after the beginning.
@@ -92,15 +91,14 @@ pub async fn take(
 
 /// The number of pages that the guest writes per second, each counted once, and the size of its working set.
 async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64), String> {
-    let turn =
-        guest.track(Purpose::Sample).await.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
+    let reader = guest.track().await.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
     let mut dirty = PageSet::empty(guest.memory().pages());
     let began = Instant::now();
     let mut looks = [(0.0, 0); LOOKS_MS.len()];
     for (look, at_ms) in looks.iter_mut().zip(LOOKS_MS) {
         tokio::time::sleep_until(began + Duration::from_millis(at_ms)).await;
         let at = began.elapsed();
-        guest.scan(&turn, &mut dirty).await.map_err(|error| error.to_string())?;
+        guest.scan(&reader, &mut dirty).await.map_err(|error| error.to_string())?;
         *look = (at.as_secs_f64(), dirty.len());
     }
     let [first, second] = looks;

@@ -2,7 +2,10 @@
 //!
 //! Made when the log has decided on a move: it admits one operation, from one source, at one generation, and refuses
 //! everything else (safety rule 4). Streams that arrive before the standby exists wait. It ends with the move or the
-//! pair. A secondary in lockstep continues where a move would end, and receives whole epochs.
+//! pair. A secondary in lockstep continues where a move would end, and receives whole epochs ([`copy`]); the sink of
+//! the next pair goes on with its copy.
+
+mod copy;
 
 use std::{
     sync::{
@@ -13,7 +16,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_hooks::fault_points::{self, Place};
 use pollux_link::{Peer, RecvStream, SendStream};
 use pollux_state::id::{Generation, OpId, Owner, VmId};
 use pollux_vm::{
@@ -26,8 +28,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use copy::{Copy, Last, Whole};
+
+pub use copy::Kept;
+
 use super::{
-    ConsoleLog, GuestState, Memory, Services, comparing,
+    Base, ConsoleLog, GuestState, Memory, Services,
     control::send_message,
     hearing::{Heard, Hearing, SILENCE_MS_MAX},
     pages::{self, Fence},
@@ -44,7 +50,8 @@ pub const STREAMS_MAX: u16 = 16;
 /// One guest that is being copied to this node.
 pub struct Sink {
     gathering: Arc<Gathering>,
-    guest: Option<Arc<dyn GuestState>>,
+    /// The destination of its pages, once there is one.
+    memory: Option<Arc<dyn Memory>>,
     control: Option<(Greeting, SendStream, RecvStream)>,
     streams: Vec<RecvStream>,
 }
@@ -65,32 +72,15 @@ struct Gathering {
     progress: Notify,
     /// The device state, and the time since which the guest stands still.
     state: Mutex<Option<(Bytes, Instant)>>,
+    /// The standby, once it exists.
+    guest: watch::Sender<Option<Arc<dyn GuestState>>>,
+    /// The copy came from an earlier pair: epochs begin at once, and with or without a standby.
+    is_kept: bool,
     /// Only for a secondary.
     copy: Option<tokio::sync::Mutex<Copy>>,
     staging: OnceLock<Arc<Staging>>,
     /// The time at which the last epoch was acknowledged, by the clock of the cores.
     acknowledged_at: AtomicU64,
-}
-
-/// An epoch that has arrived; its pages are in the staging area.
-struct Whole {
-    epoch: u64,
-    state: Bytes,
-    /// The state is a difference to the previous epoch's.
-    difference: bool,
-    /// Console output since the previous epoch.
-    said: Vec<ConsoleLog>,
-}
-
-/// The last complete epoch.
-#[derive(Default)]
-struct Copy {
-    epoch: u64,
-    state: Bytes,
-    /// The time at which it arrived.
-    at: Option<Instant>,
-    /// No further epoch is accepted or acknowledged.
-    closed: bool,
 }
 
 /// Refuses a source.
@@ -134,7 +124,22 @@ impl Sink {
         generation: Generation,
         events: mpsc::Sender<Event>,
     ) -> Self {
-        Self::admit(services, vm, op, from, generation, events, Some(tokio::sync::Mutex::default()))
+        Self::admit(services, vm, op, from, generation, events, Some(Copy::default()))
+    }
+
+    /// Like [`Self::of_pair`], for a pair that follows another: it goes on with the copy that was `kept` of that.
+    #[must_use]
+    pub fn of_next_pair(
+        services: Services,
+        (vm, op, from, generation): (VmId, OpId, Owner, Generation),
+        events: mpsc::Sender<Event>,
+        kept: Kept,
+    ) -> Self {
+        let (memory, copy) = Copy::of(kept);
+        let mut sink = Self::admit(services, vm, op, from, generation, events, Some(copy));
+        sink.gathering.staging.get_or_init(|| Arc::new(Staging::new(memory.clone()))).begin_epochs();
+        sink.memory = Some(memory);
+        sink
     }
 
     fn admit(
@@ -144,7 +149,7 @@ impl Sink {
         from: Owner,
         generation: Generation,
         events: mpsc::Sender<Event>,
-        copy: Option<tokio::sync::Mutex<Copy>>,
+        copy: Option<Copy>,
     ) -> Self {
         let gathering = Arc::new(Gathering {
             services,
@@ -159,11 +164,13 @@ impl Sink {
             heard: watch::Sender::new(Instant::now()),
             progress: Notify::new(),
             state: Mutex::new(None),
-            copy,
+            guest: watch::Sender::default(),
+            is_kept: copy.as_ref().is_some_and(Copy::is_whole),
+            copy: copy.map(tokio::sync::Mutex::new),
             staging: OnceLock::new(),
             acknowledged_at: AtomicU64::new(0),
         });
-        Self { gathering, guest: None, control: None, streams: Vec::new() }
+        Self { gathering, memory: None, control: None, streams: Vec::new() }
     }
 
     /// True if it belongs to this operation.
@@ -201,7 +208,8 @@ impl Sink {
 
     /// The standby exists.
     pub fn guest_is_ready(&mut self, guest: Arc<dyn GuestState>) {
-        self.guest = Some(guest);
+        self.memory.get_or_insert_with(|| guest.memory());
+        self.gathering.guest.send_replace(Some(guest));
         self.begin();
     }
 
@@ -223,13 +231,25 @@ impl Sink {
     /// Accepts no further epoch. When this returns, none is acknowledged any more, and the device state is that of the
     /// last complete one.
     pub async fn close(&self) {
-        let Some(copy) = &self.gathering.copy else { return };
-        let mut copy = copy.lock().await;
-        copy.closed = true;
-        if copy.epoch > 0 {
-            let state = (copy.state.clone(), copy.at.unwrap_or_else(Instant::now));
-            *self.gathering.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
-        }
+        let state = self.gathering.close().await.and_then(|copy| copy.for_takeover());
+        *self.gathering.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    /// This node has become the owner as a successor. Like [`Self::close`], but the device state is the one that was handed over. Returns
+    /// the beginning of the next pair, and the event with the measurements; `None`: nothing was handed over.
+    pub async fn step_up(&self) -> Option<(Base, Event)> {
+        let Last { epoch, state, report, at, since } = self.gathering.close().await?.take_last()?;
+        self.gathering.cancel.cancel();
+        *self.gathering.state.lock().unwrap_or_else(PoisonError::into_inner) = Some((state, since));
+        Some((Base { epoch, is_halted: false }, Event::AllReceived { report, at }))
+    }
+
+    /// This node is the secondary of the next pair: ends the session, and returns the copy. `None`: it is not whole.
+    pub async fn keep(self) -> Option<Kept> {
+        let state = self.gathering.close().await.and_then(|copy| copy.for_takeover());
+        self.gathering.cancel.cancel();
+        let (state, since) = state?;
+        Some(Kept { memory: self.memory?, state, since })
     }
 
     /// Ends the move on this side.
@@ -240,9 +260,9 @@ impl Sink {
 
     /// Serves the streams that have arrived, once there is memory for their pages.
     fn begin(&mut self) {
-        let Some(guest) = &self.guest else { return };
+        let Some(memory) = &self.memory else { return };
         for recv in self.streams.drain(..) {
-            let (gathering, memory) = (self.gathering.clone(), self.gathering.memory_of(&**guest));
+            let (gathering, memory) = (self.gathering.clone(), self.gathering.staged(memory));
             let fence = Fence { vm: gathering.vm, op: gathering.op, generation: gathering.generation };
             gathering.clone().spawn(async move {
                 let heard = || {
@@ -260,13 +280,13 @@ impl Sink {
             });
         }
         if let Some((greeting, send, recv)) = self.control.take() {
-            if greeting.pages != guest.memory().pages() {
+            if greeting.pages != memory.pages() {
                 return refuse(send, "the guest's memory has another size here");
             }
-            let (gathering, guest) = (self.gathering.clone(), guest.clone());
+            let gathering = self.gathering.clone();
             self.gathering.services.spawn(async move {
                 let mut send = send;
-                let conversation = gathering.converse(guest, &mut send, recv);
+                let conversation = gathering.converse(&mut send, recv);
                 if let Some(Err(why)) = gathering.cancel.run_until_cancelled(conversation).await {
                     if gathering.copy.is_some() {
                         // A living owner can show it to people. Otherwise the log is the only other source.
@@ -308,48 +328,16 @@ impl Gathering {
     }
 
     /// The destination for received pages; for a secondary, the staging area.
-    fn memory_of(&self, guest: &dyn GuestState) -> Arc<dyn Memory> {
+    fn staged(&self, memory: &Arc<dyn Memory>) -> Arc<dyn Memory> {
         if self.copy.is_none() {
-            return guest.memory();
+            return memory.clone();
         }
-        self.staging.get_or_init(|| Arc::new(Staging::new(guest.memory()))).clone()
+        self.staging.get_or_init(|| Arc::new(Staging::new(memory.clone()))).clone()
     }
 
-    /// Applies a complete epoch, then acknowledges it.
-    async fn take_epoch(
-        &self,
-        send: &mut SendStream,
-        guest: &dyn GuestState,
-        Whole { epoch, state, difference, said }: Whole,
-    ) -> Result<(), String> {
-        let (Some(copy), Some(staging)) = (&self.copy, self.staging.get()) else {
-            return Err("an epoch came where a move was expected".into());
-        };
-        let arrived = Instant::now();
-        let mut copy = copy.lock().await;
-        if copy.closed {
-            return Ok(());
-        }
-        if epoch != copy.epoch + 1 || (difference && state.len() != copy.state.len()) {
-            return Err(format!("epoch {epoch} does not follow epoch {}", copy.epoch));
-        }
-        let state = if difference {
-            state.iter().zip(&copy.state).map(|(change, then)| change ^ then).collect::<Bytes>()
-        } else {
-            state
-        };
-        guest.check_state(&state).map_err(|error| format!("the device state of epoch {epoch} is invalid: {error}"))?;
-        tracing::trace!(epoch, "taken");
-        fault_points::at(Place::EpochTaken).await;
-        // While it is being applied there is no complete copy.
-        copy.epoch = 0;
-        staging.apply(staging.take()).map_err(|error| error.to_string())?;
-        said.iter().for_each(|log| guest.remember(log));
-        (copy.epoch, copy.state, copy.at) = (epoch, state, Some(arrived));
-        tracing::trace!(pair = %self.op, epoch, "the copy is whole");
-        fault_points::at(Place::EpochApplied).await;
-        self.acknowledged_at.store((self.services.now)(), Ordering::Release);
-        send_message(send, &ToSource::Acknowledged { epoch }).await
+    /// The standby. Only a copy that was kept is served before there is one.
+    fn standby(&self) -> Result<Arc<dyn GuestState>, String> {
+        self.guest.borrow().clone().ok_or_else(|| "there is no standby yet".into())
     }
 
     /// Waits until the pages of this many frames are in memory: the page streams may lag behind the control stream.
@@ -379,18 +367,23 @@ impl Gathering {
 
     /// Tells the source that the standby is ready, once its network would let it be heard, then handles the source's
     /// messages.
-    async fn converse(
-        &self,
-        guest: Arc<dyn GuestState>,
-        send: &mut SendStream,
-        recv: RecvStream,
-    ) -> Result<(), String> {
-        guest.until_reachable().await;
+    async fn converse(&self, send: &mut SendStream, recv: RecvStream) -> Result<(), String> {
+        if !self.is_kept {
+            self.standby()?.until_reachable().await;
+        }
         send_message(send, &ToSource::Ready).await?;
         let mut hearing = Hearing::begin(&self.services, self.heard.clone(), recv);
-        let (mut by_epochs, mut said) = (false, Vec::new());
+        let (mut by_epochs, mut said, mut trial) = (self.is_kept, Vec::new(), None);
         loop {
-            let next = self.unless_silent(by_epochs, &hearing.last(), hearing.next()).await??;
+            let last = hearing.last();
+            let next = tokio::select! {
+                biased;
+                tried = copy::end_of(&mut trial) => {
+                    self.has_been_tried(send, tried).await?;
+                    continue;
+                }
+                next = self.unless_silent(by_epochs, &last, hearing.next()) => next??,
+            };
             let Some((message, state)) = next else { return Err("the source closed the connection".into()) };
             match message {
                 ToTarget::Complete { frames, report, .. } => {
@@ -412,7 +405,7 @@ impl Gathering {
                     }
                     said.push(ConsoleLog { start, bytes });
                 }
-                ToTarget::Console { start, bytes } => guest.remember(&ConsoleLog { start, bytes }),
+                ToTarget::Console { start, bytes } => self.standby()?.remember(&ConsoleLog { start, bytes }),
                 ToTarget::Abandon { reason } => {
                     self.lost_or(reason, Event::PeerAbandoned).await;
                     return Ok(());
@@ -425,23 +418,22 @@ impl Gathering {
                 ToTarget::Alive => {}
                 ToTarget::Trial { frames, .. } => {
                     self.have(frames).await;
-                    let refused = guest.try_state(state).await.err().map(|error| error.to_string());
-                    if let Some(why) = &refused {
-                        tracing::error!(pair = %self.op, why, "the guest cannot be loaded here, and would be lost with its owner");
-                    }
+                    let refused = self.refusal(self.standby()?.try_state(state).await);
                     send_message(send, &ToSource::Tried { refused }).await?;
                 }
                 ToTarget::Epoch { epoch, frames, difference, slice, .. } => {
                     // The sender may die in the middle.
                     self.unless_silent(true, &hearing.last(), self.have(frames)).await?;
                     let whole = Whole { epoch, state, difference, said: std::mem::take(&mut said) };
-                    self.take_epoch(send, &*guest, whole).await?;
-                    if let Some(slice) = slice {
-                        // Nothing changes before the next epoch is announced, which comes after this.
-                        let differ = comparing::differing(&slice, &*guest.memory())?;
-                        let pages = slice.sums.len() as u64;
-                        send_message(send, &ToSource::Compared { pages, differ }).await?;
-                    }
+                    self.take_epoch(send, whole, slice, &mut trial).await?;
+                }
+                ToTarget::Last { epoch, frames, report, .. } => {
+                    self.unless_silent(by_epochs, &hearing.last(), self.have(frames)).await?;
+                    self.take_last(send, epoch, state, report).await?;
+                }
+                ToTarget::Regrouped => {
+                    self.pages.cancel();
+                    return Ok(());
                 }
                 ToTarget::HandOff { reason } => {
                     self.lost_or(reason, Event::PeerAbandoned).await;

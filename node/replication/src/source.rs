@@ -35,7 +35,7 @@ use super::{
     control::{receive_message, send_console, send_message},
     micros, millis,
     pages::{self, SendError, Tally, Way, unless_stalled},
-    turns::{Purpose, Turn},
+    readers::Reader,
 };
 
 /// Page streams of a move: as many as a small host can encode at once, with some margin for the link.
@@ -61,7 +61,7 @@ struct Session {
     cancel: CancellationToken,
     connection: OnceLock<Connection>,
     pending: Mutex<PageSet>,
-    turn: OnceLock<Turn>,
+    reader: OnceLock<Reader>,
     /// Number of frames that the target has reported to be in its memory.
     landed: watch::Sender<u64>,
     /// Position up to which the target has the guest's console output.
@@ -92,7 +92,7 @@ impl Source {
             cancel: CancellationToken::new(),
             connection: OnceLock::new(),
             pending,
-            turn: OnceLock::new(),
+            reader: OnceLock::new(),
             landed: watch::Sender::new(0),
             console: AtomicU64::new(0),
             handed_over: AtomicBool::new(false),
@@ -211,9 +211,9 @@ impl Session {
 
     /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
     async fn connect(&self) -> Result<RecvStream, String> {
-        let turn = self.guest.track(Purpose::Move).await;
-        let turn = turn.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
-        if self.turn.set(turn).is_err() {
+        let reader = self.guest.track().await;
+        let reader = reader.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
+        if self.reader.set(reader).is_err() {
             return Err("tracked twice".into());
         }
         *self.pending.lock().await = self.guest.populated().await.map_err(|error| error.to_string())?;
@@ -236,7 +236,12 @@ impl Session {
                     return self.tell(Event::PeerRefused(format!("the target refused: {reason}"))).await;
                 }
                 // These belong to lockstep.
-                Ok(Some(ToSource::Acknowledged { .. } | ToSource::Compared { .. } | ToSource::Tried { .. })) => {}
+                Ok(Some(
+                    ToSource::Acknowledged { .. }
+                    | ToSource::Compared { .. }
+                    | ToSource::Tried { .. }
+                    | ToSource::HasLast,
+                )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
                 Ok(None) => return self.lost("the target closed the connection".into()).await,
@@ -310,8 +315,8 @@ impl Session {
 
     async fn scan_pending(&self) -> Result<u64, String> {
         let mut pending = self.pending.lock().await;
-        let turn = self.turn.get().ok_or("the guest is not tracked")?;
-        self.guest.scan(turn, &mut pending).await.map_err(|error| format!("dirty tracking failed: {error}"))?;
+        let reader = self.reader.get().ok_or("the guest is not tracked")?;
+        self.guest.scan(reader, &mut pending).await.map_err(|error| format!("dirty tracking failed: {error}"))?;
         Ok(pending.len())
     }
 

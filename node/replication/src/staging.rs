@@ -37,6 +37,13 @@ enum Change {
     Zero(Range<u64>),
 }
 
+impl Epoch {
+    /// Size of its pages, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
 impl Staging {
     pub(crate) fn new(memory: Arc<dyn Memory>) -> Self {
         Self { memory, staged: Mutex::new(None) }

@@ -42,6 +42,8 @@ pub struct Limits {
     /// Time after its last acknowledged epoch before which a secondary proposes no takeover, in milliseconds: until
     /// then the owner's kernel may let frames pass (safety rule 11).
     pub pair_fence_ms: u64,
+    /// Time for the owner of a new pair to connect to its secondary, in milliseconds; after that the secondary takes over.
+    pub pair_on_ms: u64,
     /// Time for which a guest left by the previous incarnation waits for its resources, such as its disks, in
     /// milliseconds; after that it is started anew.
     pub left_ms: u64,
@@ -62,6 +64,7 @@ impl Limits {
         restart_ms: 1_000,
         restart_ms_max: 60_000,
         pair_fence_ms: 2 * PAIR_FENCE_MS,
+        pair_on_ms: 1_000,
         left_ms: 600_000,
         take_over_ms: 10_000,
         give_way_ms: 10_000,
@@ -298,7 +301,7 @@ impl VmCore {
         let own = self.is_taken() || self.view.vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
         match &self.role {
             Role::Keeping(keeping) if keeping.is_done() => Leave::Done,
-            Role::Idle(_) | Role::Sink(_) | Role::Secondary(_) => Leave::No,
+            Role::Idle(_) | Role::Sink(_) | Role::Secondary(_) | Role::Successor(_) => Leave::No,
             Role::Starting(_)
             | Role::Running(_)
             | Role::Source(_)
@@ -463,16 +466,17 @@ impl VmCore {
         self.ask(fx, VmCommand::Hung { vm, expect, incarnation }.into());
     }
 
-    /// Withdraws proposals that compare an old generation, or belong to a finished move or takeover: they can only be
+    /// Withdraws proposals that compare an old generation, or belong to a finished move, takeover or succession: they can only be
     /// refused.
     fn withdraw_moot(&mut self, fx: &mut Effects) {
         let seen = self.view.vm.as_ref();
         let current = seen.map(|seen| seen.generation);
         let moving = seen.and_then(|seen| seen.phase.moving()).map(|(op, _, _)| op);
         let taken = seen.and_then(|seen| seen.taken).filter(|taken| !taken.in_vain).map(|taken| taken.op);
+        let succession = seen.and_then(|seen| seen.successor).map(|successor| successor.op);
         self.asks.retain(|ask| {
             let moot = ask.command.compares().is_some_and(|(_, expect)| Some(expect) != current)
-                || ask.command.move_of().is_some_and(|op| Some(op) != moving && Some(op) != taken);
+                || ask.command.move_of().is_some_and(|op| ![moving, taken, succession].contains(&Some(op)));
             if moot {
                 fx.push(Effect::Withdraw { ticket: ask.ticket });
             }
@@ -545,6 +549,12 @@ impl VmCore {
     pub(crate) fn end_pair(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: impl Into<String>) {
         let (vm, reason) = (self.vm, reason.into());
         self.ask(fx, VmCommand::EndPair { vm, op, expect, reason }.into());
+    }
+
+    /// Proposes to end the succession `op`.
+    pub(crate) fn call_off(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: impl Into<String>) {
+        let (vm, reason) = (self.vm, reason.into());
+        self.ask(fx, VmCommand::CallOff { vm, op, expect, reason }.into());
     }
 
     /// The reason why this node's part in `op`, a move or a pair, failed before its guest could act; `None`: it did not.
@@ -692,6 +702,9 @@ impl Seen {
                 self.home = me.node;
                 Phase::Running { owner: me }
             }
+            (VmCommand::Arrived { op, .. } | VmCommand::CallOff { op, .. }, Phase::Running { .. }) => {
+                return self.successor.take_if(|successor| successor.op == *op).is_some();
+            }
             (VmCommand::AbortMove { op: asked, .. }, Phase::Moving { op, from, .. })
             | (VmCommand::GiveBack { op: asked, .. }, Phase::Arriving { op, from, .. })
                 if op == asked =>
@@ -722,6 +735,9 @@ impl Seen {
                 if self.pair.take_if(|pair| pair.op == *op).is_none() {
                     return false;
                 }
+                if self.waiting_successor().is_some() {
+                    self.successor = None;
+                }
                 self.generation = generation;
                 return true;
             }
@@ -735,7 +751,7 @@ impl Seen {
             _ => return false,
         };
         if generation != self.generation {
-            (self.pair, self.taken) = (None, taken);
+            (self.pair, self.successor, self.taken) = (None, None, taken);
         }
         self.generation = generation;
         self.phase = phase;
@@ -748,6 +764,7 @@ impl Seen {
 fn bounded(mut command: Command) -> Command {
     if let Command::Vm(VmCommand::AbortMove { reason, .. })
     | Command::Vm(VmCommand::GiveBack { reason, .. })
+    | Command::Vm(VmCommand::CallOff { reason, .. })
     | Command::Vm(VmCommand::Release {
         cause: StopCause::QemuEnded(reason) | StopCause::StartFailed(reason),
         ..

@@ -4,7 +4,7 @@ use alloc::{string::String, vec::Vec};
 
 use pollux_state::{
     Command, Outcome,
-    id::{Generation, OpId, Owner},
+    id::{Generation, NodeId, OpId, Owner},
     operation::MoveReport,
 };
 
@@ -122,8 +122,29 @@ pub enum Event {
 
     /// After [`Effect::GoAlone`]: held output has left, or waits for a later secondary.
     Parted,
-    /// After [`Effect::Pair`]: the secondary has a complete epoch, and later output is held.
+    /// After [`Effect::Pair`]: the secondary has a complete epoch, and later output is held. After [`Effect::PairOn`]: output is
+    /// held, and writes are tracked.
     PairCopied,
+    /// After [`Effect::Prepare`], at intervals: the progress of the copy, for people.
+    Preparing(Progress),
+    /// After [`Effect::Prepare`]: the successor lacks only the latest pages.
+    Prepared {
+        /// The succession.
+        op: OpId,
+    },
+    /// After [`Effect::Stand`]: the guest is halted and stays so, all of its output has left, and every node of the new pair can
+    /// go on with it as it is.
+    Standing {
+        /// The succession.
+        op: OpId,
+    },
+    /// After either of these effects: it failed, and the guest runs.
+    SuccessorLost {
+        /// The succession.
+        op: OpId,
+        /// The reason.
+        why: String,
+    },
 
     /// Secondary in lockstep: its owner is silent, or hands the guest over.
     OwnerLost {
@@ -317,6 +338,62 @@ pub enum Effect {
         /// The reason.
         reason: String,
     },
+    /// Owner in lockstep: copy the guest to a successor, beside the epochs. Answer: `Prepared` or `SuccessorLost`.
+    Prepare {
+        /// The succession.
+        op: OpId,
+        /// The successor.
+        to: Owner,
+        /// The generation at which the owner owns the VM.
+        generation: Generation,
+        /// Limit on the copying rate, in bytes per second.
+        bandwidth: Option<u64>,
+    },
+    /// Owner in lockstep: keep the guest halted at the end of the next epoch. Answer: `Standing` or `SuccessorLost`.
+    Stand {
+        /// The succession.
+        op: OpId,
+        /// The owner of the new pair.
+        owner: NodeId,
+        /// Its secondary.
+        secondary: NodeId,
+    },
+    /// Owner in lockstep: the log has no such successor any more, and the same pair. End its copy; a guest that stands goes on.
+    CallOff,
+    /// Owner of a new pair, whose guest stands: its secondary has the guest as it is. Continue by epochs, once it
+    /// is [`Self::Protected`]; a guest that was halted here goes on. Answer as for [`Self::Pair`].
+    PairOn {
+        /// The new pair.
+        op: OpId,
+        /// Its secondary.
+        to: Owner,
+        /// The generation at which the owner owns the VM.
+        generation: Generation,
+    },
+    /// Former owner, whose guest stands: replace the machine by a standby with the same memory, and admit the new owner's
+    /// connection. Answer: `MachineReady` or `MachineFailed`.
+    StepDown {
+        /// The new pair.
+        op: OpId,
+        /// Its owner.
+        from: Owner,
+        /// The generation.
+        generation: Generation,
+    },
+    /// Former owner, whose guest stands, and which has no place in the new pair: tell the other nodes that nothing has failed.
+    StepOut,
+    /// Secondary of a new pair: keep the copy, and admit the owner's connection instead of the last one.
+    AdmitPairOn {
+        /// The new pair.
+        op: OpId,
+        /// Its owner.
+        from: Owner,
+        /// The generation.
+        generation: Generation,
+    },
+    /// Successor that has become the owner: accept nothing further. [`Self::Load`] takes the state that was handed over with the
+    /// volumes. Answer: `AllReceived`.
+    StepUp,
     /// Secondary: admit the owner's connection for this pair and generation, and no other.
     AdmitPair {
         /// The pair.

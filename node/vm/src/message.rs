@@ -118,6 +118,22 @@ pub enum ToTarget {
         /// Length of the compressed block, in bytes.
         packed_bytes: u64,
     },
+    /// Lockstep, to a successor: the guest stands, and all of its pages have been sent. The device state with which the successor takes
+    /// its place follows, as after `Complete`. Answer: [`ToSource::HasLast`].
+    Last {
+        /// The number by which the guest's volumes know its last epoch.
+        epoch: u64,
+        /// Page frames sent over all streams since the beginning.
+        frames: u64,
+        /// Length of the device state, in bytes.
+        state_bytes: u64,
+        /// Length of the compressed block, in bytes.
+        packed_bytes: u64,
+        /// For the next owner: the measurements of the move so far. `None`: for the next secondary.
+        report: Option<MoveReport>,
+    },
+    /// Lockstep: the log has a new pair. This session ends, and its owner is not lost.
+    Regrouped,
 }
 
 /// Checksums of consecutive pages.
@@ -164,4 +180,6 @@ pub enum ToSource {
         /// The reason why the guest could not be loaded, if so.
         refused: Option<String>,
     },
+    /// Lockstep: the successor can take its place.
+    HasLast,
 }

@@ -12,6 +12,8 @@ mod secondary;
 mod sink;
 mod source;
 mod starting;
+mod succession;
+mod successor;
 
 pub(crate) use idle::Idle;
 pub(crate) use keeping::Keeping;
@@ -21,6 +23,7 @@ pub(crate) use secondary::Secondary;
 pub(crate) use sink::Sink;
 pub(crate) use source::Source;
 pub(crate) use starting::Starting;
+pub(crate) use successor::Successor;
 
 use crate::{
     Activity, Millis,
@@ -43,6 +46,8 @@ pub(crate) enum Role {
     Sink(Sink),
     /// A copy is kept here for lockstep.
     Secondary(Secondary),
+    /// That copy has become the guest, by a move in lockstep; it is being loaded.
+    Successor(Successor),
     /// The guest is paused: for the next incarnation of this daemon, or until its secondary runs it.
     Keeping(Keeping),
     /// The guest has ended; the log must record that before its machine goes.
@@ -73,6 +78,7 @@ impl Role {
             Self::Source(source) => source.activity(),
             Self::Sink(sink) => sink.activity(),
             Self::Secondary(secondary) => secondary.activity(),
+            Self::Successor(_) => Activity::Resuming,
             Self::Keeping(_) => Activity::WaitingForDaemon,
             Self::Releasing(_) => Activity::Stopping,
             Self::Discarding(_) => Activity::Ending,
@@ -87,6 +93,7 @@ impl Role {
             Self::Source(source) => source.step(core, fx),
             Self::Sink(sink) => sink.step(core, fx),
             Self::Secondary(secondary) => secondary.step(core, fx),
+            Self::Successor(successor) => successor.step(core, fx),
             Self::Keeping(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
             Self::Discarding(Discarding) => Turn::Stay(Self::Discarding(Discarding)),
@@ -105,6 +112,7 @@ impl Role {
                     *self = Self::Idle(Idle::new(now));
                 }
             }
+            Self::Successor(successor) => successor.take_in(event),
             Self::Keeping(keeping) => keeping.take_in(event),
             Self::Releasing(releasing) => releasing.take_in(&event),
             Self::Idle(_) => {}
@@ -126,7 +134,7 @@ impl Role {
             Self::Secondary(secondary) => secondary.deadline(core),
             Self::Running(running) => running.deadline(core),
             Self::Keeping(keeping) => keeping.deadline(),
-            Self::Starting(_) | Self::Releasing(_) | Self::Discarding(_) => None,
+            Self::Starting(_) | Self::Successor(_) | Self::Releasing(_) | Self::Discarding(_) => None,
         }
     }
 }

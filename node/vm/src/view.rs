@@ -5,7 +5,7 @@ use pollux_state::{
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     level::{IN_VAIN_SINCE, LEASES_IN_MOVES_SINCE, LEASES_SINCE},
     operation::{MoveWishes, OperationKind},
-    vm::{Desired, Pair, Phase, Protection, Taken, Vm},
+    vm::{Desired, Pair, Phase, Protection, Successor, Taken, Vm},
 };
 
 /// The newest known state of one VM.
@@ -42,7 +42,9 @@ pub struct Seen {
     pub protection: Protection,
     /// Its lockstep pair.
     pub pair: Option<Pair>,
-    /// The pair whose secondary is to be replaced.
+    /// The node that is to take a place in that pair, or has taken the owner's and not said yet that the guest runs.
+    pub successor: Option<Successor>,
+    /// The pair whose secondary has to go.
     pub unwanted_pair: Option<OpId>,
     /// True if it is about to move, once its pair has ended.
     pub departs: bool,
@@ -70,7 +72,7 @@ impl View {
     #[must_use]
     pub fn of(state: &ClusterState, index: u64, vm: VmId) -> Self {
         let seen = state.vms.get(&vm).map(|vm| {
-            let operation = vm.phase.moving().and_then(|(op, _, _)| state.operations.get(&op));
+            let operation = vm.shown_phase().moving().and_then(|(op, _, _)| state.operations.get(&op));
             let wishes = operation.and_then(|operation| match &operation.kind {
                 OperationKind::Migrate { wishes, .. } => Some(*wishes),
                 OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
@@ -87,6 +89,7 @@ impl View {
                 wishes,
                 protection: vm.protection,
                 pair: vm.pair.clone(),
+                successor: vm.successor,
                 unwanted_pair: state.unwanted_pair(vm),
                 departs: vm.pair.is_some() && state.departs(vm.id),
                 leases: state.level >= LEASES_SINCE,
@@ -176,10 +179,29 @@ impl Seen {
         self.phase.owner() == Some(who)
     }
 
-    /// True if `op` makes a copy of the VM: an undecided move, or a pair.
+    /// The successor that has yet to take its place.
+    #[must_use]
+    pub fn waiting_successor(&self) -> Option<Successor> {
+        self.successor.filter(|successor| !self.owned_by(successor.to))
+    }
+
+    /// The move by which `who` has become the owner as a successor, until it has said that the guest runs.
+    #[must_use]
+    pub fn succeeded_by(&self, who: Owner) -> Option<OpId> {
+        self.successor.filter(|successor| successor.to == who && self.owned_by(who)).map(|successor| successor.op)
+    }
+
+    /// The pair whose secondary may take over.
+    #[must_use]
+    pub fn protecting(&self) -> Option<&Pair> {
+        self.pair.as_ref().filter(|pair| pair.protects)
+    }
+
+    /// True if `op` makes a copy of the VM: an undecided move, a pair, or a succession.
     #[must_use]
     pub fn copied_by(&self, op: OpId) -> bool {
         let moving = matches!(&self.phase, Phase::Moving { op: current, .. } if *current == op);
-        moving || self.pair.as_ref().is_some_and(|pair| pair.op == op)
+        let succeeds = self.waiting_successor().is_some_and(|successor| successor.op == op);
+        moving || succeeds || self.pair.as_ref().is_some_and(|pair| pair.op == op)
     }
 }

@@ -123,6 +123,8 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         next: None,
         reboot: None,
         taken: None,
+        successor: None,
+        exposure: Default::default(),
     }
 }
 

@@ -42,6 +42,7 @@ mod lockstep;
 mod log;
 mod milestone;
 mod oracle;
+mod regroup;
 mod run;
 mod shell;
 mod survival;

@@ -35,6 +35,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
     let Outcome { moves, aborted, given_back, taken_back, released_lost, revived, fenced, lost_asleep, left, .. } =
         total;
     assert!(total.protected > SEEDS / 5 && total.taken_over > SEEDS / 25, "too little lockstep: {total:?}");
+    assert!(total.regrouped > SEEDS / 10, "too few pairs changed their nodes: {total:?}");
     assert!(total.restarted > SEEDS / 40, "too few VMs were started elsewhere: {total:?}");
     assert!(total.went_on > SEEDS / 10, "too few guests were left to the next daemon: {total:?}");
     let overridden = taken_back > 0 && released_lost > SEEDS / 20 && lost_asleep > SEEDS / 20 && fenced > SEEDS;
@@ -276,4 +277,25 @@ fn with_an_announcement_that_is_not_held_in_lockstep_a_rule_breaks() {
 #[test]
 fn an_answer_that_a_restart_has_overtaken_is_no_lease() {
     run(36_416, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn with_a_guest_that_goes_on_while_the_log_decides_on_its_pair_a_rule_breaks() {
+    must_break(
+        &Settings { control: Some(Control::GoesOnUndecided), ..Settings::default() },
+        &["rule 1)", "rule 17)", "rule 25)"],
+    );
+}
+
+#[test]
+fn with_a_new_pair_before_the_successor_has_the_guest_a_rule_breaks() {
+    must_break(&Settings { control: Some(Control::LastUnawaited), ..Settings::default() }, &["rule 25)"]);
+}
+
+#[test]
+fn with_a_new_owner_that_holds_no_output_a_rule_breaks() {
+    must_break(
+        &Settings { control: Some(Control::NewOwnerHoldsNothing), ..Settings::default() },
+        &["rule 1)", "rule 17)"],
+    );
 }

@@ -20,6 +20,7 @@ mod many_fail;
 mod moved_disks;
 mod new_addresses;
 mod new_vms;
+mod no_gap;
 mod nothing_boots;
 mod odd_disk;
 mod older_copy;

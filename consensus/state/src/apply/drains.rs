@@ -10,6 +10,7 @@ use crate::{
     ClusterState,
     command::{Outcome, Refusal},
     id::{NodeId, OpId},
+    level::SUCCESSORS_SINCE,
     limits::STAYING_MAX,
     node::{Drain, DrainWish},
     operation::{Operation, OperationKind, OperationResult},
@@ -24,20 +25,20 @@ impl ClusterState {
         let drain = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
         self.vms.values().filter(move |vm| {
             // The move may still fail and bring it back.
-            let moves = vm.phase.moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-            let beside = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+            let moves = vm.shown_phase().moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
+            let beside = vm.has_copy_on(node);
             let stays = drain.is_some_and(|drain| drain.wish.without.contains(&vm.id));
             (moves || beside || vm.is_on(node)) && !stays
         })
     }
 
     /// The pair of `vm` that its owner is to end, so that another one is made: a user wants the secondary elsewhere, or
-    /// its node is drained. The leader may have begun the pair before it heard of the drain.
+    /// its node is drained, and it gets no successor. The leader may have begun the pair before it heard of the drain.
     #[must_use]
     pub fn unwanted_pair(&self, vm: &Vm) -> Option<OpId> {
         let pair = vm.pair.as_ref()?;
         let drained = self.nodes.get(&pair.secondary.node).is_some_and(|node| node.drain.is_some());
-        (drained || vm.unwanted_pair == Some(pair.op)).then_some(pair.op)
+        ((drained && self.why_replace(vm).is_none()) || vm.unwanted_pair == Some(pair.op)).then_some(pair.op)
     }
 }
 
@@ -109,7 +110,8 @@ impl Step<'_> {
             }
             self.end_operation(op, OperationResult::Cancelled);
         }
-        for vm in self.state.vms.values_mut() {
+        let by_successors = self.state.level >= SUCCESSORS_SINCE;
+        for vm in self.state.vms.values_mut().filter(|vm| !(by_successors && vm.has_heir())) {
             let there = vm.pair.as_ref().filter(|pair| pair.secondary.node == node);
             vm.unwanted_pair = there.map(|pair| pair.op).or(vm.unwanted_pair);
         }

@@ -13,7 +13,7 @@ use crate::{
     command::{Outcome, Refusal},
     failover::{Failover, FailoverKind, Outage, OutageParts},
     id::VmId,
-    level::FAILOVERS_SINCE,
+    level::{EXPOSURE_SINCE, FAILOVERS_SINCE},
     vm::{Desired, Phase, StopCause},
 };
 
@@ -66,6 +66,15 @@ impl Step<'_> {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Begins and ends the gaps in the protection of VMs.
+    pub(super) fn count_exposure(&mut self) {
+        if self.state.level >= EXPOSURE_SINCE {
+            for vm in self.state.vms.values_mut() {
+                vm.exposure.follow(vm.is_at_risk(), self.proposal.at);
+            }
+        }
     }
 
     /// Forgets outages that cannot end as they were meant to any more.

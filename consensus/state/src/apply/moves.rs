@@ -41,7 +41,7 @@ impl Step<'_> {
             return Ok(Outcome::Accepted(op));
         }
         let vm = self.vm_at(id, expect)?;
-        let (from, cold) = match (&vm.phase, vm.wanted()) {
+        let (from, cold) = match (vm.shown_phase(), vm.wanted()) {
             (Phase::Running { owner }, Desired::Running) => (owner.node, false),
             (Phase::Stopped { .. }, Desired::Stopped { .. }) => (vm.home, true),
             (Phase::Running { .. }, Desired::Stopped { .. }) => {
@@ -92,7 +92,9 @@ impl Step<'_> {
             let (source, target) = (self.node_name(from), self.node_name(to));
             let about = About { node: Some(to), vm: Some(id), op: Some(op), ..About::default() };
             let taken = self.state.vms.get(&id).is_some_and(|vm| vm.taken.is_some());
+            let replaces = self.state.vms.get(&id).is_some_and(|vm| vm.successor.is_some());
             let what = match along {
+                [] if replaces => "its new second node",
                 [] if taken => "its takeover to end",
                 [] => "others to end",
                 [..] => "its volumes to be copied",
@@ -160,6 +162,9 @@ impl Step<'_> {
     ) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
+        if vm.successor.is_some() {
+            return self.has_succeeded(id, op, report);
+        }
         let Move { to, .. } = arriving(vm, op)?;
         if by != to.node {
             return Err(Refusal::not_yours(vm, by, format!("{} has it", self.node_name(to.node))));

@@ -7,7 +7,8 @@
 //!     ^                       |                                        |
 //!     '------ EndPair --------'<----------- EndPair, generation + 1 ---'
 //! ```
-//! The owner also ends the pair before the VM moves; another one is made at the target. The secondary may take over
+//! A pair that protects changes its nodes by [successors](super::successors). Where that is impossible, the owner ends the pair
+//! before the VM moves, and another one is made at the target. The secondary may take over
 //! only while the VM is protected. An owner that continues alone commits that first; of `EndPair` and `TakeOver`, the
 //! one that is committed first wins. A secondary that has lost its copy says `EndPair`, too, if the owner does not:
 //! otherwise nobody would start the VM again if the owner's host is dead. The secondary has an in-sync replica of each
@@ -29,11 +30,11 @@ use crate::{
     command::{Outcome, Refusal},
     failover::{FailoverKind, Outage, Silence},
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
-    level::IN_VAIN_SINCE,
+    level::{IN_VAIN_SINCE, SUCCESSORS_SINCE},
     limits::{HELD_BACK_PERCENT, LATENCY_MS},
     operation::OperationKind,
     text::plain,
-    vm::{Desired, Pair, Phase, Protection, Taken, Terms, Vm, VmSpec},
+    vm::{Desired, Pair, Part, Phase, Protection, Successor, Taken, Terms, Vm, VmSpec},
     volume::Volume,
 };
 
@@ -44,7 +45,7 @@ impl ClusterState {
     /// The reason why none could.
     pub fn can_be_protected(&self, spec: &VmSpec) -> Result<(), Refusal> {
         self.survives_a_host("lockstep")?;
-        let with_all = |node: &&NodeId| self.lacks_replica_on(spec, **node, |_, _| true).is_none();
+        let with_all = |node: &&NodeId| self.has_replicas_on(spec, **node);
         if !spec.disks.is_empty() && self.nodes.keys().filter(with_all).count() < 2 {
             let of = |volume: &Volume| {
                 let places = volume.replicas.values().map(|replica| self.place_of(replica.pool));
@@ -65,6 +66,12 @@ impl ClusterState {
     #[must_use]
     pub fn lacks_in_sync_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
         self.lacks_replica_on(spec, node, |volume, replica| volume.set.contains(&replica))
+    }
+
+    /// True if that node has a replica of each volume of such a VM, in sync or not.
+    #[must_use]
+    pub fn has_replicas_on(&self, spec: &VmSpec, node: NodeId) -> bool {
+        self.lacks_replica_on(spec, node, |_, _| true).is_none()
     }
 
     fn lacks_replica_on(
@@ -116,12 +123,12 @@ impl Step<'_> {
             }
         }
         let (name, home, changes) = (vm.spec.name.clone(), vm.home, vm.protection != protection);
-        let at = self.proposal.at;
+        let (at, gets_successor) = (self.proposal.at, vm.has_heir() && self.state.level >= SUCCESSORS_SINCE);
         let vm = self.vm_mut(id)?;
         (vm.protection, vm.terms, vm.protection_asked) = (protection, terms, at);
         vm.leased &= protection != Protection::None;
         let elsewhere = |pair: &&Pair| terms.second_node.is_some_and(|node| node != pair.secondary.node);
-        vm.unwanted_pair = vm.pair.as_ref().filter(elsewhere).map(|pair| pair.op);
+        vm.unwanted_pair = vm.pair.as_ref().filter(elsewhere).filter(|_| !gets_successor).map(|pair| pair.op);
         if changes {
             let text = match protection {
                 Protection::None => format!("VM {name} is to run without protection"),
@@ -143,8 +150,12 @@ impl Step<'_> {
         if vm.protection != Protection::Lockstep || vm.wanted() != Desired::Running {
             return Err(Refusal::wrong_phase(vm, "it has no protection to establish, or is being stopped"));
         }
-        if vm.pair.is_some() {
+        let replaced = vm.rights().1.filter(|it| it.node != to && self.state.level >= SUCCESSORS_SINCE);
+        if vm.pair.is_some() && replaced.is_none() {
             return Err(Refusal::wrong_phase(vm, "it has a secondary already"));
+        }
+        if vm.successor.is_some() {
+            return Err(Refusal::wrong_phase(vm, "it is moving, or getting another secondary"));
         }
         if vm.taken.is_some() {
             let why =
@@ -168,6 +179,9 @@ impl Step<'_> {
             return Err(Refusal::invalid("to", why));
         }
         let secondary = Owner { node: to, incarnation: secondary.incarnation };
+        if let Some(from) = replaced {
+            return self.begin_succession(id, Successor { op, of: Part::Secondary, from, to: secondary });
+        }
         let name = vm.spec.name.clone();
         let generation = self.pair_up(id, Some(Pair { op, secondary, protects: false, since: at }))?;
         let text = format!("{} begins to copy VM {name} for lockstep", self.node_name(to));
@@ -320,7 +334,7 @@ impl Step<'_> {
     }
 
     /// Sets, changes or removes a VM's pair. A waiting move keeps following the VM, since it is still the same guest.
-    fn pair_up(&mut self, id: VmId, pair: Option<Pair>) -> Result<Generation, Refusal> {
+    pub(super) fn pair_up(&mut self, id: VmId, pair: Option<Pair>) -> Result<Generation, Refusal> {
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
         let now = vm.pair_up(pair);
@@ -334,7 +348,7 @@ impl Step<'_> {
         Ok(now)
     }
 
-    fn is_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
+    pub(super) fn is_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
         let owner = vm.phase.owner().filter(|owner| owner.node == by);
         let owner = owner.ok_or_else(|| Refusal::not_yours(vm, by, "another node runs it"))?;
         self.current_life(vm, owner)

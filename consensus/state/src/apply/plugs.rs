@@ -84,7 +84,7 @@ impl Step<'_> {
         let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
         let claimed = Owner { node: by, incarnation };
         let name = &vm.spec.name;
-        match vm.phase {
+        match vm.shown_phase() {
             Phase::Running { owner } if owner.node != by => {
                 return Err(Refusal::not_yours(vm, by, format!("it runs on {}", self.node_name(owner.node))));
             }

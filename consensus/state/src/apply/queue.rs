@@ -5,8 +5,8 @@
 //! A move that takes volumes along takes no slot before they are at the target. The move of a stopped VM needs no slot:
 //! once its volumes are at the target, its home changes.
 //!
-//! A VM in lockstep moves once its owner has ended the pair, which the owner does when everything else is ready
-//! ([`ClusterState::departs`]). One whose secondary has just taken it over moves once that is over.
+//! The target of a VM in lockstep becomes its owner's [successor](super::successors). If the VM cannot stay protected, it moves once its owner
+//! has ended the pair, which the owner does when everything else is ready ([`ClusterState::departs`]). One whose secondary has just taken it over moves once that is over.
 //!
 //! The queue is checked after every entry. A move whose VM stopped or changed hands while it waited has failed: the
 //! generation must be the one for which the move was accepted, or one that followed from it by changes of the VM's
@@ -24,7 +24,7 @@ use crate::{
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::MOVES_PER_NODE_MAX,
     operation::{Operation, OperationKind, OperationResult},
-    vm::{Desired, Phase, Vm},
+    vm::{Desired, Part, Phase, Successor, Vm},
     volume::Stage,
 };
 
@@ -51,7 +51,8 @@ impl ClusterState {
     /// True if the VM is ready to move and only its lockstep pair still has to end.
     #[must_use]
     pub fn departs(&self, vm: VmId) -> bool {
-        self.moves_due().iter().any(|due| due.vm == vm)
+        let Some(vm) = self.vms.get(&vm).filter(|vm| vm.successor.is_none()) else { return false };
+        self.moves_due().iter().any(|due| due.vm == vm.id && !self.stays_protected(vm, due.to))
     }
 
     /// The guests whose turn it is: waiting moves in order, as far as their nodes have free slots. A VM with a
@@ -90,7 +91,7 @@ impl ClusterState {
 
     /// The number of moves that copy from or to `node` now.
     fn moves_at(&self, node: NodeId) -> usize {
-        let copies = |vm: &&Vm| match vm.phase {
+        let copies = |vm: &&Vm| match vm.shown_phase() {
             Phase::Moving { from, to, .. } => from.node == node || to.node == node,
             // The copying is over.
             Phase::Arriving { .. } | Phase::Stopped { .. } | Phase::Running { .. } => false,
@@ -117,7 +118,9 @@ impl Step<'_> {
         for due in self.state.moves_due() {
             // Only the owner ends a pair: if the owner is dead, the secondary has the only copy of the guest. After a
             // takeover, the previous owner may have that.
-            let stays = self.state.vms.get(&due.vm).is_some_and(|vm| vm.pair.is_some() || vm.taken.is_some());
+            let is_paired = |vm: &Vm| vm.pair.is_some() && !self.state.stays_protected(vm, due.to);
+            let waits = |vm: &Vm| is_paired(vm) || vm.taken.is_some() || vm.successor.is_some();
+            let stays = self.state.vms.get(&due.vm).is_some_and(waits);
             if !stays && let Ok(Movable::Guest(from, to)) = self.movable(due) {
                 self.begin(due, from, to);
             }
@@ -156,13 +159,17 @@ impl Step<'_> {
 
     fn begin(&mut self, Waiting { op, vm: id, .. }: Waiting, from: Owner, to: Owner) {
         let at = self.proposal.at;
-        let Some(name) = self.state.vms.get(&id).map(|vm| vm.spec.name.clone()) else { return };
-        if self.enter(id, Phase::Moving { op, from, to }).is_err() {
-            return;
-        }
+        let Some(vm) = self.state.vms.get(&id) else { return };
+        let name = vm.spec.name.clone();
         if let Some(operation) = self.state.operations.get_mut(&op) {
             operation.begun = Some(at);
         }
+        // Neither can fail for a VM that exists.
+        if vm.pair.is_some() {
+            let _ = self.begin_succession(id, Successor { op, of: Part::Owner, from, to });
+            return;
+        }
+        let _ = self.enter(id, Phase::Moving { op, from, to });
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
         let about = About { node: Some(to.node), vm: Some(id), op: Some(op), ..About::default() };
         self.event(about, format!("VM {name} begins to move from {source} to {target}"));

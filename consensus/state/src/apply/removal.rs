@@ -108,7 +108,7 @@ impl Step<'_> {
     /// The reason why `vm` keeps `node` in the cluster, if it does.
     fn keeps(&self, vm: &Vm, node: NodeId, lost: bool) -> Option<String> {
         let name = &vm.spec.name;
-        if vm.phase.moving().is_some_and(|(_, from, to)| from.node == node || to.node == node) {
+        if vm.shown_phase().moving().is_some_and(|(_, from, to)| from.node == node || to.node == node) {
             return Some(format!("VM {name} is moving from or to it; wait until that has ended, or cancel it"));
         }
         if vm.phase.owner().is_some_and(|owner| owner.node == node) {
@@ -117,7 +117,7 @@ impl Step<'_> {
                  operator can say so: --lost --operator WHO"
             ));
         }
-        if vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node) {
+        if vm.has_copy_on(node) {
             return Some(format!(
                 "it is the secondary of VM {name}; run `pollux vm protect {name} none`, or wait until another is"
             ));

@@ -44,6 +44,8 @@ impl Step<'_> {
             next: None,
             reboot: None,
             taken: None,
+            successor: None,
+            exposure: Default::default(),
         };
         self.state.last_vm = id;
         self.state.vms.insert(id, vm);

@@ -152,7 +152,7 @@ impl Step<'_> {
             );
             return Err(Refusal::volume(volume, why));
         }
-        if matches!(vm.phase, Phase::Stopped { .. } | Phase::Running { .. }) {
+        if matches!(vm.shown_phase(), Phase::Stopped { .. } | Phase::Running { .. }) {
             return Ok(());
         }
         Err(Refusal::volume(volume, format!("VM {name} is moving; wait until it has arrived")))

@@ -8,7 +8,7 @@ use strum::VariantNames;
 use crate::{
     failover::{OutageParts, Silence},
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    level::{FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, WATCHDOGS_SINCE},
+    level::{FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SUCCESSORS_SINCE, WATCHDOGS_SINCE},
     limits::CPU_MAX_BEFORE,
     operation::{Along, MoveReport, MoveWishes},
     vm::{Change, Desired, Device, Placement, Protection, StopCause, Terms},
@@ -157,7 +157,8 @@ pub enum VmCommand {
         #[serde(default)]
         terms: Terms,
     },
-    /// The leader gives a VM a secondary for lockstep, which begins to copy it. The proposal's id becomes the pair's.
+    /// The leader gives a VM a secondary for lockstep, which begins to copy it. The proposal's id becomes the pair's. If a
+    /// secondary protects the VM, `to` becomes its successor.
     BeginPair {
         /// The VM.
         vm: VmId,
@@ -200,6 +201,34 @@ pub enum VmCommand {
         expect: Generation,
         /// The reason.
         reason: String,
+    },
+    /// The guest stands still, all of its output has left, and the secondary and the successor have all of it: the successor takes
+    /// its place, generation + 1. Proposed by the owner. The proposal's id becomes that of the new pair, which protects at once.
+    Regroup {
+        /// The VM.
+        vm: VmId,
+        /// The succession.
+        op: OpId,
+        /// The generation the owner knows.
+        expect: Generation,
+    },
+    /// The successor does not take its place; the pair stays as it is. Proposed by the owner or the successor.
+    CallOff {
+        /// The VM.
+        vm: VmId,
+        /// The succession.
+        op: OpId,
+        /// The generation both know.
+        expect: Generation,
+        /// The reason.
+        reason: String,
+    },
+    /// The secondary has to go, and the leader finds no successor for it: the owner is to end the pair.
+    DismissSecondary {
+        /// The VM.
+        vm: VmId,
+        /// The generation the leader knows.
+        expect: Generation,
     },
     /// The owner of a VM that is to survive its host runs it under a lease from here on (safety rule 6). After a takeover
     /// every new owner says this, once the guest runs: the previous one discards its copy then.
@@ -308,6 +337,9 @@ impl VmCommand {
             | Self::Paired { vm, expect, .. }
             | Self::TakeOver { vm, expect, .. }
             | Self::EndPair { vm, expect, .. }
+            | Self::Regroup { vm, expect, .. }
+            | Self::CallOff { vm, expect, .. }
+            | Self::DismissSecondary { vm, expect }
             | Self::Leased { vm, expect, .. }
             | Self::Restart { vm, expect, .. }
             | Self::Hung { vm, expect, .. }
@@ -329,6 +361,7 @@ impl VmCommand {
             Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_BEFORE) => {
                 LONG_CPUS_SINCE
             }
+            Self::Regroup { .. } | Self::CallOff { .. } | Self::DismissSecondary { .. } => SUCCESSORS_SINCE,
             Self::Hung { .. } => WATCHDOGS_SINCE,
             Self::Survived { .. } => FAILOVERS_SINCE,
             Self::ChangeVm { change, .. } if change.watchdog.is_some() => WATCHDOGS_SINCE,
@@ -358,12 +391,14 @@ impl VmCommand {
         }
     }
 
-    /// The move that this is a step of, if any; or the pair whose takeover was in vain.
+    /// The move or succession that this is a step of, if any; or the pair whose takeover was in vain.
     pub(super) fn move_of(&self) -> Option<OpId> {
         let (Self::Switchover { op, .. }
         | Self::Arrived { op, .. }
         | Self::GiveBack { op, .. }
-        | Self::AbortMove { op, .. }) = self
+        | Self::AbortMove { op, .. }
+        | Self::Regroup { op, .. }
+        | Self::CallOff { op, .. }) = self
         else {
             return None;
         };

@@ -11,7 +11,7 @@ use crate::{
         VMS_MAX, VOLUMES_MAX,
     },
     operation::{Operation, OperationKind},
-    vm::{Phase, StopCause, Vm},
+    vm::{Part, Phase, StopCause, Vm},
 };
 
 impl ClusterState {
@@ -94,7 +94,7 @@ impl ClusterState {
         self.nodes.values().filter(|node| node.witness).try_for_each(|node| {
             let has = |vm: &Vm| {
                 let runs = vm.phase.owner().is_some_and(|owner| owner.node == node.id);
-                vm.home == node.id || runs || vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id)
+                vm.home == node.id || runs || vm.has_copy_on(node.id)
             };
             let free = !self.vms.values().any(has) && self.pools.values().all(|pool| pool.node != node.id);
             let what = "a witness has no VMs, no pools and not the CA's key";
@@ -129,6 +129,7 @@ impl ClusterState {
             hold(lacks.is_none(), "a secondary has all of its VM's volumes", || vm.spec.name.clone())?;
         }
         let name = || format!("VM {} ({}, {})", vm.spec.name, vm.generation, vm.phase);
+        self.check_successor(vm)?;
         let filed = self.vms.get(&vm.id).is_some_and(|filed| filed == vm) && vm.id.0 > 0 && vm.id <= self.last_vm;
         hold(filed, "a VM is filed under its id, which is not above the last minted", name)?;
         hold(vm.spec.validate().is_ok(), "a VM is one that could be asked for", name)?;
@@ -167,6 +168,27 @@ impl ClusterState {
         hold(same, "a move and its operation tell the same", name)
     }
 
+    fn check_successor(&self, vm: &Vm) -> Result<(), Violation> {
+        let Some(successor) = vm.successor else { return Ok(()) };
+        let name = || format!("VM {}: {successor:?}", vm.spec.name);
+        let runs = matches!(vm.phase, Phase::Running { .. }) && vm.taken.is_none();
+        hold(runs, "only a VM that runs has a successor", name)?;
+        let moves = self.operations.get(&successor.op).is_some_and(|it| it.begun.is_some() && it.ended.is_none());
+        hold(moves == (successor.of == Part::Owner), "exactly the successor of an owner belongs to a move", name)?;
+        if vm.waiting_successor().is_none() {
+            return hold(successor.of == Part::Owner, "only the successor of an owner runs the VM", name);
+        }
+        let fits = |(owner, secondary): (Owner, Owner)| {
+            let (first, second) = successor.regroups(owner, secondary);
+            let replaced = if successor.of == Part::Owner { owner } else { secondary };
+            let is_fit =
+                self.lives(first) && self.lives(second) && self.lacks_in_sync_on(&vm.spec, second.node).is_none();
+            successor.from == replaced && first.node != second.node && is_fit
+        };
+        let (owner, secondary) = vm.rights();
+        hold(owner.zip(secondary).is_some_and(fits), "a successor waits only while it could take its place", name)
+    }
+
     fn check_outages(&self) -> Result<(), Violation> {
         self.failovers.outages.iter().try_for_each(|(id, outage)| {
             let its = |vm: &Vm| vm.phase.owner().is_none_or(|owner| owner == outage.to);
@@ -179,7 +201,8 @@ impl ClusterState {
         for (id, operation) in &self.operations {
             hold(*id == operation.id, "an operation is filed under its id", || operation.id.to_string())?;
             if operation.ended.is_none() {
-                let vms = self.vms.values().filter(|vm| vm.phase.moving().is_some_and(|(op, ..)| op == *id)).count();
+                let vms =
+                    self.vms.values().filter(|vm| vm.shown_phase().moving().is_some_and(|(op, ..)| op == *id)).count();
                 let volumes = self.moved_by(*id).count();
                 if let OperationKind::Drain { node, .. } = operation.kind {
                     let wished = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
@@ -203,7 +226,7 @@ impl ClusterState {
             }
         }
         let copying = |node: NodeId| {
-            let ends = |vm: &&Vm| match vm.phase {
+            let ends = |vm: &&Vm| match vm.shown_phase() {
                 Phase::Moving { from, to, .. } => from.node == node || to.node == node,
                 Phase::Stopped { .. } | Phase::Running { .. } | Phase::Arriving { .. } => false,
             };

@@ -220,8 +220,8 @@ fn check_phase(old: &Vm, new: &Vm, between: Between<'_>) -> Result<(), Violation
     let handed_over = old.phase.owner() != new.phase.owner() && !returned(old, new);
     let Some(owner) = new.phase.owner().filter(|_| handed_over) else { return Ok(()) };
     let current = after.nodes.get(&owner.node).map(|node| node.incarnation);
-    let own = owner.node == proposal.by && current == Some(owner.incarnation);
-    hold(own, "a node takes a VM only for itself, in its current life", story)
+    let own = (owner.node == proposal.by || regrouped(old, new, proposal)) && current == Some(owner.incarnation);
+    hold(own, "a node takes a VM only for itself or as a successor, in its current life", story)
 }
 
 fn check_home(old: &Vm, new: &Vm, Between { before, after, proposal }: Between<'_>) -> Result<(), Violation> {
@@ -246,6 +246,7 @@ fn check_home(old: &Vm, new: &Vm, Between { before, after, proposal }: Between<'
     let there = (wished && stopped)
         || arrived
         || taken
+        || regrouped(old, new, proposal)
         || went_back(old, new, proposal)
         || restarted
         || (inherited && stopped)
@@ -259,7 +260,7 @@ fn allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let revived = |dead: &Owner, owner: &Owner| dead.node == owner.node && dead.incarnation < owner.incarnation;
     let own = |owner: &Owner| owner.node == by;
     match (&old.phase, &new.phase, &proposal.command) {
-        _ if went_back(old, new, proposal) => true,
+        _ if went_back(old, new, proposal) || regrouped(old, new, proposal) => true,
         (Phase::Stopped { .. }, Phase::Running { owner }, Command::Vm(VmCommand::Claim { .. })) => {
             own(owner) && old.home == by
         }
@@ -315,6 +316,17 @@ fn allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     }
 }
 
+/// The owner of a protected VM has put the successor that waited in its place, and the VM is still protected (safety rule 25).
+fn regrouped(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
+    let (Some(successor), Some(owner), Some(secondary)) = (old.waiting_successor(), old.phase.owner(), heir(old))
+    else {
+        return false;
+    };
+    let named = matches!(proposal.command, Command::Vm(VmCommand::Regroup { vm, op, .. }) if (vm, op) == (old.id, successor.op));
+    let (first, second) = successor.regroups(owner, secondary);
+    named && owner.node == proposal.by && (new.phase.owner(), heir(new)) == (Some(first), Some(second))
+}
+
 /// A takeover was in vain, and the previous owner's node goes on with its copy.
 fn went_back(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.by;
@@ -366,6 +378,9 @@ fn check_pair(old: &Vm, new: &Vm, Between { after, proposal, .. }: Between<'_>) 
         (Some(was), Some(is), Command::Vm(VmCommand::Paired { op, .. })) => {
             let same = (was.op, was.secondary) == (is.op, is.secondary) && was.op == *op;
             same && !was.protects && is.protects && by_owner && after.lives(is.secondary)
+        }
+        (Some(_), Some(is), Command::Vm(VmCommand::Regroup { .. })) => {
+            regrouped(old, new, proposal) && is.op == proposal.id && after.lives(is.secondary)
         }
         (Some(was), None, Command::Vm(VmCommand::EndPair { op, .. })) => {
             was.op == *op && (by_owner || by == was.secondary.node)

@@ -11,7 +11,8 @@ use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 pub fn beside<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Node> {
     let owner = vm.phase.owner().map(|owner| owner.node);
     let scheduler = Scheduler::new(state, BTreeSet::new());
-    let others = state.hosts().filter(|node| Some(node.id) != owner && node.drain.is_none());
+    let others =
+        state.hosts().filter(|node| Some(node.id) != owner && !vm.has_copy_on(node.id) && node.drain.is_none());
     let mut others: Vec<&Node> = others.filter(|node| node.incarnation != Incarnation::default()).collect();
     others.sort_by_key(|node| {
         let full = scheduler.left_mib(node) < vm.spec.memory_mib;

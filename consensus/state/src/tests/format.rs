@@ -27,8 +27,8 @@ use crate::{
     operation::{OperationKind, OperationResult},
     uuid::MachineUuid,
     vm::{
-        Change, Desired, Device, Disk, Nic, Pair, Placement, Priority, Protection, Reboot, StopCause, Taken, Terms, Vm,
-        VmSpec, Watchdog,
+        Change, Desired, Device, Disk, Nic, Pair, Part, Placement, Priority, Protection, Reboot, StopCause, Successor,
+        Taken, Terms, Vm, VmSpec, Watchdog,
     },
     volume::{Hold, Kept, Pool, Purpose, Replica, Snapshot, Volume, VolumeMove},
 };
@@ -138,6 +138,9 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         begin_fault(op, FaultKind::Cut),
         end_fault(op).into(),
         ChaosCommand::AbortFaults { operator: "ada".into() }.into(),
+        VmCommand::Regroup { vm: WEB, op, expect: Generation(4) }.into(),
+        VmCommand::CallOff { vm: WEB, op, expect: Generation(4), reason: "no answer".into() }.into(),
+        VmCommand::DismissSecondary { vm: WEB, expect: Generation(4) }.into(),
     ];
     for command in &commands {
         match command {
@@ -184,6 +187,9 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
             | Command::Vm(VmCommand::Paired { .. })
             | Command::Vm(VmCommand::TakeOver { .. })
             | Command::Vm(VmCommand::EndPair { .. })
+            | Command::Vm(VmCommand::Regroup { .. })
+            | Command::Vm(VmCommand::CallOff { .. })
+            | Command::Vm(VmCommand::DismissSecondary { .. })
             | Command::Vm(VmCommand::Leased { .. })
             | Command::Vm(VmCommand::Restart { .. })
             | Command::Vm(VmCommand::Place { .. })
@@ -501,7 +507,12 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     };
     let (next, reboot) = (Some(Box::new(spec.clone())), Some(Reboot { force: true }));
     let taken = Some(Taken { op: op_id(1), from: secondary, in_vain: true });
-    let vm = Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, ..state.vms[&WEB].clone() };
+    let successor = Some(Successor { op: op_id(1), of: Part::Secondary, from: secondary, to: secondary });
+    let mut vm =
+        Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, successor, ..state.vms[&WEB].clone() };
+    [(true, 0), (false, u64::MAX), (true, u64::MAX)]
+        .into_iter()
+        .for_each(|(at_risk, at)| vm.exposure.follow(at_risk, at));
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())));
     let silence = Silence { noticed_ms: u32::MAX, decided_ms: u32::MAX };
     let outage = Outage { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };

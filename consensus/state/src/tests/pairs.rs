@@ -6,7 +6,7 @@ use super::world::*;
 use crate::{
     Command, Outcome, Refusal, VmCommand, VolumeCommand,
     id::{Generation, Incarnation, NodeId, OpId},
-    level::LEVEL,
+    level::{LEVEL, SUCCESSORS_SINCE},
     limits::MOVES_PER_NODE_MAX,
     node::Facts,
     vm::{Desired, Phase, Protection, Terms},
@@ -23,6 +23,11 @@ fn wanted() -> World {
     world.accept(N1, claim(0, SECOND_LIFE));
     world.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: Terms::default() }.into());
     world
+}
+
+/// The cluster knows no successors: a pair ends before its VM moves.
+pub(super) fn beside_older_nodes(world: &mut World) {
+    world.state.level = SUCCESSORS_SINCE - 1;
 }
 
 fn begin(world: &mut World, expect: u64, to: NodeId) -> OpId {
@@ -115,6 +120,7 @@ fn lockstep_needs_three_nodes_and_a_vm_that_runs() {
 #[test]
 fn a_pair_and_a_move_never_meet() {
     let (mut world, op) = protected();
+    beside_older_nodes(&mut world);
     let Outcome::Accepted(moves) = world.accept(N1, begin_move(2, N2)) else { panic!("accepted") };
     assert!(world.state.departs(WEB) && world.web().pair.is_some(), "its owner may be dead, and the copy all there is");
     world.accept(N1, end_pair(op, 2));
@@ -123,6 +129,7 @@ fn a_pair_and_a_move_never_meet() {
     world.refuse(N3, begin_pair(3, N3));
 
     let (mut world, op) = protected();
+    beside_older_nodes(&mut world);
     let Outcome::Accepted(moves) = world.accept(N1, begin_move(2, N3)) else { panic!("accepted") };
     world.accept(N2, take_over(op, 2, SECOND_LIFE));
     assert_failed(&world, moves, &["n2 took the VM over"]);
@@ -131,6 +138,7 @@ fn a_pair_and_a_move_never_meet() {
 #[test]
 fn a_move_that_waits_waits_for_the_same_guest_when_that_is_protected_meanwhile() {
     let mut world = wanted_on_data();
+    beside_older_nodes(&mut world);
     let Outcome::Accepted(moves) = world.accept(N2, move_with_data(1, R1, 1)) else { panic!("accepted") };
     world.accept(N3, made(R3));
     let op = begin(&mut world, 1, N2);
@@ -213,6 +221,7 @@ fn a_vm_whose_volumes_are_on_one_node_cannot_be_in_lockstep() {
 #[test]
 fn no_more_vms_part_from_their_second_nodes_than_can_move() {
     let (mut world, _) = protected();
+    beside_older_nodes(&mut world);
     let mut names = vec![WEB];
     for name in ["a", "b", "c"] {
         let Outcome::Created(vm) = world.accept(N1, create(name, N1, Desired::Running)) else { panic!("created") };

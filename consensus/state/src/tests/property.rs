@@ -482,6 +482,18 @@ impl Drive {
             (_, None) if deed.variant.is_multiple_of(2) => {
                 (vm.home, VmCommand::Claim { vm: id, expect, incarnation: life(by(vm.home)) })
             }
+            (what, _) if vm.successor.is_some() && !deed.variant.is_multiple_of(3) => {
+                let (op, to) = vm.successor.map_or((op, node), |successor| (successor.op, successor.to.node));
+                match what {
+                    0 => (to, VmCommand::CallOff { vm: id, op, expect, reason: reason() }),
+                    1 | 2 => (owner, VmCommand::Arrived { vm: id, op, expect, report: report() }),
+                    _ => (owner, VmCommand::Regroup { vm: id, op, expect }),
+                }
+            }
+            (3, _) if protects => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
+            (4, _) if protects && deed.variant.is_multiple_of(2) => {
+                (node, VmCommand::DismissSecondary { vm: id, expect })
+            }
             (0, _) => {
                 let protection = if deed.variant.is_multiple_of(4) { Protection::None } else { Protection::Lockstep };
                 (node, VmCommand::Protect { vm: id, protection, terms: Terms::default() })

@@ -79,6 +79,7 @@ impl Actor {
         if let Some(primary) = self.primary.take() {
             primary.end("the owner goes on alone");
         }
+        self.end_successor(Some("its pair has ended"));
         let Some(guest) = self.guest.borrow().clone() else { return };
         if let Err(error) = guest.advance(generation, Duration::from_millis(FENCE_MS)).await {
             return self.fail_later(Event::MachineEnded(format!("cannot leave lockstep: {error}")));

@@ -6,6 +6,7 @@
 //! brought into use anew (safety rule 4). They end with the machine. The variables of a UEFI firmware are on a volume
 //! like the others, behind a [`Flash`](pollux_volume::Flash).
 
+mod lockstep;
 mod paired;
 mod served;
 
@@ -21,10 +22,10 @@ use pollux_disk::BLOCK_BYTES;
 use pollux_qemu::{DiskFd, FirmwareFd, Uefi};
 use pollux_replication::GuestError;
 use pollux_state::{
-    id::{Generation, NodeId, ReplicaId, VmId, VolumeId},
+    id::{Generation, NodeId, VmId, VolumeId},
     vm::DiskRole,
 };
-use pollux_volume::{Drive, DriveHandle, Epoch, FlashHandle, Handover, VolumeHandle};
+use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, VolumeHandle};
 use pollux_wire::{limits::Limit, record};
 use serde::Serialize;
 use tokio::{
@@ -38,7 +39,7 @@ use super::{
     super::host::{Disks, Order, Origin},
     failed,
 };
-use paired::Paired;
+use paired::{Paired, Replicas};
 use served::{FINISH_MAX, Prepared, Served, connection};
 
 /// Maximum time for the nodes of a volume to lengthen its replicas.
@@ -78,6 +79,8 @@ struct State {
     away: bool,
     /// The secondary, if the guest is in lockstep.
     paired: Option<Paired>,
+    /// The secondary of the next pair, and the replicas that its copy names.
+    named: Option<(NodeId, Replicas)>,
     /// Number of changes that were covered by the last flush.
     flushed: u64,
     /// The disks that failed last, until the guest has run for a while again.
@@ -252,10 +255,13 @@ impl Drives {
         });
         let opened = futures::future::try_join_all(opening).await?;
         drives.iter_mut().zip(opened).for_each(|(attached, handle)| attached.used = Some(handle));
-        let mut state = self.state();
-        state.drives = drives;
-        state.is_back();
+        {
+            let mut state = self.state();
+            state.drives = drives;
+            state.is_back();
+        }
         *under = Some(generation);
+        self.tell_base().await;
         Ok(())
     }
 
@@ -389,93 +395,6 @@ impl Drives {
         tokio::time::timeout(most, all).await.is_ok_and(|flushed| flushed.into_iter().all(|flushed| flushed))
     }
 
-    /// Lockstep with the `number`th secondary begins: it has an in-sync replica of each volume.
-    pub(super) fn pair_up(&self, number: u64, secondary: NodeId) -> Result<(), GuestError> {
-        let there = |Attached { volume, .. }: &Attached| Ok((*volume, self.replicas_on(*volume, secondary)?));
-        // Locked until lockstep has begun: no disk comes in between.
-        let mut state = self.state();
-        let replicas = state.drives.iter().map(there).collect::<Result<_, GuestError>>()?;
-        state.paired = Some(Paired::new(number, secondary, replicas));
-        Ok(())
-    }
-
-    /// True if the guest is in lockstep, or about to be.
-    pub(super) fn is_paired(&self) -> bool {
-        self.state().paired.is_some()
-    }
-
-    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Result<Vec<ReplicaId>, GuestError> {
-        let there = self.disks()?.replicas_on(volume, node);
-        if there.is_empty() {
-            return Err(GuestError(format!("{} has no replica in sync on its second node", self.name_of(volume))));
-        }
-        Ok(there)
-    }
-
-    /// The guest is paused at the end of an epoch: its later writes belong to the next one. Returns the device state,
-    /// preceded by the information about its volumes that the secondary needs to continue from here.
-    pub(super) async fn end_epoch(&self, epoch: u64, state: Bytes) -> Result<Bytes, GuestError> {
-        let paired = {
-            let mut state = self.state();
-            let paired = state.paired.as_mut().ok_or_else(|| GuestError("it is not in lockstep".into()))?;
-            paired.choose(epoch, |volume, node| self.replicas_on(volume, node))?;
-            paired.clone()
-        };
-        let ended = Epoch { pair: paired.number, ended: epoch, safe: paired.safe };
-        let told = self.tell_epoch(&paired, Some(ended)).await?;
-        let of = |(volume, replicas): (VolumeId, Vec<ReplicaId>)| Handover {
-            epoch: Some(epoch),
-            replica: replicas.first().copied(),
-            replicas,
-            volume: Some(volume),
-            ..Handover::default()
-        };
-        pack(&told.into_iter().map(of).collect::<Vec<_>>(), &state)
-    }
-
-    /// The secondary has the complete epoch.
-    pub(super) fn is_safe(&self, epoch: u64) {
-        if let Some(paired) = &mut self.state().paired {
-            paired.safe = epoch;
-        }
-    }
-
-    /// The guest continues without its `number`th secondary, unless it has another one by now.
-    pub(super) async fn part(&self, number: u64) {
-        let paired = self.state().paired.take_if(|paired| paired.number <= number);
-        if let Some(paired) = paired {
-            // A volume that is no longer in use does not need to know.
-            let _ = self.tell_epoch(&paired, None).await;
-        }
-    }
-
-    /// Returns each volume with the replicas of this epoch that were told of it. Another one must not be used: it may not
-    /// keep what later writes replace.
-    async fn tell_epoch(
-        &self,
-        paired: &Paired,
-        epoch: Option<Epoch>,
-    ) -> Result<Vec<(VolumeId, Vec<ReplicaId>)>, GuestError> {
-        let drives = self.all();
-        let told = paired.replicas.iter().map(|(volume, _)| {
-            let used = drives.iter().find(|attached| attached.volume == *volume).and_then(|it| it.used.as_ref());
-            async move {
-                match used {
-                    Some(used) => used.end_epoch(paired.all_of(*volume), epoch).await,
-                    // The guest has just let go of this disk.
-                    None => Vec::new(),
-                }
-            }
-        });
-        let told = futures::future::join_all(told).await;
-        let known = paired.replicas.iter().zip(told).map(|((volume, replicas), told)| {
-            (*volume, replicas.iter().copied().filter(|replica| told.contains(replica)).collect::<Vec<_>>())
-        });
-        let known: Vec<_> = known.collect();
-        let all = known.iter().all(|(_, replicas)| !replicas.is_empty());
-        if all { Ok(known) } else { Err(GuestError("a disk, or its replica on the second node, is gone".into())) }
-    }
-
     /// Waits a moment for writes of the firmware that are only in this node's memory. `false`: there are some left.
     pub(super) async fn has_saved(&self) -> bool {
         match &self.firmware {
@@ -508,6 +427,11 @@ impl Drives {
     /// The guest is paused and may continue elsewhere: returns its device state, preceded by the information about its
     /// volumes.
     pub(super) async fn hand_over(&self, state: Bytes) -> Result<Bytes, GuestError> {
+        pack(&self.handovers().await?, &state)
+    }
+
+    /// Hands the volumes over, and returns the information about them.
+    async fn handovers(&self) -> Result<Vec<Handover>, GuestError> {
         let used: Vec<(Attached, VolumeHandle)> =
             self.all().into_iter().filter_map(|attached| Some((attached.clone(), attached.used?))).collect();
         let before = {
@@ -533,8 +457,7 @@ impl Drives {
         let said = said.ok_or_else(|| GuestError("a disk is not in use any more".into()))?;
         self.state().handovers = Some(said.clone());
         // If they were never in use here, this owner wrote nothing either.
-        let said = if used.is_empty() { later(said, |_, then| then.next()) } else { said };
-        pack(&said, &state)
+        Ok(if used.is_empty() { later(said, |_, then| then.next()) } else { said })
     }
 
     /// Removes that information from the front of a device state and keeps it.
@@ -543,7 +466,12 @@ impl Drives {
         let (head, state) = (packed.slice_ref(head), packed.slice_ref(state));
         let said: Vec<Handover> =
             record::decode(&head, Limit::State).map_err(failed("the information about its disks"))?;
-        self.state().handovers = Some(said);
+        let mut own = self.state();
+        if let Some(paired) = &mut own.paired {
+            // This node is a successor: the copy of its secondary names these, whatever the log says by now.
+            paired.replicas = said.iter().filter_map(|it| Some((it.volume?, it.replicas.clone()))).collect();
+        }
+        own.handovers = Some(said);
         Ok(state)
     }
 
@@ -626,6 +554,11 @@ pub(super) fn unpack(packed: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_be_bytes(*bytes) as usize)
 }
 
+/// The device state alone.
+pub(super) fn devices(packed: &Bytes) -> Result<Bytes, GuestError> {
+    unpack(packed).map(|(_, state)| packed.slice_ref(state)).ok_or_else(cut_off)
+}
+
 /// Adapts the state for an owner later than intended, which follows on the volumes' `current` generations. Call this only if
 /// nobody wrote in between.
 pub(super) fn still_sealed(
@@ -671,7 +604,7 @@ mod tests {
 
     use futures::future::BoxFuture;
     use pollux_disk::{EngineKind, Pool};
-    use pollux_state::id::{Incarnation, Owner};
+    use pollux_state::id::{Incarnation, Owner, ReplicaId};
     use pollux_volume::{
         Claim, Opened, Place, Plan, Reached, ReplicaConnector, ReplicaRegistry, Set, SetChange, Volume,
     };
@@ -789,7 +722,7 @@ mod tests {
             while node.opened.load(Ordering::Relaxed) == 0 {
                 tokio::task::yield_now().await;
             }
-            drives.pair_up(1, NodeId(2)).unwrap();
+            drives.pair_up(1, NodeId(2), 0).await.unwrap();
         };
         let (added, ()) = tokio::join!(drives.add(Generation(5), (VolumeId(2), 1)), begins);
         assert!(added.is_err(), "its writes would belong to no epoch");
@@ -803,7 +736,7 @@ mod tests {
         drives.open(Generation(5)).await.unwrap();
         let leaving = Attached { volume: VolumeId(2), ..drives.all().remove(0) };
         drives.state().drives.insert(0, leaving);
-        drives.pair_up(1, NodeId(2)).unwrap();
+        drives.pair_up(1, NodeId(2), 0).await.unwrap();
         drives.state().drives.remove(0);
 
         assert!(drives.end_epoch(1, Bytes::new()).await.is_err(), "the copy has one disk more");
@@ -811,6 +744,27 @@ mod tests {
         let told = status.wait_for(|status| status.undoing == [REPLICA]);
         assert!(tokio::time::timeout(Duration::from_secs(10), told).await.is_ok(), "the other one can still go back");
         drives.end().await;
+    }
+
+    #[tokio::test]
+    async fn the_replicas_of_a_kept_copy_hear_of_its_epoch_before_the_first_write() {
+        // The control is a pair whose secondary has no copy yet: nothing is kept for it before its first epoch.
+        for (after, is_told) in [(41, true), (0, false)] {
+            let (drives, _node, _there) = one_disk();
+            drives.pair_up(1, NodeId(2), after).await.unwrap();
+            drives.open(Generation(5)).await.unwrap();
+            let used = drives.used().remove(0);
+            // The volume says so with its next tick, and takes requests in order.
+            assert!(used.flush().await);
+            let mut status = used.status();
+            let told = tokio::time::timeout(Duration::from_secs(2), status.wait_for(|it| it.undoing == [REPLICA]));
+            assert_eq!(told.await.is_ok(), is_told);
+
+            let state = drives.end_epoch(1, Bytes::new()).await.unwrap();
+            let said: Vec<Handover> = record::decode(unpack(&state).unwrap().0, Limit::State).unwrap();
+            assert_eq!(said[0].epoch, Some(after + 1), "its volumes count on");
+            drives.end().await;
+        }
     }
 
     #[tokio::test]

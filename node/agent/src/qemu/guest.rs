@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     super::host::{Guest, Left, Origin, PlugError, ResumeError, Typed},
-    Maker, Order,
+    Maker, Order, blocking,
     cards::{Cards, NicPort},
     drives::{Drives, locked},
     empty, end_group, failed,
@@ -78,7 +78,7 @@ pub(super) struct QemuGuest {
     /// The guest agent, and its answers.
     inside: Inside,
     trial: Trial,
-    /// True if it belongs to the next incarnation of this daemon, which has its memory.
+    /// True if its memory belongs to the next incarnation of this daemon, or to the next machine.
     pub(super) left: AtomicBool,
     /// Its device state for that, until it runs again.
     saved: StdMutex<Option<Bytes>>,
@@ -120,7 +120,7 @@ impl QemuGuest {
         let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()));
         let precedence = match order.from {
             Origin::Nothing => None,
-            Origin::Standby | Origin::Left => Precedence::give(group.as_deref(), machine.child().pid())
+            Origin::Standby | Origin::Left | Origin::Own => Precedence::give(group.as_deref(), machine.child().pid())
                 .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
                 .ok(),
         };
@@ -176,6 +176,12 @@ impl QemuGuest {
         while tokio::time::timeout(Duration::from_millis(END_MS), self.machine.child().exited()).await.is_err() {
             tracing::error!(vm = self.machine.name(), "a killed QEMU has not ended; the kernel holds it");
         }
+    }
+
+    /// Scans for all readers. Returns the number of pages that were written since anybody's last scan.
+    async fn written_pages(&self) -> Result<u64, GuestError> {
+        let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
+        blocking(move || tracked.scan(pages)).await
     }
 
     /// Halts the guest briefly.
@@ -364,6 +370,17 @@ impl Guest for QemuGuest {
             self.left.store(false, Ordering::Release);
         }
         left
+    }
+
+    async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+        let written = self.written_pages().await;
+        // The sink of the next pair has the memory.
+        self.left.store(true, Ordering::Release);
+        self.end().await;
+        match written? {
+            0 => self.maker.launch(order, self.memory.clone(), None).await,
+            pages => Err(GuestError(format!("{pages} pages of its memory changed after its last epoch"))),
+        }
     }
 
     async fn end(&self) {

@@ -1,18 +1,18 @@
-//! Tracks a guest's writes, for one user at a time.
+//! Tracks a guest's writes, for any number of readers.
 
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::Tracking;
 use pollux_replication::{
     GuestError,
-    turns::{Purpose, Turn, Turns},
+    readers::{Reader, Readers},
 };
 
 use super::failed;
 
-/// The tracker, and the turn to use it.
+/// The tracker, and those who learn from it.
 pub(super) struct Tracked {
     tracker: Tracker,
-    pub(super) turns: Turns,
+    readers: Readers,
 }
 
 /// The state of the tracker.
@@ -30,37 +30,36 @@ impl Tracked {
     /// For a machine whose writes can be tracked, or the reason why not.
     pub(super) fn new(tracking: Result<Tracking, String>) -> Self {
         let tracker = tracking.map_or_else(Tracker::Refused, Tracker::Unused);
-        Self { tracker, turns: Turns::default() }
+        Self { tracker, readers: Readers::default() }
     }
 
-    /// Begins to track, or restarts tracking.
-    pub(super) fn begin(&mut self, memory: &GuestMemory, purpose: Purpose) -> Result<Turn, GuestError> {
-        let turn = self.turns.begin(purpose)?;
-        let tracker = std::mem::replace(&mut self.tracker, Tracker::Refused("tracking could not be begun".into()));
-        let attached = match tracker {
+    /// Begins to track, unless that has begun, and adds a reader.
+    pub(super) fn begin(&mut self, memory: &GuestMemory) -> Result<Reader, GuestError> {
+        match std::mem::replace(&mut self.tracker, Tracker::Refused("tracking could not be begun".into())) {
             Tracker::Unused(Tracking { pid, pidfd, uffd }) => {
-                DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(failed("tracking"))?
-            }
-            Tracker::Attached(mut attached) => {
-                // Writes until now are covered by the list of existing pages; only later ones count.
-                let counted = attached.scan(&mut PageSet::empty(memory.pages()));
+                let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(failed("tracking"))?;
                 self.tracker = Tracker::Attached(attached);
-                return counted.map(|_| turn).map_err(failed("tracking"));
             }
-            Tracker::Refused(why) => {
-                self.tracker = Tracker::Refused(why.clone());
-                return Err(GuestError(why));
+            other @ (Tracker::Attached(_) | Tracker::Refused(_)) => {
+                self.tracker = other;
+                // Writes until now are covered by the list of existing pages; only later ones count for this reader.
+                self.scan(memory.pages())?;
             }
-        };
-        self.tracker = Tracker::Attached(attached);
-        Ok(turn)
+        }
+        Ok(self.readers.begin())
     }
 
-    pub(super) fn scan(&mut self, dirty: &mut PageSet) -> Result<(), GuestError> {
-        match &mut self.tracker {
-            Tracker::Attached(tracker) => tracker.scan(dirty).map(drop).map_err(failed("tracking")),
-            Tracker::Refused(why) => Err(GuestError(why.clone())),
-            Tracker::Unused(_) => Err(GuestError("tracking has not begun".into())),
-        }
+    /// Gives every reader the pages that were written since the last scan, of all `pages`. Returns their number.
+    pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestError> {
+        let tracker = match &mut self.tracker {
+            Tracker::Attached(tracker) => tracker,
+            Tracker::Refused(why) => return Err(GuestError(why.clone())),
+            Tracker::Unused(_) => return Err(GuestError("tracking has not begun".into())),
+        };
+        let mut found = PageSet::empty(pages);
+        let scanned = tracker.scan(&mut found).map(|_| found.len());
+        // Even after a failure, because the marks of these pages have been cleared.
+        self.readers.share(found);
+        scanned.map_err(failed("tracking"))
     }
 }

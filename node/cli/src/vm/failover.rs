@@ -20,9 +20,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm failover web          # hand it over to its second node
   pollux vm failover web --hard   # kill its QEMU, as a failure would
 
-If a planned handover fails, the VM stays on its node. After --hard the second node must take over.
-Users notice a pause of about half a second, and no connection breaks. Then the VM gets a new second node automatically, and the command
-waits for that, too.";
+In a planned handover the two nodes change places, and the VM stays protected; if that fails, it stays on its node.
+After --hard the second node must take over. Users notice a pause of about half a second, and no connection breaks. Then the VM gets a
+new second node automatically, and the command waits for that, too.";
 
 /// Arguments of `vm failover`.
 #[derive(Debug, Args)]
@@ -73,7 +73,8 @@ pub(crate) async fn run(context: &Context, verb: Failover) -> Result<(), Failure
     if verb.detach {
         return show(context.format, &vm, |vm| format!("VM {} has failed over from {from} to {now}\n", vm.name));
     }
-    note(&format!("VM {} has failed over from {from} to {now}; waiting for its new second node", vm.name));
+    let next = if vm.at_risk { "; waiting for its new second node" } else { "" };
+    note(&format!("VM {} has failed over from {from} to {now}{next}", vm.name));
     let vm = wait::until_protected(client, vm, verb.timeout).await?;
     show(context.format, &vm, |vm: &VmView| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use pollux_api::{
-    Desired, LockstepCost, NicView, Phase, Priority, Protection, Runtime, SecondaryView, SetVm, VmView, Watchdog,
+    Desired, LockstepCost, NicView, Phase, Priority, Protection, Runtime, SecondaryView, SetVm, Unprotected, VmView,
+    Watchdog,
 };
 use pollux_state::limits::NIC_MTU_DEFAULT;
 
@@ -170,6 +171,7 @@ pub(crate) fn single(vm: &VmView, now: u64) -> String {
     rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("UEFI, its variables in volume {volume}"))));
     if vm.protection != Protection::None {
         rows.push(("protection", protection(vm, now)));
+        rows.extend(vm.unprotected.map(|time| ("unprotected", unprotected(time))));
     }
     if vm.protection == Protection::Lockstep {
         rows.extend(lockstep(vm));
@@ -256,8 +258,9 @@ pub(crate) fn protection(vm: &VmView, now: u64) -> String {
         return if vm.at_risk { format!("{how}; NOT YET, its node has not confirmed it") } else { how.to_owned() };
     }
     match &vm.secondary {
-        Some(SecondaryView { node, protects: true, since, .. }) => {
-            format!("lockstep: {node} has been ready to take over for {}", age(now, *since))
+        Some(SecondaryView { node, protects: true, since, successor, .. }) => {
+            let next = successor.as_ref().map(|next| format!("; {next} is getting a copy, to replace it"));
+            format!("lockstep: {node} has been ready to take over for {}{}", age(now, *since), next.unwrap_or_default())
         }
         Some(SecondaryView { node, protects: false, since, .. }) => {
             format!("lockstep: NOT YET, copying to {node} for {}", age(now, *since))
@@ -268,6 +271,15 @@ pub(crate) fn protection(vm: &VmView, now: u64) -> String {
         }
         None => "lockstep: NOT NOW, it has no second node; see `pollux vm why` and `pollux events`".to_owned(),
     }
+}
+
+/// Time without protection.
+pub(crate) fn unprotected(Unprotected { today_ms, total_ms }: Unprotected) -> String {
+    let time = |ms: u64| match ms {
+        0..60_000 => format!("{:.1} s", Duration::from_millis(ms).as_secs_f64()),
+        _ => humantime::format_duration(Duration::from_secs(ms / 1_000)).to_string(),
+    };
+    format!("{} today (UTC), {} altogether", time(today_ms), time(total_ms))
 }
 
 /// Current cost of lockstep for the guest.
@@ -343,6 +355,7 @@ pub(crate) mod tests {
             failed_starts: 0,
             waits_for: None,
             at_risk: false,
+            unprotected: None,
             placement: pollux_api::PlaceVm::default(),
             operation: None,
             protection: Protection::None,

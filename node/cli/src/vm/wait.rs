@@ -180,21 +180,23 @@ pub(crate) async fn until_taken_over(
     killed: bool,
     limit: Duration,
 ) -> Result<VmView, Failure> {
-    let name = vm.name.clone();
-    until(client, vm, limit, |vm| taken_over(before, killed, vm)).await?.map_err(|_| {
+    let (name, moves) = (vm.name.clone(), vm.operation.is_some() && !killed);
+    until(client, vm, limit, |vm| taken_over(before, killed, moves, vm)).await?.map_err(|_| {
         Failure::new(Exit::TimedOut, format!("no other node runs VM {name} after {}", span_of(limit)))
             .todo(format!("see `pollux vm show {name}` and `pollux events`"))
     })
 }
 
-fn taken_over(before: &VmView, killed: bool, vm: &VmView) -> Look {
+/// `moves`: owner and second node change places, by a move.
+fn taken_over(before: &VmView, killed: bool, moves: bool, vm: &VmView) -> Look {
     let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else { return Look::Wait };
     if Some(node) != before.node.as_deref() {
-        return Look::Done;
+        return if vm.phase == Phase::Arriving { Look::Wait } else { Look::Done };
     }
     // The same node got the right to run it anew: after a stop, or because the second node gave it back.
     let again = vm.since != before.since;
-    let what = match (again, vm.secondary.is_none()) {
+    let has_ended = vm.secondary.is_none() || (moves && vm.operation.is_none());
+    let what = match (again, has_ended) {
         (true, _) if killed => "was lost, and has booted anew on",
         (true, _) => "runs again on",
         // A killed guest is about to end.
@@ -269,7 +271,7 @@ mod tests {
     #[test]
     fn a_failover_to_a_dead_node_tells_a_guest_that_booted_anew_from_one_that_went_on() {
         let before = web();
-        let said = |killed, vm: VmView| match taken_over(&before, killed, &vm) {
+        let said = |killed, vm: VmView| match taken_over(&before, killed, false, &vm) {
             Look::Done => "done".to_owned(),
             Look::Wait => "wait".to_owned(),
             Look::Never(failure) => failure.message,

@@ -10,7 +10,7 @@ use super::{
     BUILD_INFO, CONNECTIONS, ELECTIONS, FAILOVER_OUTAGE, FAILOVER_PROVEN, FAULT_ON_PURPOSE, GATE_BYTES, GATE_FRAMES,
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
     MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
-    VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VOTERS,
+    VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOTERS,
     storage::{self, PoolSample, VolumeSample},
 };
 
@@ -37,6 +37,8 @@ pub(crate) struct Sample {
     pub(crate) failing: u64,
     /// VMs that are to be protected and are not.
     pub(crate) at_risk: u64,
+    /// The time for which VMs were so.
+    pub(crate) unprotected: pollux_api::Unprotected,
     /// VMs that are to survive the loss of their host, by kind.
     pub(crate) protected: BTreeMap<&'static str, u64>,
     /// The last failover of each kind.
@@ -121,6 +123,9 @@ impl Sample {
         }
         gauge(VMS_FAILING, self.failing);
         gauge(VMS_AT_RISK, self.at_risk);
+        for (period, ms) in [("today", self.unprotected.today_ms), ("total", self.unprotected.total_ms)] {
+            ::metrics::gauge!(VMS_UNPROTECTED, "period" => period).set(float(ms) / 1000.0);
+        }
         gauge(QEMU_PROCESSES, self.machines);
     }
 

@@ -20,7 +20,7 @@ use pollux_api::Obstacle;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_replication::{
     ConsoleLog, GuestError, GuestState, Memory,
-    turns::{Purpose, Turn, Turns},
+    readers::{Reader, Readers},
 };
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
@@ -120,7 +120,6 @@ impl Host for Machines {
             runs: AtomicBool::new(false),
             console: Mutex::default(),
             written: watch::Sender::new(0),
-            turns: Mutex::default(),
         }))
     }
 
@@ -182,16 +181,11 @@ struct Machine {
     runs: AtomicBool,
     console: Mutex<ConsoleLog>,
     written: watch::Sender<u64>,
-    turns: Mutex<Turns>,
 }
 
 impl Machine {
     fn console(&self) -> MutexGuard<'_, ConsoleLog> {
         self.console.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn say(&self, text: &[u8]) {
@@ -219,12 +213,12 @@ impl GuestState for Machine {
         Ok(pages)
     }
 
-    async fn track(&self, purpose: Purpose) -> Result<Turn, GuestError> {
-        self.turns().begin(purpose)
+    async fn track(&self) -> Result<Reader, GuestError> {
+        Ok(Readers::default().begin())
     }
 
-    async fn scan(&self, turn: &Turn, _: &mut PageSet) -> Result<(), GuestError> {
-        self.turns().check(turn)
+    async fn scan(&self, _: &Reader, _: &mut PageSet) -> Result<(), GuestError> {
+        Ok(())
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {

@@ -20,12 +20,11 @@ use tokio::time::{Instant, timeout};
 use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX};
 use crate::{
     GuestError,
-    connection::Connection,
     control::send_message,
     flow::Link,
     pages::{Way, unless_stalled},
+    readers::Reader,
     source::LANDING_MS_MAX,
-    turns::{Purpose, Turn},
 };
 
 /// The copy is close enough when this many pages are left, or as many as the link carries in a moment, if that is less;
@@ -41,12 +40,13 @@ pub(super) const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
 /// Number of round trips of which one has to be short enough.
 const ROUND_TRIPS: u32 = 5;
 
-/// Sends the first copy, within the node's rate limit.
+/// Sends the first copy, within the limits of the user and of the node.
 struct FirstCopy(Arc<Session>);
 
 #[async_trait]
 impl Way for FirstCopy {
     async fn may_send(&self, bytes: u64) {
+        self.0.budget.take(bytes).await;
         self.0.services.bulk.take(bytes).await;
     }
 
@@ -59,19 +59,25 @@ impl Way for FirstCopy {
     }
 }
 
-fn tracked(error: GuestError) -> String {
+pub(super) fn tracked(error: GuestError) -> String {
     format!("the guest's memory cannot be tracked: {error}")
 }
 
 /// The first copy, without the latest writes.
 pub(super) struct Copied {
-    pub(super) turn: Arc<Turn>,
+    pub(super) reader: Reader,
     pub(super) pending: PageSet,
     pub(super) link: Link,
     /// Released when the first epoch begins.
     pub(super) brake: Option<Brake>,
     /// The time of the last scan.
     scanned: Instant,
+}
+
+impl Copied {
+    pub(super) fn of(reader: Reader, pending: PageSet) -> Self {
+        Self { reader, pending, link: Link::default(), brake: None, scanned: Instant::now() }
+    }
 }
 
 /// The changes of a paused guest, and its device state.
@@ -88,22 +94,13 @@ impl Session {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
     pub(super) async fn copy(self: &Arc<Self>) -> Result<Copied, String> {
-        let turn = Arc::new(self.guest.track(Purpose::Move).await.map_err(tracked)?);
+        let reader = self.guest.track().await.map_err(tracked)?;
         let pending = self.guest.populated().await.map_err(|error| error.to_string())?;
-        let (connection, answers) = Connection::open(&self.services, &self.to, &self.greeting).await?;
-        if self.connection.set(connection).is_err() {
-            return Err("connected twice".into());
-        }
-        let listening = self.clone();
-        self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
-            if let Err(event) = listening.listen(answers).await {
-                listening.give_up(event);
-            }
-        }));
+        self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
         self.is_near().await?;
-        let mut copied = Copied { turn, pending, link: Link::default(), brake: None, scanned: Instant::now() };
+        let mut copied = Copied::of(reader, pending);
         self.approach(&mut copied, false).await?;
         self.have_it_tried(&mut copied).await?;
         self.approach(&mut copied, true).await?;
@@ -132,10 +129,17 @@ impl Session {
         for round in 1..=ROUNDS_MAX {
             let (set, began) = (mem::replace(&mut copied.pending, PageSet::empty(self.greeting.pages)), Instant::now());
             let pages = set.len();
-            self.send(u64::from(round), set, self.guest.memory(), Arc::new(FirstCopy(self.clone()))).await?;
+            self.send_counted(
+                round.into(),
+                set,
+                self.guest.memory(),
+                Arc::new(FirstCopy(self.clone())),
+                self.next_round(),
+            )
+            .await?;
             self.has_landed().await?;
             copied.link.carried(pages, began.elapsed());
-            self.guest.scan(&copied.turn, &mut copied.pending).await.map_err(tracked)?;
+            self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(tracked)?;
             copied.scanned = Instant::now();
             let left = copied.pending.len();
             if left <= LEFT_PAGES_LEAST || (left <= LEFT_PAGES_MAX && copied.link.carries_in_time(left)) {
@@ -166,15 +170,15 @@ impl Session {
     /// The secondary loads the guest's current state into a machine that is then discarded (safety rule 8).
     async fn have_it_tried(self: &Arc<Self>, copied: &mut Copied) -> Result<(), String> {
         let pending = mem::replace(&mut copied.pending, PageSet::empty(self.greeting.pages));
-        let (session, turn) = (self.clone(), copied.turn.clone());
+        let (session, reader) = (self.clone(), copied.reader.clone());
         // A separate task, so that dropping this future cannot leave the guest halted.
-        let taken = self.services.tasks.spawn(async move { session.specimen(&turn, pending).await });
+        let taken = self.services.tasks.spawn(async move { session.specimen(&reader, pending).await });
         let Specimen { set, aside, mut state, written, halted } = taken.await.map_err(|error| error.to_string())??;
         let lacks = copied.link.lacks_percent(halted - copied.scanned, written);
         if lacks > 0 {
             copied.brake = Some(self.brake(lacks)?);
         }
-        self.send(0, set, Arc::new(aside), Arc::new(FirstCopy(self.clone()))).await?;
+        self.send_counted(0, set, Arc::new(aside), Arc::new(FirstCopy(self.clone())), self.next_round()).await?;
         fault_points::at(Place::Trial).await;
         if fault_points::once(Place::SpoilTrial) {
             state.truncate(state.len() / 2);
@@ -186,19 +190,19 @@ impl Session {
             Err(_) => Some(format!("it did not report the result within {} s", TRIAL_MS_MAX / 1000)),
         };
         // The guest ran meanwhile.
-        self.guest.scan(&copied.turn, &mut copied.pending).await.map_err(tracked)?;
+        self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(tracked)?;
         refused.map_or(Ok(()), |why| Err(format!("the second node could not load the guest: {why}")))
     }
 
     /// Halts the guest briefly to copy its state.
-    async fn specimen(&self, turn: &Turn, mut pending: PageSet) -> Result<Specimen, String> {
+    async fn specimen(&self, reader: &Reader, mut pending: PageSet) -> Result<Specimen, String> {
         let in_words = |error: GuestError| error.to_string();
         self.guest.before_halt().await;
         self.guest.halt_to_save().await.map_err(in_words)?;
         let (halted, mut written) = (Instant::now(), PageSet::empty(self.greeting.pages));
         let looked = async {
             let state = self.guest.sample_state().await.map_err(in_words)?;
-            self.guest.scan(turn, &mut written).await.map_err(tracked)?;
+            self.guest.scan(reader, &mut written).await.map_err(tracked)?;
             pending.union_with(&written);
             if pending.len() > ASIDE_PAGES_MAX {
                 let left = (pending.len() * PAGE_BYTES as u64) >> 20;

@@ -20,6 +20,7 @@ use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_vm::message::{Slice, ToTarget};
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::{
+    sync::watch,
     task::JoinHandle,
     time::{Instant, timeout},
 };
@@ -33,8 +34,8 @@ use crate::{
     cost::Took,
     flow::Link,
     pages::{BUSY_BYTES, unless_stalled},
+    readers::Reader,
     staging::STAGED_BYTES_MAX,
-    turns::Turn,
 };
 
 /// The test that skips a page applies to epochs of more pages than this.
@@ -131,7 +132,7 @@ impl Session {
         epoch: u64,
         ran: Duration,
         link: &Link,
-        turn: &Turn,
+        reader: &Reader,
         dirty: &mut PageSet,
         sent: &mut Sent,
     ) -> Result<Ended, String> {
@@ -141,7 +142,7 @@ impl Session {
         let worked = self.guest.worked();
         tracing::trace!(epoch, "the guest stands still");
         fault_points::at(Place::EpochHalted).await;
-        let stopped = self.snapshot(epoch, turn, dirty, &mut sent.copies).await;
+        let stopped = self.snapshot(epoch, reader, dirty, &mut sent.copies).await;
         let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
         tracing::trace!(epoch, pages, "its changes are copied aside");
         let go_on = async {
@@ -170,6 +171,19 @@ impl Session {
         };
         let took = Took { halted, held_back, waited: None, wire_bytes: wire_bytes.unwrap_or_default() };
         Ok(Ended { sent: wire_bytes.is_some(), took, pages, worked, went_on: began + halted, arrived: begun.elapsed() })
+    }
+
+    /// Ends an epoch of a halted guest, and leaves it halted. Returns its device state if the secondary has that, and all of its output has left.
+    pub(super) async fn epoch_at_rest(
+        self: &Arc<Self>,
+        epoch: u64,
+        reader: &Reader,
+        dirty: &mut PageSet,
+        there: &mut Sent,
+    ) -> Result<Option<Bytes>, String> {
+        let snapshot = self.snapshot(epoch, reader, dirty, &mut there.copies).await?;
+        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, there, dirty)).await?;
+        Ok((sent.is_some() && there.late == 0 && !self.lost.is_cancelled()).then(|| there.state.clone()))
     }
 
     /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
@@ -211,14 +225,14 @@ impl Session {
         }
         // The epoch cannot be acknowledged without the next message. If the kernel was told about it before it knew how
         // short such an acknowledgement counts, its output is released with the next epoch.
-        let protects = self.protects.load(Ordering::Acquire);
+        let protects = *self.protects.borrow();
         let noted = Instant::now();
         self.guest.note_epoch(epoch);
         wire_bytes += self.say_state(number, &said, packed, slice).await?;
         there.state = state;
         tracing::trace!(epoch, wire_bytes, "everything is on its way");
         fault_points::at(Place::EpochSent).await;
-        self.is_acknowledged(number).await?;
+        self.is_acknowledged(self.acknowledged.subscribe(), number).await?;
         tracing::trace!(epoch, "acknowledged");
         fault_points::at(Place::EpochAcknowledged).await;
         if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
@@ -241,7 +255,7 @@ impl Session {
     async fn snapshot(
         self: &Arc<Self>,
         epoch: u64,
-        turn: &Turn,
+        reader: &Reader,
         dirty: &mut PageSet,
         copies: &mut Copies,
     ) -> Result<Snapshot, String> {
@@ -250,7 +264,7 @@ impl Session {
             tracing::trace!(epoch, "its devices are saved");
             state.map_err(|error| error.to_string())
         };
-        let (pages, state) = tokio::join!(biased; self.pages(epoch, turn, dirty, copies), state);
+        let (pages, state) = tokio::join!(biased; self.pages(epoch, reader, dirty, copies), state);
         let (state, mut pages) = (state?, pages?);
         if !matches!(pages.place, Whereabouts::Sent) {
             // The link is not to blame for the save.
@@ -263,11 +277,11 @@ impl Session {
     async fn pages(
         self: &Arc<Self>,
         epoch: u64,
-        turn: &Turn,
+        reader: &Reader,
         dirty: &mut PageSet,
         copies: &mut Copies,
     ) -> Result<Pages, String> {
-        self.guest.scan(turn, dirty).await.map_err(|error| error.to_string())?;
+        self.guest.scan(reader, dirty).await.map_err(|error| error.to_string())?;
         tracing::trace!(epoch, "its memory is scanned");
         let wrong = std::mem::take(&mut *self.wrong.lock().unwrap_or_else(PoisonError::into_inner));
         for page in wrong {
@@ -332,9 +346,12 @@ impl Session {
         Ok(packed_bytes)
     }
 
-    /// Waits until the secondary has acknowledged this epoch.
-    async fn is_acknowledged(&self, epoch: u64) -> Result<(), String> {
-        let mut acknowledged = self.acknowledged.subscribe();
+    /// Waits until the secondary has `acknowledged` this epoch.
+    pub(super) async fn is_acknowledged(
+        &self,
+        mut acknowledged: watch::Receiver<u64>,
+        epoch: u64,
+    ) -> Result<(), String> {
         loop {
             let before = self.services.sent_bytes(&self.to);
             let has = acknowledged.wait_for(|acknowledged| *acknowledged >= epoch);

@@ -6,7 +6,7 @@ use core::mem;
 use pollux_state::{
     Command, VmCommand,
     id::{Incarnation, OpId, Owner},
-    vm::{Desired, Pair, Phase, StopCause, Taken},
+    vm::{Desired, Pair, Phase, StopCause, Successor, Taken},
 };
 
 use crate::{
@@ -47,6 +47,18 @@ impl Idle {
         let me = core.me;
         if let Some(pair) = seen.pair.clone().filter(|pair| pair.secondary.node == me.node) {
             return self.beside(core, fx, &seen, &pair);
+        }
+        if let Some(successor) = seen.waiting_successor().filter(|successor| successor.to.node == me.node) {
+            return self.become_successor(core, fx, &seen, successor);
+        }
+        if let Some(op) = seen.succeeded_by(me) {
+            // Its copy was lost before the guest ran here. A guest that boots would end that of its secondary.
+            self.moving.get_or_insert(core.now);
+            if seen.protecting().is_none() || core.now >= self.waits_for_secondary(core) {
+                let why = core.why_spoiled(op).unwrap_or_else(|| "its copy was lost when it moved".into());
+                release(core, fx, &seen, StopCause::QemuEnded(why));
+            }
+            return Turn::Stay(Role::Idle(self));
         }
         if let Some(taken) = seen.taken
             && self.awaits_takeover(core, fx, &seen, taken)
@@ -155,6 +167,22 @@ impl Idle {
         fx.push(Effect::AdmitPair { op: pair.op, from: owner, generation: seen.generation });
         fx.push(Effect::Launch { standby: true, generation: seen.generation });
         Turn::Go(Role::Secondary(Secondary::new(pair.op, core.now)))
+    }
+
+    /// This node is to get a copy beside the secondary's, and then take a place in the pair.
+    fn become_successor(self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, successor: Successor) -> Turn {
+        let (op, generation) = (successor.op, seen.generation);
+        // The log ends the succession of an earlier incarnation by itself.
+        let Some(from) = seen.phase.owner().filter(|_| successor.to == core.me) else {
+            return Turn::Stay(Role::Idle(self));
+        };
+        if let Some(reason) = core.why_spoiled(op).or(core.is_ending().then(|| LEAVING.into())) {
+            core.call_off(fx, op, generation, reason);
+            return Turn::Stay(Role::Idle(self));
+        }
+        fx.push(Effect::AdmitPair { op, from, generation });
+        fx.push(Effect::Launch { standby: true, generation });
+        Turn::Go(Role::Secondary(Secondary::new(op, core.now)))
     }
 
     /// A takeover is not over yet. `false`: this node goes on as with any other VM.

@@ -10,9 +10,10 @@ use pollux_state::{
 };
 
 use crate::{
-    Millis,
+    Activity, Millis,
     core::VmCore,
     event::{Effect, Effects, Event},
+    role::succession::Succession,
     view::Seen,
 };
 
@@ -20,6 +21,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Pairing {
     session: Option<Session>,
+    /// Only with a session.
+    succession: Option<Succession>,
     /// Sessions that have ended and whose output has not left yet.
     parting: u32,
 }
@@ -41,7 +44,26 @@ pub(crate) fn is_word_of_a_copy(command: &Command) -> bool {
 }
 
 impl Pairing {
+    /// Of a successor that has become the owner: its output is held for the secondary of the pair `op`, which is `lost` for this
+    /// reason, if so.
+    pub(super) fn taken_on(op: OpId, lost: Option<String>) -> Self {
+        Self { session: Some(Session { op, copied: true, protects: false, lost }), ..Self::default() }
+    }
+
+    /// True if the guest stands, and the log may have given it a new pair.
+    pub(super) fn may_be_regrouped(&self) -> bool {
+        self.succession.as_ref().is_some_and(Succession::is_proposed)
+    }
+
+    /// The activity of an owner whose guest stands for its move.
+    pub(super) fn activity(&self) -> Option<Activity> {
+        self.succession.as_ref().and_then(Succession::activity)
+    }
+
     pub(crate) fn take_in(&mut self, event: &Event) {
+        if let Some(succession) = &mut self.succession {
+            succession.take_in(event);
+        }
         match (event, &mut self.session) {
             (Event::Parted, _) => self.parting = self.parting.saturating_sub(1),
             (Event::PairCopied, Some(session)) => session.copied = true,
@@ -71,6 +93,7 @@ impl Pairing {
 
     /// Ends the session. The entry is committed before any output is released (safety rule 10).
     fn part(&mut self, fx: &mut Effects, generation: Generation) {
+        self.succession = None;
         if self.session.take().is_some() {
             self.parting += 1;
             fx.push(Effect::GoAlone { generation });
@@ -85,6 +108,12 @@ impl Pairing {
             return core.end_pair(fx, op, generation, "the daemon of its node is being restarted");
         }
         if self.session.as_ref().is_none_or(|mine| mine.op != op) {
+            if pair.protects && self.may_be_regrouped() {
+                fx.push(Effect::PairOn { op, to: pair.secondary, generation });
+                self.succession = None;
+                self.session = Some(Session { op, copied: false, protects: false, lost: None });
+                return;
+            }
             if pair.protects {
                 return core.end_pair(fx, op, generation, "the connection to the secondary is gone");
             }
@@ -95,7 +124,7 @@ impl Pairing {
             return;
         }
         let Some(mine) = &mut self.session else { return };
-        if pair.protects && !mine.protects {
+        if pair.protects && mine.copied && !mine.protects {
             mine.protects = true;
             fx.push(Effect::Protected { generation });
         }
@@ -105,10 +134,18 @@ impl Pairing {
         let end =
             end.or_else(|| (seen.unwanted_pair == Some(op)).then(|| "a user wants its second node elsewhere".into()));
         let end = end.or_else(|| seen.departs.then(|| "it is about to move".into()));
+        let (copied, protects) = (mine.copied, mine.protects);
+        let successor = seen.waiting_successor();
+        if self.succession.take_if(|mine| successor.is_none_or(|it| it.op != mine.op())).is_some() {
+            fx.push(Effect::CallOff);
+        }
         if let Some(reason) = end {
             core.end_pair(fx, op, generation, reason);
-        } else if mine.copied && !pair.protects {
+        } else if copied && !pair.protects {
             core.ask(fx, VmCommand::Paired { vm: core.vm, op, expect: generation }.into());
+        } else if let Some(successor) = successor.filter(|_| protects) {
+            let begin = || Succession::begin(fx, seen, successor, pair.secondary);
+            self.succession.get_or_insert_with(begin).follow(core, fx, pair.secondary, generation);
         }
     }
 }

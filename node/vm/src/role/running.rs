@@ -14,7 +14,7 @@ use crate::{
     core::VmCore,
     event::{Effect, Effects, Event},
     role::{
-        Keeping, Releasing, Role, Source, Turn,
+        Keeping, Releasing, Role, Secondary, Source, Turn,
         pairing::{self, Pairing},
     },
     view::Seen,
@@ -56,6 +56,8 @@ pub(crate) struct Running {
     /// It continues from an epoch of lockstep. Before it has acted here, only this incarnation can take its disks back
     /// to that.
     as_of_epoch: bool,
+    /// It came with a pair, which may end before it runs.
+    succeeded: bool,
 }
 
 /// A guest without a lease.
@@ -96,6 +98,7 @@ impl Running {
             patience: None,
             again: None,
             as_of_epoch: false,
+            succeeded: false,
         }
     }
 
@@ -109,6 +112,12 @@ impl Running {
     ) -> Self {
         let arrival = Some(Arrival { op, report, received: Some(received), began });
         Self { announce: true, arrival, ..Self::started(generation) }
+    }
+
+    /// The successor that this node was has become the owner. It is tried until `patience` only if nobody can take over.
+    pub(super) fn in_lockstep(self, pairing: Pairing, patience: Millis, as_of_epoch: bool) -> Self {
+        let patience = pairing.is_alone().then_some(patience);
+        Self { pairing, patience, as_of_epoch, succeeded: true, ..self }
     }
 
     /// Paused here; it is resumed once the log confirms that it may run.
@@ -142,7 +151,7 @@ impl Running {
         match (self.halt, self.resumed) {
             (Some(_), _) if self.again.is_some() => Activity::Resuming,
             (Some(_), _) => Activity::WaitingForLease,
-            (None, true) => Activity::Running,
+            (None, true) => self.pairing.activity().unwrap_or(Activity::Running),
             (None, false) => Activity::Resuming,
         }
     }
@@ -274,7 +283,8 @@ impl Running {
 
     /// Takes over a higher generation that still is this guest's.
     fn follow_generation(&mut self, core: &mut VmCore) {
-        if let Some(seen) = core.view.vm.as_ref().filter(|seen| (self.resumed || self.acted) && seen.owned_by(core.me))
+        let follows = self.resumed || self.acted || self.succeeded;
+        if let Some(seen) = core.view.vm.as_ref().filter(|seen| follows && seen.owned_by(core.me))
             && seen.generation > self.generation
         {
             // No other node owned it in between, or this node would have released it: only its pair has changed.
@@ -293,22 +303,26 @@ impl Running {
             arrival.report.pause_ms = arrival.report.pause_ms.saturating_add(loading);
             arrival.report.total_ms = core.now - arrival.began;
         }
-        match (&seen.phase, &self.arrival) {
-            (Phase::Arriving { op, .. }, Some(arrival)) => {
-                assert_eq!(*op, arrival.op, "{} arrived by another move", core.vm);
+        let arriving = if let Phase::Arriving { op, .. } = seen.phase { Some(op) } else { seen.succeeded_by(core.me) };
+        match (arriving, &self.arrival) {
+            (Some(op), Some(arrival)) => {
+                assert_eq!(op, arrival.op, "{} arrived by another move", core.vm);
                 if self.resumed {
-                    let (op, report) = (*op, arrival.report.clone());
+                    let report = arrival.report.clone();
                     core.ask(fx, Command::Vm(VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report }));
                 }
             }
-            (Phase::Arriving { op, .. }, None) => panic!("{} runs here but arrives by {op}", core.vm),
-            (Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. }, _) => self.arrival = None,
+            (Some(op), None) => panic!("{} runs here but arrives by {op}", core.vm),
+            (None, _) => self.arrival = None,
         }
     }
 
     /// Another incarnation has the right to run the VM. If that is its secondary, this copy stays until the guest runs
     /// there (safety rule 17).
     fn lost(self, core: &mut VmCore, fx: &mut Effects) -> Turn {
+        if let Some(turn) = self.regrouped(core, fx) {
+            return turn;
+        }
         let taken = core.view.vm.as_ref().and_then(|seen| Some((seen.taken_from(core.me.node)?, seen.generation)));
         let taken = taken.filter(|(taken, _)| taken.from == core.me);
         // The takeover has a generation of its own.
@@ -321,6 +335,20 @@ impl Running {
             Some(Halt::Paused) => Keeping::still(generation),
             Some(Halt::Pausing) | None => Keeping::running(generation),
         }))
+    }
+
+    /// The successor that this node proposed has become the owner, with a secondary: this node, if its copy is still of use.
+    fn regrouped(&self, core: &mut VmCore, fx: &mut Effects) -> Option<Turn> {
+        let seen = core.view.vm.as_ref().filter(|_| self.pairing.may_be_regrouped())?;
+        let (from, pair, generation) = (seen.phase.owner()?, seen.protecting()?.clone(), seen.generation);
+        let is_whole = self.ended.is_none() && !self.off && self.handed_off.is_none() && !core.leaving;
+        core.close_gate(fx);
+        if pair.secondary == core.me && is_whole {
+            fx.push(Effect::StepDown { op: pair.op, from, generation });
+            return Some(Turn::Go(Role::Secondary(Secondary::stepped_down(pair.op, core.now))));
+        }
+        fx.push(Effect::StepOut);
+        Some(core.discard(fx))
     }
 
     /// Pauses a guest without a lease, and resumes it when the log confirms that it still belongs to this node:

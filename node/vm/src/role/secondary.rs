@@ -10,6 +10,9 @@
 //!
 //! The owner keeps its copy until the guest runs here. If this copy is lost before that, the takeover was in vain, and the
 //! idle role says so.
+//!
+//! A successor is copied to like a secondary that does not protect yet. When the log has a new pair, the copy stays, and the role goes on
+//! with that pair or [becomes its owner](super::successor).
 
 use alloc::{format, string::String};
 
@@ -19,13 +22,18 @@ use crate::{
     Activity, Millis,
     core::VmCore,
     event::{Effect, Effects, Event},
-    role::{Role, Running, Turn},
+    role::{Role, Running, Successor, Turn},
+    view::Seen,
 };
 
 #[derive(Debug)]
 pub(crate) struct Secondary {
     op: OpId,
     since: Millis,
+    /// The copy came from an earlier pair, and protects the VM although nobody has connected for this one.
+    kept: bool,
+    /// The time at which it first saw a move to this node.
+    awaits: Option<Millis>,
     ready: bool,
     connected: bool,
     /// The owner is silent or hands the VM over: the reason, and the time of the last acknowledged epoch.
@@ -51,6 +59,8 @@ impl Secondary {
         Self {
             op,
             since,
+            kept: false,
+            awaits: None,
             ready: false,
             connected: false,
             suspicion: None,
@@ -61,8 +71,13 @@ impl Secondary {
         }
     }
 
+    /// The former owner, whose machine is being replaced by a standby.
+    pub(super) fn stepped_down(op: OpId, since: Millis) -> Self {
+        Self { kept: true, ..Self::new(op, since) }
+    }
+
     pub(crate) fn activity(&self) -> Activity {
-        match (&self.suspicion, self.connected) {
+        match (&self.suspicion, self.connected || self.kept) {
             (Some(_), _) => Activity::TakingOver,
             (None, true) => Activity::Secondary,
             (None, false) => Activity::Preparing,
@@ -91,6 +106,17 @@ impl Secondary {
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
         let me = core.me;
         let Some(seen) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
+        if let Some(op) = seen.succeeded_by(me) {
+            if let Some(why) = self.failed.take() {
+                core.spoiled = Some((op, why.clone()));
+                return self.leave(core, fx, &why);
+            }
+            let from_epoch = self.loading.then_some(self.loaded);
+            if self.loading {
+                fx.push(Effect::Disconnect { reason: "the secondary has become the owner".into() });
+            }
+            return Turn::Go(Role::Successor(Successor::new(op, self.awaits.unwrap_or(core.now), from_epoch)));
+        }
         if seen.owned_by(me) && self.loaded {
             // The takeover was won, and the VM may even be about to move on. No output of the old owner can leave its
             // host any more: see `Limits::pair_fence_ms`.
@@ -120,32 +146,34 @@ impl Secondary {
             let patience = core.now + 2 * core.limits.take_over_ms;
             return Turn::Go(Role::Running(Running::taken_over(seen.generation, patience)));
         }
+        self.follow_pair(core, fx, &seen);
         let pair = seen.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
-        let Some(pair) = pair else { return self.leave(core, fx, "the pair has ended") };
-        if self.due(core).is_some_and(|due| core.now >= due) {
-            let late = if self.ready { "the owner did not connect" } else { "the secondary's standby was not ready" };
-            self.failed.get_or_insert_with(|| format!("{late} in time"));
+        let successor = seen.waiting_successor().filter(|successor| successor.to == me);
+        self.awaits = successor.map(|_| self.awaits.unwrap_or(core.now));
+        let succeeds = successor.is_some_and(|successor| successor.op == self.op);
+        if pair.is_none() && !succeeds {
+            return self.leave(core, fx, "the pair has ended");
         }
-        if !pair.protects {
-            if let Some(why) = self.failed.take() {
-                core.spoiled = Some((self.op, why.clone()));
-                return self.leave(core, fx, &why);
-            }
+        self.watch_time(core);
+        if let Some(why) = self.failed.take() {
+            // The owner notices, and continues without this node.
+            core.spoiled = Some((self.op, why.clone()));
+            return self.leave(core, fx, &why);
+        }
+        if pair.is_none_or(|pair| !pair.protects) {
             if let Some((why, _)) = &self.suspicion {
                 // The owner may have committed that this copy protects the VM, and have died since: then it is the last
                 // copy. So it is kept until the log has decided.
                 let reason = format!("the connection to the owner was lost: {why}");
-                core.end_pair(fx, self.op, seen.generation, reason);
+                match succeeds {
+                    true => core.call_off(fx, self.op, seen.generation, reason),
+                    false => core.end_pair(fx, self.op, seen.generation, reason),
+                }
             }
             return Turn::Stay(Role::Secondary(self));
         }
-        if let Some(why) = self.failed.take() {
-            // The owner notices, and continues alone.
-            core.spoiled = Some((self.op, why.clone()));
-            return self.leave(core, fx, &why);
-        }
         let Some((why, since)) = self.suspicion.clone() else { return Turn::Stay(Role::Secondary(self)) };
-        if !self.loading {
+        if !self.loading && self.ready {
             self.loading = true;
             fx.push(Effect::CloseCopy);
             fx.push(Effect::Load);
@@ -157,6 +185,31 @@ impl Secondary {
         Turn::Stay(Role::Secondary(self))
     }
 
+    /// Goes on with the same copy if the log has a new pair with this node as its secondary. No other pair protects without a session
+    /// of this role.
+    fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, seen: &Seen) {
+        let new = seen.protecting().filter(|pair| pair.secondary == core.me && pair.op != self.op);
+        let (Some(pair), Some(from)) = (new, seen.phase.owner()) else { return };
+        self.op = pair.op;
+        // A standby that was loaded takes no more epochs. It takes over from the new owner, unless that ends the pair first.
+        if !self.loading {
+            (self.since, self.kept, self.connected, self.suspicion) = (core.now, true, false, None);
+            fx.push(Effect::AdmitPairOn { op: pair.op, from, generation: seen.generation });
+        }
+    }
+
+    /// Gives up on a standby or an owner that has not come in time.
+    fn watch_time(&mut self, core: &VmCore) {
+        if self.owner_due(core).is_some_and(|due| core.now >= due) {
+            // It has acknowledged nothing to this owner.
+            self.suspicion = Some(("its new owner has not connected".into(), self.since));
+        }
+        if self.due(core).is_some_and(|due| core.now >= due) {
+            let late = if self.ready { "the owner did not connect" } else { "the secondary's standby was not ready" };
+            self.failed.get_or_insert_with(|| format!("{late} in time"));
+        }
+    }
+
     fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> Turn {
         // The log may still accept a takeover that was proposed before.
         core.in_vain = Some(self.op);
@@ -165,11 +218,17 @@ impl Secondary {
     }
 
     fn due(&self, core: &VmCore) -> Option<Millis> {
-        (!(self.ready && self.connected)).then_some(self.since + core.limits.connect_ms)
+        (!(self.ready && (self.connected || self.kept))).then_some(self.since + core.limits.connect_ms)
+    }
+
+    /// The time by which the owner of a new pair has to connect.
+    fn owner_due(&self, core: &VmCore) -> Option<Millis> {
+        (self.kept && !self.connected && self.suspicion.is_none()).then_some(self.since + core.limits.pair_on_ms)
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         let fence = self.suspicion.as_ref().map(|(_, since)| since + core.limits.pair_fence_ms);
-        fence.or_else(|| self.due(core).filter(|_| self.failed.is_none()))
+        let all = [fence, self.owner_due(core), self.due(core).filter(|_| self.failed.is_none())];
+        all.into_iter().flatten().filter(|at| core.now < *at).min()
     }
 }

@@ -74,6 +74,7 @@ impl Desk {
             wishes: Some(MoveWishes { blackout_ms_max: 300, bandwidth: None, throttle: false, warm: false }),
             protection: Protection::None,
             pair: None,
+            successor: None,
             unwanted_pair: None,
             departs: false,
             leases: true,

@@ -244,7 +244,7 @@ impl Faults {
     fn crash(&mut self, node: usize, power: bool, world: &mut World<'_>) {
         self.crashes += 1;
         let place = &world.places[node];
-        let moves = self.recorder.newest().state.vms.values().any(|vm| vm.phase.moving().is_some());
+        let moves = self.recorder.newest().state.vms.values().any(|vm| vm.shown_phase().moving().is_some());
         if place.leads() && moves {
             self.recorder.reach(Milestone::LeaderCrashedDuringMove);
         }

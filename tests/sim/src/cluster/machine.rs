@@ -17,7 +17,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_agent::host::{Guest, GuestEvent, Host, Left, Order, Origin, ResumeError, Typed};
-use pollux_replication::{ConsoleLog, GuestError, GuestState, turns::Turns};
+use pollux_replication::{ConsoleLog, GuestError, GuestState, readers::Readers};
 use pollux_state::id::{Generation, Owner, VmId};
 use pollux_vm::Ticket;
 use tokio::{
@@ -51,14 +51,15 @@ const ORDER_MS: (u64, u64) = (1, 4);
 const FAILING_PERMILLE: u64 = 30;
 
 /// Makes machines for one life of a daemon.
+#[derive(Clone)]
 pub(super) struct Machines {
     me: Owner,
     place: Arc<Place>,
     storage: Arc<Storage>,
     tasks: TaskTracker,
-    dice: Mutex<Rng>,
+    dice: Arc<Mutex<Rng>>,
     /// The last machine of each VM.
-    made: Mutex<BTreeMap<VmId, Weak<Machine>>>,
+    made: Arc<Mutex<BTreeMap<VmId, Weak<Machine>>>>,
 }
 
 impl Machines {
@@ -68,8 +69,8 @@ impl Machines {
             place: storage.place.clone(),
             storage,
             tasks,
-            dice: Mutex::new(Rng::new(seed)),
-            made: Mutex::default(),
+            dice: Arc::new(Mutex::new(Rng::new(seed))),
+            made: Arc::default(),
         }
     }
 
@@ -84,11 +85,9 @@ impl Machines {
         runs.iter().for_each(|machine| machine.kill());
         runs.is_some()
     }
-}
 
-#[async_trait]
-impl Host for Machines {
-    async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+    /// Makes a machine, with its `own` memory if it follows another.
+    async fn make(&self, order: Order, own: Option<Arc<Stamps>>) -> Result<Arc<dyn Guest>, GuestError> {
         let mut dice = self.new_dice();
         sleep(some(&mut dice, LAUNCH_MS)).await;
         let recorder = &self.place.recorder;
@@ -97,7 +96,8 @@ impl Host for Machines {
         }
         let boot = if order.from == Origin::Nothing { recorder.new_boot() } else { 0 };
         let left = self.place.left.get(order.vm).filter(|_| order.from == Origin::Left);
-        let memory = left.as_ref().map_or_else(|| Arc::new(Stamps::new(recorder.clone())), |left| left.memory.clone());
+        let memory = own.or_else(|| left.as_ref().map(|left| left.memory.clone()));
+        let memory = memory.unwrap_or_else(|| Arc::new(Stamps::new(recorder.clone())));
         let mut program = Program::new(memory.clone(), boot, Rng::new(dice.bits()));
         if let Some(left) = left {
             program.load(&left.state).map_err(|why| recorder.refuse(format!("left here, {why}")))?;
@@ -121,7 +121,8 @@ impl Host for Machines {
                 .first()
                 .map(|disk| Drive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
             going: Going::default(),
-            turns: Mutex::default(),
+            readers: Mutex::default(),
+            maker: self.clone(),
             secondaries: AtomicU64::new(0),
             parted: AtomicU64::new(0),
             events: order.events,
@@ -131,6 +132,13 @@ impl Host for Machines {
         self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(write(machine.clone(), self.new_dice())));
         self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(beat(machine.clone(), dice)));
         Ok(machine)
+    }
+}
+
+#[async_trait]
+impl Host for Machines {
+    async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+        self.make(order, None).await
     }
 
     fn left(&self, vm: VmId) -> Option<Left> {
@@ -155,8 +163,9 @@ struct Machine {
     card: Mutex<Card>,
     drive: Option<Drive>,
     going: Going,
-    /// The current use of the tracker.
-    turns: Mutex<Turns>,
+    readers: Mutex<Readers>,
+    /// Makes the machine after it.
+    maker: Machines,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
     secondaries: AtomicU64,
     parted: AtomicU64,
@@ -198,8 +207,8 @@ impl Machine {
         self.program.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn card(&self) -> MutexGuard<'_, Card> {
@@ -323,6 +332,12 @@ impl Guest for Machine {
         let state = self.save().await?;
         self.place.left.put(self.vm, LeftGuest { generation, memory: self.memory.clone(), state });
         Ok(())
+    }
+
+    async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+        self.die();
+        self.recorder.reach(Milestone::OwnerSteppedDown);
+        self.maker.make(order, Some(self.memory.clone())).await
     }
 
     async fn end(&self) {

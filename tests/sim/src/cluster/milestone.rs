@@ -37,4 +37,8 @@ pub enum Milestone {
     SecondaryLostItsReplica,
     /// A guest began to run on a node that had no working replica in sync.
     RanOnReplicaOfAnother,
+    /// An owner changed places with its secondary.
+    OwnerSteppedDown,
+    /// A secondary that had kept its copy tried a state of its new pair.
+    TriedBesideEpochs,
 }

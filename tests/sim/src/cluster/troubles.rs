@@ -50,6 +50,11 @@ impl Troubles {
         self.0.iter().filter(move |noted| noted.ended.is_none_or(|at| at >= since))
     }
 
+    /// True if nothing was broken since then.
+    pub(super) fn none_since(&self, since: Duration) -> bool {
+        self.since(since).next().is_none()
+    }
+
     /// True if a host is down or cut off.
     pub(super) fn keeps_a_host_away(&self) -> bool {
         let is_away = |trouble| matches!(trouble, Trouble::Dies { .. } | Trouble::IsCutOff);

@@ -111,6 +111,8 @@ pub(super) enum Task {
     EpochLate { vm: VmId, session: u64, epoch: u64 },
     /// The secondary looks at when it has heard of the owner last.
     Quiet { vm: VmId, session: u64 },
+    /// A step in the change of a pair.
+    Regroup(VmId, super::regroup::Step),
     /// The output that waited up to this epoch leaves.
     LetOut { vm: VmId, machine: u64, epoch: u64 },
     /// The daemon was asked to end while it took a guest over, and has had its time for that. `keeps`: its guests are for the

@@ -72,6 +72,12 @@ pub enum Control {
     ReleaseWhenFull,
     /// In lockstep, an announcement leaves at once.
     AnnouncementNotHeld,
+    /// An owner lets its guest go on while the log decides on a new pair.
+    GoesOnUndecided,
+    /// An owner proposes a new pair before its successor has the guest.
+    LastUnawaited,
+    /// A successor that has become the owner does not hold the guest's output.
+    NewOwnerHoldsNothing,
 }
 
 impl Control {

@@ -32,6 +32,7 @@ pub(super) const LIMITS: Limits = Limits {
     restart_ms: 10,
     restart_ms_max: 100,
     pair_fence_ms: 2 * PAIR_FENCE_MS,
+    pair_on_ms: 200,
     left_ms: 600,
     take_over_ms: 400,
     give_way_ms: 200,
@@ -134,6 +135,7 @@ impl World {
             Task::Epoch { vm, session } => self.epoch(process, vm, session),
             Task::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
             Task::Quiet { vm, session } => self.quiet(process, vm, session),
+            Task::Regroup(vm, step) => self.regroup_step(process, vm, step),
             Task::LetOut { vm, machine, epoch } => {
                 if self.machine(process, vm).is_some_and(|it| it.serial == machine) {
                     self.let_out(process, vm, epoch);
@@ -285,6 +287,7 @@ impl World {
             tick: None,
             renewal: None,
             lockstep: Lockstep::default(),
+            regroup: Default::default(),
             taken_up: false,
             owed: false,
         });
@@ -294,7 +297,7 @@ impl World {
 /// True if the log says anything of this node for this VM.
 fn concerns(vm: &Vm, node: NodeId) -> bool {
     let moving = vm.phase.moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-    let beside = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+    let beside = vm.has_copy_on(node);
     let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
     vm.home == node || moving || beside || taken || vm.phase.owner().is_some_and(|owner| owner.node == node)
 }

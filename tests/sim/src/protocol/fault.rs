@@ -36,6 +36,8 @@ pub(super) struct Temper {
     pub(super) fail_hand_over: u64,
     /// Users want VMs in lockstep.
     pub(super) protect: u64,
+    /// Users want all VMs in lockstep, and do little else than to move them.
+    pub(super) regroups: bool,
     /// A step of a move draws faults upon its nodes, in the moments in which they matter most.
     pub(super) ambush: u64,
     faults: Vec<Kind>,
@@ -76,6 +78,11 @@ impl Temper {
     /// A defect that shows in rare company only gets that company.
     pub(super) fn draw(rng: &mut Rng, control: Option<Control>) -> Self {
         let mut temper = Self::draw_any(rng);
+        let regroups = [Control::GoesOnUndecided, Control::LastUnawaited, Control::NewOwnerHoldsNothing];
+        if control.map_or_else(|| rng.chance(150), |control| regroups.contains(&control)) {
+            (temper.protect, temper.regroups, temper.traffic_ms) = (250, true, 30);
+            temper.fault_ms = temper.fault_ms.max(400);
+        }
         if control == Some(Control::LostWithItsGuest) {
             (temper.protect, temper.faults) = (250, vec![Kind::KillMachine]);
         }
@@ -102,6 +109,7 @@ impl Temper {
             fail_load: some(rng, 100),
             fail_hand_over: some(rng, 50),
             protect: rng.pick(&[0, 0, 0, 250]),
+            regroups: false,
             ambush: rng.pick(&[0, 150, 400]),
             faults: Kind::value_variants().iter().copied().filter(|_| rng.chance(600)).collect(),
         }
@@ -122,8 +130,13 @@ impl World {
 
     /// A step of a move of `vm` was decided: trouble for its nodes may follow at once.
     pub(super) fn ambush(&mut self, vm: VmId) {
-        let moving = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.moving());
-        let Some((_, from, to)) = moving.filter(|_| self.mishap(self.temper.ambush)) else { return };
+        let moving = self.log.state.vms.get(&vm).and_then(|vm| {
+            let (secondary, successor) = (vm.rights().1, vm.successor);
+            // Of a new secondary only the pair tells.
+            let replaced = vm.phase.owner().zip(secondary).filter(|_| self.temper.regroups);
+            vm.phase.moving().map(|(_, from, to)| (from, to)).or(successor.map(|it| (it.from, it.to))).or(replaced)
+        });
+        let Some((from, to)) = moving.filter(|_| self.mishap(self.temper.ambush)) else { return };
         for _ in 0..self.soon(1, 3) {
             let delay = if self.rng.chance(500) { self.soon(0, 20) } else { self.soon(0, 100) };
             let owner = self.rng.pick(&[from, to, to]);

@@ -38,6 +38,10 @@ pub(super) enum Wire {
     Epoch { epoch: u64, guest: Box<Snapshot> },
     Acknowledged(u64),
     HandOff(String),
+    Alive,
+    Last { guest: Box<Snapshot>, for_owner: bool },
+    HasLast,
+    Regrouped,
 }
 
 /// The connection of one move.
@@ -142,11 +146,19 @@ impl World {
             }
             return self.reconsider_greetings(process);
         }
-        if self.part(process, vm).is_none_or(|part| part.session != Some(id)) {
+        let (op, joins) =
+            (self.sessions[&id].op, self.part(process, vm).is_some_and(|it| it.regroup.joiner == Some(id)));
+        if !joins && self.part(process, vm).is_none_or(|part| part.session != Some(id)) {
             return;
         }
         match wire {
             Wire::Greeting => {}
+            Wire::Ready if joins => self.tell(process, vm, Event::Prepared { op }),
+            Wire::Refused(why) if joins => self.tell(process, vm, Event::SuccessorLost { op, why }),
+            Wire::Alive => self.hears_owner(process, vm, id),
+            Wire::Last { guest, for_owner } => self.take_last(process, vm, id, *guest, for_owner),
+            Wire::HasLast => self.has_last(process, vm),
+            Wire::Regrouped => self.part(process, vm).into_iter().for_each(|part| part.session = None),
             Wire::Ready if pair => self.begin_epochs(process, vm, id),
             Wire::Ready => self.tell(process, vm, Event::PeerReady),
             Wire::Epoch { epoch, guest } => self.take_epoch(process, vm, id, epoch, *guest),
@@ -176,6 +188,9 @@ impl World {
                 fits
             });
             if wanted {
+                if self.part(process, vm).is_some_and(|part| part.lockstep.kept) {
+                    self.hears_owner(process, vm, id);
+                }
                 self.tell(process, vm, Event::SourceConnected);
                 self.greet_back(process, vm);
                 continue;
@@ -183,7 +198,8 @@ impl World {
             let node = &self.nodes[process.node];
             let seen = node.state.vms.get(&vm);
             let moves = matches!(seen.map(|vm| &vm.phase), Some(Phase::Moving { op: current, .. }) if *current == op);
-            let on = moves || seen.and_then(|vm| vm.pair.as_ref()).is_some_and(|pair| pair.op == op);
+            let joins = seen.and_then(|vm| vm.waiting_successor()).is_some_and(|successor| successor.op == op);
+            let on = moves || joins || seen.and_then(|vm| vm.pair.as_ref()).is_some_and(|pair| pair.op == op);
             if node.applied >= index && !on {
                 self.send(id, End::Source, 0, Wire::Refused("there is no such move".into()));
             } else if let Some(daemon) = self.daemon(process) {
@@ -198,13 +214,15 @@ impl World {
         let Some(id) = part.session else { return };
         let ready =
             part.machine.as_ref().is_some_and(|machine| machine.standby && machine.state == super::guest::State::Still);
-        if ready && self.sessions.get(&id).is_some_and(|session| session.target == process) {
+        if (ready || part.lockstep.kept) && self.sessions.get(&id).is_some_and(|session| session.target == process) {
             self.send(id, End::Source, 0, Wire::Ready);
         }
     }
 
     /// One end hangs up, with or without a word. What is on its way then may still arrive, or not.
     pub(super) fn disconnect(&mut self, process: Process, vm: VmId, reason: &str) {
+        self.end_succession(process, vm, Wire::Abandon(reason.into()));
+        self.end_halt(process, vm);
         let Some(part) = self.part(process, vm) else { return };
         part.pending = 0;
         if let Some(machine) = part.machine.as_mut() {
@@ -251,6 +269,10 @@ impl World {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.broken = true;
         let (process, vm, beside) = (session.process(to), session.vm, session.pair && to == End::Target);
+        let op = session.op;
+        if self.part(process, vm).is_some_and(|part| part.regroup.joiner == Some(id)) {
+            return self.tell(process, vm, Event::SuccessorLost { op, why: "it timed out".into() });
+        }
         let Some(part) = self.part(process, vm).filter(|part| part.session == Some(id)) else { return };
         part.session = None;
         if beside {

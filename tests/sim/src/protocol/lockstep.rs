@@ -17,7 +17,7 @@ use super::{
     Control, Time,
     agenda::{Happening, Process, Task, Work},
     fence::FENCE_MS,
-    guest::{Frame, Snapshot, State},
+    guest::{Frame, Machine, Snapshot, State},
     link::{End, STREAMS, Wire},
     milestone::Milestone,
     world::{NODES, Read, World},
@@ -49,17 +49,33 @@ pub(super) struct Hold {
 #[derive(Debug, Default)]
 pub(super) struct Lockstep {
     /// Owner: the log says that the secondary protects, from this epoch on.
-    protects: Option<u64>,
+    pub(super) protects: Option<u64>,
     /// Owner: the last epoch that the secondary has.
-    acknowledged: u64,
+    pub(super) acknowledged: u64,
     /// The other side is given up: nothing more is sent, let out or acknowledged.
-    over: bool,
+    pub(super) over: bool,
     /// Secondary: the guest as of the last whole epoch.
     pub(super) copy: Option<Snapshot>,
+    /// Successor: the guest with which it is to go on as the owner.
+    pub(super) handed: Option<Snapshot>,
+    /// The pair follows another, and the secondary has kept its copy.
+    pub(super) kept: bool,
+    /// Owner of such a pair: the secondary is ready.
+    pub(super) ready: bool,
     /// Secondary: when it acknowledged one last, by the clock of the cores, ...
     last: Time,
     /// ... and when it heard of the owner last.
     heard: Time,
+}
+
+impl Lockstep {
+    /// Owner: true if no epoch of this machine is under way.
+    pub(super) fn is_acknowledged(&self, machine: &Option<Machine>) -> bool {
+        machine
+            .as_ref()
+            .and_then(|machine| machine.hold.as_ref())
+            .is_none_or(|hold| hold.epoch == self.acknowledged + 1)
+    }
 }
 
 impl World {
@@ -75,19 +91,34 @@ impl World {
 
     /// The secondary's standby waits: what the guest sends does so from here on, too.
     pub(super) fn begin_epochs(&mut self, process: Process, vm: VmId, session: u64) {
-        self.flush(process, vm);
-        let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return };
-        let hold = machine.hold.get_or_insert_default();
-        hold.epoch = 1;
-        hold.frames.iter_mut().for_each(|(epoch, _)| *epoch = 1);
-        hold.announcement = hold.announcement.map(|_| 1);
+        let Some(part) = self.part(process, vm) else { return };
+        if part.lockstep.kept {
+            if !std::mem::replace(&mut part.lockstep.ready, true) {
+                self.begin_if_ready(process, vm);
+            }
+            return;
+        }
+        if !self.hold_anew(process, vm) {
+            return;
+        }
         self.next_epoch(process, vm, session);
         if self.settings.control == Some(Control::CopyUnawaited) {
             self.tell(process, vm, Event::PairCopied);
         }
     }
 
-    fn next_epoch(&mut self, process: Process, vm: VmId, session: u64) {
+    /// What the guest sends belongs to the first epoch of a new session. `false`: its machine has ended.
+    pub(super) fn hold_anew(&mut self, process: Process, vm: VmId) -> bool {
+        self.flush(process, vm);
+        let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return false };
+        let hold = machine.hold.get_or_insert_default();
+        hold.epoch = 1;
+        hold.frames.iter_mut().for_each(|(epoch, _)| *epoch = 1);
+        hold.announcement = hold.announcement.map(|_| 1);
+        true
+    }
+
+    pub(super) fn next_epoch(&mut self, process: Process, vm: VmId, session: u64) {
         let pause = self.soon(EPOCH_MS.0, EPOCH_MS.1);
         self.put_to(process, pause, Task::Epoch { vm, session });
     }
@@ -111,6 +142,7 @@ impl World {
         let epoch = hold.epoch;
         hold.epoch += 1;
         machine.fence.note(Ticket(EPOCHS + epoch), clocks);
+        self.halt_if_wanted(process, vm, session);
         self.send(session, End::Target, STREAMS, Wire::Epoch { epoch, guest: Box::new(guest) });
         self.put_to(process, SILENCE_MS, Task::EpochLate { vm, session, epoch });
         if self.settings.control == Some(Control::ReleaseBeforeAcknowledged) {
@@ -126,6 +158,7 @@ impl World {
             return;
         }
         part.lockstep.over = true;
+        self.end_halt(process, vm);
         if let (Some(Control::AloneUnasked), Some(machine)) = (self.settings.control, self.machine(process, vm)) {
             machine.fence.pry_open(clocks);
             self.let_out(process, vm, u64::MAX);
@@ -135,10 +168,17 @@ impl World {
 
     /// An epoch reaches the secondary.
     pub(super) fn take_epoch(&mut self, process: Process, vm: VmId, session: u64, epoch: u64, guest: Snapshot) {
-        let (now, last) = (self.now, self.core_time(process.node));
+        let last = self.core_time(process.node);
         let Some(part) = self.part(process, vm).filter(|part| !part.lockstep.over) else { return };
-        (part.lockstep.copy, part.lockstep.last, part.lockstep.heard) = (Some(guest), last, now);
+        (part.lockstep.copy, part.lockstep.handed, part.lockstep.last) = (Some(guest), None, last);
         self.send(session, End::Source, 0, Wire::Acknowledged(epoch));
+        self.hears_owner(process, vm, session);
+    }
+
+    /// The secondary has a sign of life.
+    pub(super) fn hears_owner(&mut self, process: Process, vm: VmId, session: u64) {
+        let now = self.now;
+        self.part(process, vm).into_iter().for_each(|part| part.lockstep.heard = now);
         self.put_to(process, SILENCE_MS, Task::Quiet { vm, session });
     }
 
@@ -168,6 +208,14 @@ impl World {
     pub(super) fn acknowledged(&mut self, process: Process, vm: VmId, session: u64, epoch: u64) {
         let Some(part) = self.part(process, vm).filter(|part| !part.lockstep.over) else { return };
         part.lockstep.acknowledged = epoch;
+        if part.regroup.halted {
+            let clocks = self.clocks(process.node);
+            if !self.machine(process, vm).is_some_and(|machine| machine.fence.unlock(Ticket(EPOCHS + epoch), clocks)) {
+                return self.carry_on(process, vm);
+            }
+            self.let_out(process, vm, epoch);
+            return self.send_last(process, vm);
+        }
         if part.lockstep.protects.is_some_and(|from| epoch >= from) {
             self.let_out_epoch(process, vm, epoch);
         }
@@ -255,6 +303,7 @@ impl World {
             machine.gate = machine.gate.map(|_| generation);
             machine.fence.grants_for(PAIR_FENCE_MS);
         }
+        self.begin_if_ready(process, vm);
         self.ambush_at(vm, process.node);
     }
 
@@ -308,6 +357,7 @@ impl World {
 
     /// The guest does not go on here; the secondary hears it, or finds out.
     pub(super) fn hand_off(&mut self, process: Process, vm: VmId, why: String) {
+        self.end_halt(process, vm);
         let Some(id) = self.part(process, vm).and_then(|part| part.session.take()) else { return };
         self.send(id, End::Target, STREAMS, Wire::HandOff(why));
         self.sever_later(id, process);
@@ -328,10 +378,16 @@ impl World {
         let pause = self.soon(20, 80);
         self.put(pause, Happening::Pairs);
         let (node, place) = (self.rng.index(NODES), self.rng.index(NODES));
+        // Now and then a secondary is to be replaced.
+        let replaces = !self.calm && self.rng.chance(150);
         let state = &self.log.state;
         let bare = |vm: &&Vm| {
             let runs = matches!(vm.phase, Phase::Running { owner } if state.lives(owner) && owner.node != self.nodes[place].id);
-            runs && vm.protection == Protection::Lockstep && vm.pair.is_none() && vm.desired == Desired::Running
+            let wants_one = vm.pair.is_none() || (replaces && vm.has_heir());
+            runs && vm.protection == Protection::Lockstep
+                && wants_one
+                && vm.successor.is_none()
+                && vm.desired == Desired::Running
         };
         let bare = state.vms.values().find(bare).map(|vm| (vm.id, vm.generation));
         let (Some((vm, expect)), Some(_)) = (bare, &self.nodes[place].daemon) else { return };

@@ -165,7 +165,8 @@ impl World {
             Command::Vm(VmCommand::BeginMove { vm, .. }) | Command::Vm(VmCommand::Switchover { vm, .. }) => {
                 self.ambush(*vm)
             }
-            Command::Vm(VmCommand::AbortMove { .. }) => self.oracle.aborted += 1,
+            Command::Vm(VmCommand::Regroup { vm, .. }) => self.check_regrouped(*vm),
+            Command::Vm(VmCommand::AbortMove { .. } | VmCommand::CallOff { .. }) => self.oracle.aborted += 1,
             Command::Vm(VmCommand::TakeBack { vm, .. }) => {
                 self.oracle.taken_back += 1;
                 self.oracle.forgive(*vm);
@@ -191,6 +192,7 @@ impl World {
             Command::Vm(
                 VmCommand::BeginPair { .. }
                 | VmCommand::EndPair { .. }
+                | VmCommand::DismissSecondary { .. }
                 | VmCommand::Leased { .. }
                 | VmCommand::Place { .. }
                 | VmCommand::ChangeVm { .. }

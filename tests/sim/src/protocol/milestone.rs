@@ -25,6 +25,10 @@ pub enum Milestone {
     WokeToAnotherOwner,
     /// A guest in lockstep stood still because too much of its output waited.
     OutputWasFull,
+    /// A succession was called off while the guest stood for it.
+    CalledOffWhileStanding,
+    /// A secondary took over from a successor that had become the owner, and not said yet that the guest ran.
+    TookOverFromSuccessor,
 }
 
 impl World {
@@ -45,6 +49,7 @@ impl World {
         let switched_over = matches!(command, Command::Vm(VmCommand::Switchover { .. }));
         for (reached, milestone) in [
             (taken_over && self.oracle.leaderless.contains(vm), Milestone::TookOverWithoutLeader),
+            (taken_over && before.vms[vm].successor.is_some_and(|it| it.to == owner), Milestone::TookOverFromSuccessor),
             (taken_over && asleep, Milestone::TookOverFromSleeper),
             (restarted && cut_off, Milestone::RestartedBehindPartition),
             (switched_over && cut_off, Milestone::SwitchedOverBehindPartition),

@@ -60,6 +60,7 @@ pub(super) struct Oracle {
     pub(super) released_lost: u64,
     pub(super) revived: u64,
     pub(super) protected: u64,
+    pub(super) regrouped: u64,
     pub(super) taken_over: u64,
     pub(super) restarted: u64,
     pub(super) went_on: u64,

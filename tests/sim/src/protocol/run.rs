@@ -81,6 +81,8 @@ pub struct Outcome {
     pub revived: u64,
     /// Times that a secondary in lockstep began to protect a VM.
     pub protected: u64,
+    /// Times that a successor took its place in a pair.
+    pub regrouped: u64,
     /// VMs that a secondary took over.
     pub taken_over: u64,
     /// Takeovers after which the guest never ran at its secondary.
@@ -115,6 +117,7 @@ impl Outcome {
         self.released_lost += other.released_lost;
         self.revived += other.revived;
         self.protected += other.protected;
+        self.regrouped += other.regrouped;
         self.taken_over += other.taken_over;
         self.in_vain += other.in_vain;
         self.restarted += other.restarted;
@@ -160,6 +163,7 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
             released_lost: world.oracle.released_lost,
             revived: world.oracle.revived,
             protected: world.oracle.protected,
+            regrouped: world.oracle.regrouped,
             taken_over: world.oracle.taken_over,
             in_vain: world.oracle.in_vain,
             restarted: world.oracle.restarted,
@@ -186,7 +190,8 @@ fn options(settings: &Settings) -> String {
 
 fn play(world: &mut World, steps: &mut u64) -> Result<(), String> {
     world.set_up();
-    while *steps < world.settings.steps {
+    // Epochs take most of the steps of such a run.
+    while *steps < world.settings.steps * if world.temper.regroups { 3 } else { 1 } {
         step(world, steps)?;
     }
     world.calm_down();
@@ -273,7 +278,8 @@ impl World {
                 return Some(format!("{} has another state than the log", node.id));
             }
             if !daemon.open.is_empty() || !daemon.greetings.is_empty() {
-                return Some(format!("{} still asks for something", node.id));
+                let (open, greetings) = (daemon.open.len(), &daemon.greetings);
+                return Some(format!("{} has {open} open proposals, and the greetings {greetings:?} wait", node.id));
             }
             for (vm, part) in &daemon.parts {
                 let seen = self.log.state.vms.get(vm);

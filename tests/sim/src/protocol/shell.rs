@@ -13,6 +13,7 @@ use super::{
     agenda::{Process, Task, Work},
     fence::Fence,
     guest::{Machine, State},
+    link::Wire,
     lockstep::Lockstep,
     log::Told,
     world::{Daemon, Record, World},
@@ -165,6 +166,14 @@ impl World {
                     (part.device, part.lockstep) = (None, Lockstep::default());
                 }
             }
+            Effect::Prepare { op, to, generation, .. } => self.prepare(process, vm, op, to, generation),
+            Effect::Stand { op, owner, .. } => self.stand(process, vm, op, owner != self.nodes[process.node].id),
+            Effect::CallOff => self.call_off(process, vm),
+            Effect::PairOn { op, to, generation } => self.pair_on(process, vm, op, to, generation),
+            Effect::StepDown { op, from, generation } => self.step_down(process, vm, (op, from, generation)),
+            Effect::StepOut => self.end_old_pair(process, vm),
+            Effect::AdmitPairOn { op, from, generation } => self.admit_pair_on(process, vm, (op, from, generation)),
+            Effect::StepUp => self.step_up(process, vm),
             Effect::CloseCopy => self.close_copy(process, vm),
             // The core itself checks that a guest has its speed back.
             Effect::Progress(_) | Effect::Throttle { .. } => {}
@@ -200,6 +209,8 @@ impl World {
 
     fn discard(&mut self, process: Process, vm: VmId) {
         self.check_discard(process, vm);
+        self.end_succession(process, vm, Wire::Abandon("the machine is being ended".into()));
+        self.end_halt(process, vm);
         let delay = self.soon(1, 10);
         let Some(part) = self.part(process, vm) else { return };
         if let Some(machine) = part.machine.as_mut() {

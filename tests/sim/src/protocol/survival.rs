@@ -46,6 +46,8 @@ enum Exception {
     OutOfReach,
     /// The source called the move off, or an owner its pair, while it still had its copy, as far as it had heard, and the log took its word.
     CalledOff,
+    /// The owner gave up its place to two nodes that had the guest, and both were lost before the entry.
+    Regrouped,
 }
 
 impl Exception {
@@ -57,6 +59,7 @@ impl Exception {
             Self::TakenOver => "taken_over",
             Self::OutOfReach => "out_of_reach",
             Self::CalledOff => "called_off",
+            Self::Regrouped => "regrouped",
         }
     }
 }
@@ -242,6 +245,7 @@ impl World {
                 let waited = self.log.up_ms(self.now) - handed + LEADERLESS_MS;
                 (waited >= LIMITS.decide_ms).then_some(Exception::Silent)
             }
+            (Command::Vm(VmCommand::Regroup { .. }), _) => Some(Exception::Regrouped),
             (Command::Vm(VmCommand::TakeOver { .. }), Phase::Running { .. }) => Some(Exception::TakenOver),
             (Command::Vm(VmCommand::EndPair { op, .. }), _) if self.oracle.called_off.contains(op) => {
                 Some(Exception::CalledOff)

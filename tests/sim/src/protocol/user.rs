@@ -4,7 +4,7 @@ use pollux_state::{
     Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId},
     operation::MoveWishes,
-    vm::{Desired, Phase, Terms, Vm, VmSpec},
+    vm::{Desired, Phase, Protection, Terms, Vm, VmSpec},
 };
 
 use crate::small_vm;
@@ -48,8 +48,13 @@ impl World {
             };
         }
         let vm = &vms[self.rng.index(vms.len())];
-        if self.rng.chance(self.temper.protect) {
-            let protection = self.protection();
+        let is_bare = self.temper.regroups && vm.protection != Protection::Lockstep;
+        let waits = self.temper.regroups && vm.desired == Desired::Running && !vm.has_heir();
+        if waits && !is_bare && self.rng.chance(900) {
+            return;
+        }
+        if is_bare || (!self.temper.regroups && self.rng.chance(self.temper.protect)) {
+            let protection = if is_bare { Protection::Lockstep } else { self.protection() };
             return self.send_as_user(
                 node,
                 Command::Vm(VmCommand::Protect { vm: vm.id, protection, terms: Terms::default() }),
@@ -70,7 +75,7 @@ impl World {
 
     fn wish(&mut self, vm: &Vm) -> Option<Command> {
         let wish = |desired, home| Some(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired, home }));
-        match (&vm.phase, self.rng.below(100)) {
+        match (&vm.shown_phase(), self.rng.below(100)) {
             (Phase::Running { .. }, 0..75) => {
                 let blackout_ms_max = u32::try_from(self.soon(50, 400)).unwrap_or(u32::MAX);
                 let (throttle, warm) = (self.rng.chance(300), self.rng.chance(150));
@@ -106,7 +111,7 @@ impl World {
 
     /// A user has had enough of a move.
     pub(super) fn cancel_move(&mut self, node: usize, vm: VmId) {
-        if let Some((op, ..)) = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.moving()) {
+        if let Some((op, ..)) = self.log.state.vms.get(&vm).and_then(|vm| vm.shown_phase().moving()) {
             self.send_as_user(node, Command::Cancel { op });
         }
     }

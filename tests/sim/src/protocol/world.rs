@@ -150,6 +150,7 @@ pub(super) struct Part {
     /// The task that tells the fence that the guest may still act.
     pub(super) renewal: Option<u64>,
     pub(super) lockstep: Lockstep,
+    pub(super) regroup: super::regroup::Regroup,
     /// Its machine was made of what an earlier daemon left.
     pub(super) taken_up: bool,
     /// Its daemon ends, and had to wait for the log's word about it.

@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 
 use pollux_replication::GuestError;
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
+use pollux_volume::Epoch;
+
+/// Each volume of a guest, with some of its replicas.
+pub(super) type Replicas = Vec<(VolumeId, Vec<ReplicaId>)>;
 
 /// See the module's text.
 #[derive(Debug, Clone)]
@@ -11,19 +15,27 @@ pub(super) struct Paired {
     /// The number of the secondary, counting all that the guest has had.
     pub(super) number: u64,
     /// Its node.
-    node: NodeId,
+    pub(super) node: NodeId,
     /// Each volume with its replicas there. Chosen for each epoch, because replicas come and go.
-    pub(super) replicas: Vec<(VolumeId, Vec<ReplicaId>)>,
+    pub(super) replicas: Replicas,
     /// Replicas that it had before, each with the first epoch that does not name it. Until the secondary has that epoch,
     /// it may go on with this replica.
     former: Vec<(u64, VolumeId, ReplicaId)>,
     /// The last epoch that it has completely.
     pub(super) safe: u64,
+    /// The epoch that it had when this pair began, and the last one that has ended.
+    pub(super) after: u64,
+    pub(super) ended: u64,
 }
 
 impl Paired {
-    pub(super) fn new(number: u64, node: NodeId, replicas: Vec<(VolumeId, Vec<ReplicaId>)>) -> Self {
-        Self { number, node, replicas, former: Vec::new(), safe: 0 }
+    pub(super) fn new(number: u64, node: NodeId, replicas: Replicas, after: u64) -> Self {
+        Self { number, node, replicas, former: Vec::new(), safe: after, after, ended: after }
+    }
+
+    /// The last epoch, as replicas are told of it.
+    pub(super) fn epoch(&self) -> Epoch {
+        Epoch { pair: self.number, ended: self.ended, safe: self.safe }
     }
 
     /// Chooses the replicas for an epoch that ends now.
@@ -32,6 +44,7 @@ impl Paired {
         epoch: u64,
         there: impl Fn(VolumeId, NodeId) -> Result<Vec<ReplicaId>, GuestError>,
     ) -> Result<(), GuestError> {
+        self.ended = epoch;
         let safe = self.safe;
         self.former.retain(|(without, ..)| *without > safe);
         for (volume, replicas) in &mut self.replicas {
@@ -59,7 +72,7 @@ mod tests {
     fn a_secondary_may_go_on_with_each_replica_that_an_epoch_of_its_names() {
         let (volume, all) = (VolumeId(1), |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<Vec<_>>());
         let replicas = vec![(volume, all(&[7, 3]))];
-        let mut paired = Paired::new(1, NodeId(2), replicas);
+        let mut paired = Paired::new(1, NodeId(2), replicas, 0);
         let mut ends = |epoch, safe, there: &[u64]| {
             paired.safe = safe;
             paired.choose(epoch, |_, _| Ok(all(there))).unwrap();

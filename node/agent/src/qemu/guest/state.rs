@@ -11,10 +11,7 @@ use pollux_hooks::{
     protections::{self, Protection},
 };
 use pollux_memory::PageSet;
-use pollux_replication::{
-    Compared, ConsoleLog, Costs, GuestError, GuestState, Memory, Took,
-    turns::{Purpose, Turn},
-};
+use pollux_replication::{Compared, ConsoleLog, Costs, GuestError, GuestState, Heir, Memory, Took, readers::Reader};
 use pollux_state::{id::NodeId, limits::PAIR_FENCE_MS};
 use pollux_vm::Ticket;
 use pollux_wire::fault::in_words;
@@ -59,23 +56,15 @@ impl GuestState for QemuGuest {
         .await
     }
 
-    async fn track(&self, purpose: Purpose) -> Result<Turn, GuestError> {
+    async fn track(&self) -> Result<Reader, GuestError> {
         let (mut tracked, memory) = (self.tracker.clone().lock_owned().await, self.memory.clone());
-        blocking(move || tracked.begin(&memory, purpose)).await
+        blocking(move || tracked.begin(&memory)).await
     }
 
-    async fn scan(&self, turn: &Turn, dirty: &mut PageSet) -> Result<(), GuestError> {
-        let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
-        tracked.turns.check(turn)?;
-        let scanned = blocking(move || {
-            let mut found = PageSet::empty(pages);
-            let outcome = tracked.scan(&mut found);
-            Ok((found, outcome))
-        });
-        let (found, outcome) = scanned.await?;
-        // Even after a failure, because the marks of these pages have been cleared.
-        dirty.union_with(&found);
-        outcome
+    async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError> {
+        let scanned = self.written_pages().await;
+        reader.take(dirty);
+        scanned.map(drop)
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {
@@ -90,8 +79,8 @@ impl GuestState for QemuGuest {
         lockstep.secondaries
     }
 
-    async fn hold_output(&self, number: u64, secondary: NodeId) -> Result<(), GuestError> {
-        self.drives.pair_up(number, secondary)?;
+    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestError> {
+        self.drives.pair_up(number, secondary, after).await?;
         match self.machine.processors().await {
             Ok(processors) => self.lockstep().processors = Some(Arc::new(processors)),
             // Without measurements it counts as busy all the time.
@@ -109,6 +98,23 @@ impl GuestState for QemuGuest {
             return Err(GuestError("its second node is gone".into()));
         }
         Ok(())
+    }
+
+    async fn state_for(&self, heir: Heir, secondary: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
+        let devices = drives::devices(&state)?;
+        match heir {
+            Heir::Owner => self.drives.for_next_owner(secondary, &devices).await,
+            Heir::Secondary => self.drives.for_next_secondary(secondary, &devices),
+        }
+    }
+
+    async fn take_back(&self) {
+        if self.run.may_run()
+            && let Err(error) = self.drives.stay().await
+        {
+            // The guest finds that out, and waits or is started anew.
+            tracing::error!(vm = self.machine.name(), %error, "cannot take back the disks of a guest that stays");
+        }
     }
 
     fn worked(&self) -> Vec<Duration> {
@@ -168,6 +174,10 @@ impl GuestState for QemuGuest {
 
     async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
         self.trial.load(self.memory.clone(), state).await
+    }
+
+    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
+        self.try_state(drives::devices(&state)?).await
     }
 
     fn check_state(&self, state: &[u8]) -> Result<(), GuestError> {

@@ -5,15 +5,12 @@ use std::sync::{Arc, atomic::Ordering};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::PageSet;
-use pollux_replication::{
-    ConsoleLog, GuestError, GuestState, Memory,
-    turns::{Purpose, Turn},
-};
+use pollux_replication::{ConsoleLog, GuestError, GuestState, Heir, Memory, readers::Reader};
 use pollux_state::id::NodeId;
 
 use super::{
     super::{Control, Milestone},
-    Machine, ORDER_MS,
+    LAUNCH_MS, Machine, ORDER_MS,
 };
 
 /// Shortest and longest time in which devices are saved, in milliseconds.
@@ -39,17 +36,17 @@ impl GuestState for Machine {
         Ok(self.memory.populated())
     }
 
-    async fn track(&self, purpose: Purpose) -> Result<Turn, GuestError> {
+    async fn track(&self) -> Result<Reader, GuestError> {
         self.takes(ORDER_MS).await;
-        let turn = self.turns().begin(purpose)?;
+        self.share_written();
         self.program().track();
-        Ok(turn)
+        Ok(self.readers().begin())
     }
 
-    async fn scan(&self, turn: &Turn, dirty: &mut PageSet) -> Result<(), GuestError> {
-        self.turns().check(turn)?;
-        let forgetful = self.recorder.control == Some(Control::ForgetOnePage);
-        if self.program().scan(dirty, forgetful) { Ok(()) } else { Err(GuestError("nobody tracks this guest".into())) }
+    async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError> {
+        let is_tracked = self.share_written();
+        reader.take(dirty);
+        if is_tracked { Ok(()) } else { Err(GuestError("nobody tracks this guest".into())) }
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {
@@ -62,7 +59,7 @@ impl GuestState for Machine {
         self.secondaries.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    async fn hold_output(&self, number: u64, _: NodeId) -> Result<(), GuestError> {
+    async fn hold_output(&self, number: u64, _: NodeId, _: u64) -> Result<(), GuestError> {
         self.card().hold(number);
         // The pair may have ended meanwhile, before there was anything to release.
         if self.parted.load(Ordering::Acquire) >= number {
@@ -70,6 +67,12 @@ impl GuestState for Machine {
             return Err(GuestError("its second node is gone".into()));
         }
         Ok(())
+    }
+
+    async fn state_for(&self, _: Heir, _: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
+        self.takes(ORDER_MS).await;
+        self.stands_still()?;
+        if self.fails() { Err(GuestError("its replicas are not known to be equal".into())) } else { Ok(state) }
     }
 
     async fn halt(&self) -> Result<(), GuestError> {
@@ -104,6 +107,14 @@ impl GuestState for Machine {
 
     async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
         self.program().fits(&state).map_err(|why| self.recorder.refuse(format!("at its trial {why}")))
+    }
+
+    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
+        // The memory may change only if this node takes over meanwhile, and nobody asks for the result then.
+        self.takes(LAUNCH_MS).await;
+        let tried = self.program().fits(&state).map_err(GuestError);
+        self.recorder.reach(Milestone::TriedBesideEpochs);
+        tried
     }
 
     fn note_epoch(&self, epoch: u64) {
@@ -142,6 +153,15 @@ impl GuestState for Machine {
 }
 
 impl Machine {
+    /// Gives every reader what was written since the last scan; `false`: nobody tracks.
+    fn share_written(&self) -> bool {
+        let (mut found, forgetful) =
+            (PageSet::empty(self.memory.pages()), self.recorder.control == Some(Control::ForgetOnePage));
+        let is_tracked = self.program().scan(&mut found, forgetful);
+        self.readers().share(found);
+        is_tracked
+    }
+
     /// Whoever saves a guest has it stand still.
     fn stands_still(&self) -> Result<(), GuestError> {
         if self.over.is_cancelled() {

@@ -4,8 +4,10 @@ use std::{collections::btree_map::Entry, hash::Hash, time::Duration};
 
 use pollux_raft::View;
 use pollux_state::{
+    ClusterState,
     id::{Generation, NodeId, Owner, VmId},
-    vm::{Phase, Protection, StopCause, Vm},
+    level::SUCCESSORS_SINCE,
+    vm::{Desired, Phase, Protection, StopCause, Vm},
 };
 
 use super::{
@@ -84,6 +86,11 @@ impl Inner {
                 line.hash(&mut self.trace);
                 self.note(print, format!("entry {applied}: {line}"));
             }
+            if old.is_some_and(|old| is_left_alone(before, old, state, vm))
+                && self.troubles.none_since(self.now().saturating_sub(TROUBLED))
+            {
+                return Err(format!("rule 25: {id} has lost its secondary at entry {applied}, and nothing is broken"));
+            }
             if let Some(old) = old.filter(|old| old.phase != vm.phase) {
                 self.changes_hands(old, vm)?;
             }
@@ -94,7 +101,7 @@ impl Inner {
     fn changes_hands(&mut self, before: &Vm, after: &Vm) -> Result<(), String> {
         let Some(owner) = before.phase.owner() else { return Ok(()) };
         let heir = before.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
-        if heir.is_some() && after.phase.owner() == heir {
+        if heir.is_some() && after.phase.owner() == heir && !after.has_heir() {
             self.takes_over(owner);
         }
         // Since the guest was heard last: what silenced it may be long ago by now.
@@ -180,4 +187,15 @@ impl Inner {
         }
         Ok(())
     }
+}
+
+/// True if a VM that is to run in lockstep has lost its secondary, although the log had a way to keep one.
+fn is_left_alone(before: &ClusterState, old: &Vm, after: &ClusterState, new: &Vm) -> bool {
+    let is_wanted = |vm: &Vm| vm.protection == Protection::Lockstep && vm.wanted() == Desired::Running;
+    let Some(secondary) = old.rights().1.filter(|_| before.level >= SUCCESSORS_SINCE && !new.has_heir()) else {
+        return false;
+    };
+    let has_to_go = before.unwanted_pair(old).is_some() || before.departs(old.id);
+    let is_unfit = after.lacks_in_sync_on(&new.spec, secondary.node).is_some();
+    is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit
 }

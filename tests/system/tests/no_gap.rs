@@ -1,0 +1,185 @@
+//! A VM in lockstep moves, and gets another second node, and has one all the time (safety rule 25).
+
+use std::net::Ipv4Addr;
+
+use pollux_system_tests::{
+    World,
+    client::Client,
+    disks::POOL,
+    faults::{Hold, Place},
+    waiting::{SETTLE, until},
+};
+use serde_json::Value;
+
+/// Blocks of its disk that the guest writes to, and how often in a second.
+const BLOCKS: u32 = 2048;
+const RATE: u32 = 300;
+
+/// A guest on n1 that writes to its memory and to a volume with replicas on n1 to n3, with its copy on n2. Returns its boot, too.
+fn at_work(world: &World) -> (Client, String) {
+    world.have_pools();
+    world.make_volume("data", "32M", &["n1", "n2", "n3"]);
+    let guest = world.create("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let boot = guest.boot();
+    guest.ask("FILL 8 random");
+    guest.ask("DIRTY 8 2");
+    guest.works_on_disk(BLOCKS, RATE);
+    let _ = world.pollux("n1", &["vm", "protect", "web", "lockstep", "--second-node", "n2"]).code(0);
+    (guest, boot)
+}
+
+/// The time for which `web` was without protection so far, in milliseconds.
+fn unprotected_ms(world: &World, via: &str) -> u64 {
+    let vm: Value = world.pollux(via, &["vm", "show", "web"]).json();
+    vm["unprotected"]["total_ms"].as_u64().expect("its first copy took a while")
+}
+
+/// The nodes of `web`, which has a secondary that protects it now.
+fn nodes(world: &World, via: &str) -> (String, String) {
+    let vm = world.vm(via, "web");
+    let secondary = vm.secondary.as_ref().filter(|it| it.protects).unwrap_or_else(|| panic!("{vm:?}"));
+    (vm.on().to_owned(), secondary.node.clone())
+}
+
+fn is_whole(guest: &Client, boot: &str) {
+    assert_eq!(guest.boot(), boot, "it goes on, and does not begin anew");
+    guest.disk_goes_on(SETTLE);
+    guest.checks_disk();
+}
+
+#[test]
+fn a_guest_in_lockstep_is_never_alone_while_it_moves_and_both_of_its_nodes_are_drained() {
+    let world = World::start(4);
+    let (guest, boot) = at_work(&world);
+    // From here on any node will do.
+    world.protects("n1");
+    let (watch, before) = (world.watch(&guest), unprotected_ms(&world, "n1"));
+    watch.is_under_way();
+
+    // n4 has no replica.
+    for (to, second, copies) in [("n2", "n1", false), ("n1", "n2", false), ("n4", "n2", true), ("n3", "n2", true)] {
+        let moved: Value = world.pollux("n4", &["vm", "migrate", "web", "--to", to]).json();
+        assert_eq!(moved["report"]["wire_bytes"] != 0, copies, "{moved}");
+        assert_eq!(nodes(&world, "n4"), (to.into(), second.into()));
+    }
+    let _ = world.pollux("n4", &["vm", "failover", "web", "--test"]).code(0);
+    assert_eq!(nodes(&world, "n4"), ("n2".into(), "n3".into()));
+    let _ = world.pollux("n4", &["vm", "verify", "web"]).code(0);
+
+    for node in ["n2", "n3"] {
+        let _ = world.pollux("n4", &["node", "drain", node]).code(0);
+        let (owner, second) = nodes(&world, "n4");
+        assert!(owner != node && second != node, "{owner} and {second}");
+        let _ = world.pollux("n4", &["node", "undrain", node]).code(0);
+    }
+    assert_eq!(unprotected_ms(&world, "n4"), before);
+
+    // The last copy is as good as the first.
+    let (owner, second) = nodes(&world, "n4");
+    world.kill(&owner);
+    world.runs_on(&second);
+    is_whole(&guest, &boot);
+    guest.check_memory();
+    watch.finish().nothing_lost(&boot);
+}
+
+#[test]
+fn a_guest_outlives_the_death_of_any_node_while_its_pair_changes() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    let watch = world.watch(&guest);
+    watch.is_under_way();
+
+    // The node that is held, where, and whether the guest moves to its secondary or to the third node. The owner dies there, old or new.
+    let cells = [
+        (Held::Owner, Place::Standing, true),
+        (Held::Target, Place::Load, true),
+        (Held::Target, Place::EpochHalted, true),
+        (Held::Target, Place::EpochHalted, false),
+    ];
+    for (held, place, swaps) in cells {
+        eprintln!("=== {held:?} dies at {place:?}; it changes places: {swaps}");
+        let (owner, second) = world.protects("n1");
+        let third = world.third(&owner, &second);
+        let target = if swaps { second.clone() } else { third.clone() };
+        let (dies, heir) = match held {
+            Held::Owner => (&owner, &second),
+            Held::Target => (&target, if swaps { &owner } else { &second }),
+        };
+        let hold = Hold::make(&world, dies, place);
+        let begun = world.begin_detached(heir, &target);
+        hold.is_reached(&world, heir, &begun);
+        world.kill(dies);
+        drop(hold);
+
+        world.runs_on(heir);
+        is_whole(&guest, &boot);
+        let _ = world.ended(heir, &begun);
+        world.start_again(dies);
+        world.in_sync(heir, "data", &world.nodes());
+    }
+
+    // The former owner dies before it has a standby: the guest goes on alone.
+    let (owner, second) = world.protects("n1");
+    let hold = Hold::make(&world, &owner, Place::StepDown);
+    let begun = world.begin_detached(&second, &second);
+    assert!(world.ended(&second, &begun).is("succeeded"));
+    hold.is_reached_soon();
+    is_whole(&guest, &boot);
+    world.kill(&owner);
+    until("another secondary", SETTLE, || {
+        let vm = world.vm(&second, "web");
+        if vm.secondary.as_ref().is_some_and(|it| it.protects && it.node != owner) {
+            Ok(())
+        } else {
+            Err(format!("{vm:?}"))
+        }
+    });
+    is_whole(&guest, &boot);
+    guest.check_memory();
+    watch.finish().nothing_lost(&boot);
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Held {
+    Owner,
+    Target,
+}
+
+#[test]
+fn a_guest_whose_move_is_cancelled_while_it_stands_goes_on_with_its_disks_and_its_secondary() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    let (watch, before) = (world.watch(&guest), unprotected_ms(&world, "n1"));
+    watch.is_under_way();
+
+    let hold = Hold::make(&world, "n1", Place::Standing);
+    let begun = world.begin_detached("n3", "n2");
+    hold.is_reached(&world, "n3", &begun);
+    let _ = world.pollux("n3", &["op", "cancel", &begun, "--detach"]).code(0);
+    drop(hold);
+
+    is_whole(&guest, &boot);
+    assert_eq!((nodes(&world, "n3"), unprotected_ms(&world, "n3")), (("n1".into(), "n2".into()), before));
+    world.kill("n1");
+    world.runs_on("n2");
+    is_whole(&guest, &boot);
+    watch.finish().nothing_lost(&boot);
+}
+
+#[test]
+fn a_replica_moves_away_from_the_secondary_once_another_node_has_its_copy() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    world.protects("n1");
+    let _ = world.pollux("n1", &["volume", "replica", "remove", "data", &format!("n3:{POOL}")]).code(0);
+    let before = unprotected_ms(&world, "n1");
+
+    let (from, to) = (format!("n2:{POOL}"), format!("n3:{POOL}"));
+    let _ = world.pollux("n1", &["volume", "move", "data", "--from", &from, "--to", &to]).code(0);
+
+    assert_eq!((nodes(&world, "n1"), unprotected_ms(&world, "n1")), (("n1".into(), "n3".into()), before));
+    world.kill("n1");
+    world.runs_on("n3");
+    is_whole(&guest, &boot);
+}
