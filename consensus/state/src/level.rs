@@ -60,6 +60,8 @@ pub const OFFLOADS_SINCE: u32 = 5;
 
 /// The level from which a VM in lockstep keeps a secondary while it moves, or gets another.
 pub const SUCCESSORS_SINCE: u32 = 6;
+/// The level from which a volume may grow while its VM is in lockstep.
+pub const GROWS_IN_LOCKSTEP_SINCE: u32 = 6;
 /// The level from which the log counts the time for which VMs lack their protection.
 pub const EXPOSURE_SINCE: u32 = 6;
 

@@ -489,6 +489,9 @@ impl Actor {
         if !quiet {
             tracing::debug!(doing = self.core.doing().name(), ?event, "event");
         }
+        if let Event::OwnerLost { why, .. } | Event::SessionLost(why) | Event::SuccessorLost { why, .. } = &event {
+            tracing::info!(doing = self.core.doing().name(), why, "the session with another node has ended");
+        }
         let resumed = event == Event::Resumed;
         let before = self.core.doing();
         let switched = {

@@ -7,7 +7,7 @@ use pollux_agent::{Status, host_ms};
 use pollux_raft::{LogHealth, NodeHealth, Status as ConsensusStatus, Verdict};
 use pollux_replication::{Compared, Cost};
 use pollux_state::{
-    ClusterState, UnixMs,
+    ClusterState, Replace, UnixMs,
     event::Event,
     id::{NodeId, VmId},
     node::Node,
@@ -220,7 +220,14 @@ impl Sight<'_> {
         comparison: Option<pollux_api::ComparisonView>,
     ) -> pollux_api::SecondaryView {
         let successor = vm.successor.filter(|successor| successor.of == vm::Part::Secondary);
-        let has_to_go = self.state.why_replace(vm).is_some_and(pollux_state::Replace::is_forced);
+        let is_silent =
+            |node| self.health.and_then(|all| all.get(&node)).is_some_and(|it| it.verdict != Verdict::Alive);
+        let has_to_go = match self.state.why_replace(vm) {
+            // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
+            Some(Replace::Prefers(node)) => pair.since <= vm.protection_asked && !is_silent(node),
+            Some(Replace::Drained | Replace::LosesReplica) => true,
+            None => false,
+        };
         pollux_api::SecondaryView {
             node: self.node_name(pair.secondary.node),
             protects: pair.protects,

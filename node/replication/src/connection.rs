@@ -57,6 +57,12 @@ impl Connection {
             let mut control = self.control.lock().await;
             let _ = send_message(&mut control, farewell).await;
             let _ = control.finish();
+            // Streams that are reset would make the other node take this one for lost, perhaps before it has read that.
+            if *farewell == ToTarget::Regrouped {
+                for stream in &self.streams {
+                    stream.lock().await.finish();
+                }
+            }
         };
         let _ = timeout(Duration::from_millis(FAREWELL_MS_MAX), said).await;
     }

@@ -738,6 +738,8 @@ impl Seen {
                 if self.waiting_successor().is_some() {
                     self.successor = None;
                 }
+                // The entry commits a new owner to a lease, whatever protection this older copy of the log knows.
+                self.leased |= self.successor.is_some();
                 self.generation = generation;
                 return true;
             }

@@ -66,6 +66,14 @@ fn a_former_owner_is_the_secondary_at_once_and_takes_over_if_nobody_connects() {
 }
 
 #[test]
+fn a_former_owner_keeps_its_copy_however_late_its_standby_is() {
+    let (mut desk, _) = standing();
+    (desk.seen.pair, desk.seen.home) = (next_pair(ME), OTHER.node);
+    desk.decided(7, running(OTHER));
+    assert!(!desk.wait(10 * LIMITS.connect_ms).contains(&Effect::Discard));
+}
+
+#[test]
 fn a_successor_holds_output_and_tracks_writes_before_it_loads_the_guest() {
     let (mut desk, first) = succeeding(holding());
     assert_eq!(first[..2], [Effect::StepUp, Effect::PairOn { op: NEXT, to: OTHER, generation: Generation(7) }]);

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
 use pollux_chaos::views::Failover;
@@ -28,12 +28,15 @@ pub(crate) struct Wish {
     /// Hosts that die.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=1000))]
     kills: u32,
+    /// No host dies: the VM changes places with its second node that often.
+    #[arg(long)]
+    planned: bool,
 }
 
 /// One figure over all the kills of one kind.
 #[derive(Debug, Serialize)]
 pub(crate) struct Figure {
-    /// `leader died` or `leader lives`.
+    /// `leader died`, `leader lives` or `planned`.
     case: &'static str,
     metric: &'static str,
     kills: usize,
@@ -43,7 +46,7 @@ pub(crate) struct Figure {
 }
 
 /// The parts of one failover, in milliseconds.
-type Parts = [(&'static str, f64); 6];
+type Parts = Vec<(&'static str, f64)>;
 
 /// Measures; the lab is left for its owner to take down.
 pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure>> {
@@ -56,6 +59,11 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure
     let mut outside = Outside::start(&stage)?;
     let mut seen: BTreeMap<&'static str, Vec<Parts>> = BTreeMap::new();
     for kill in 1..=wish.kills {
+        if wish.planned {
+            seen.entry("planned").or_default().push(change_places(&stage, &mut outside, &boot, &secondary)?);
+            (owner, secondary) = (secondary, owner);
+            continue;
+        }
         let next = stage.node(&secondary)?;
         let case = if leader(&stage, next)? == owner { "leader died" } else { "leader lives" };
         std::thread::sleep(BESIDE);
@@ -80,6 +88,28 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure
     Ok(seen.into_iter().flat_map(|(case, kills)| figures(case, &kills)).collect())
 }
 
+/// Moves the VM to its `secondary`.
+fn change_places(stage: &Stage, outside: &mut Outside, boot: &str, secondary: &str) -> Result<Parts> {
+    let unprotected_ms = || {
+        let told: serde_json::Value = serde_json::from_str(&stage.pollux(&["cluster", "status"])?)?;
+        told["unprotected"]["total_ms"].as_f64().context("the cluster does not tell the time without protection")
+    };
+    std::thread::sleep(2 * BESIDE);
+    let before = unprotected_ms()?;
+    outside.mark("before")?;
+    let moved: serde_json::Value =
+        serde_json::from_str(&stage.pollux(&["vm", "migrate", crate::vm::NAME, "--to", secondary])?)?;
+    std::thread::sleep(2 * BESIDE);
+    let heard = outside.mark("move")?;
+    held(&heard, boot)?;
+    let pause_ms = moved["report"]["pause_ms"].as_f64().with_context(|| format!("the move ended as {moved}"))?;
+    Ok(vec![
+        ("silent_ms", heard.longest_gap_ms),
+        ("pause_ms", pause_ms),
+        ("unprotected_ms", unprotected_ms()? - before),
+    ])
+}
+
 fn leader(stage: &Stage, via: &Host) -> Result<String> {
     let program = stage.programs.pollux.to_string_lossy();
     let told: serde_json::Value =
@@ -89,7 +119,7 @@ fn leader(stage: &Stage, via: &Host) -> Result<String> {
 
 /// One failover, as the client outside and the cluster have seen it.
 fn parts(silent: f64, outage: &Failover, reprotected: Duration) -> Parts {
-    [
+    vec![
         ("silent_ms", silent),
         ("detect_ms", outage.noticed_ms.into()),
         ("decide_ms", outage.decided_ms.into()),
@@ -111,7 +141,7 @@ fn figures(case: &'static str, kills: &[Parts]) -> Vec<Figure> {
 pub(crate) fn table(figures: &[Figure]) -> String {
     let line = |it: &Figure| {
         let Figure { case, metric, kills, median, least, most } = it;
-        format!("{case:13} {metric:15} {median:7.0}  ({least:.0} - {most:.0}, {kills} kills)")
+        format!("{case:13} {metric:15} {median:7.0}  ({least:.0} - {most:.0}, {kills} times)")
     };
     figures.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -7,7 +7,7 @@ use pollux_system_tests::{
     client::Client,
     disks::POOL,
     faults::{Hold, Place},
-    waiting::{SETTLE, until},
+    waiting::SETTLE,
 };
 use serde_json::Value;
 
@@ -83,32 +83,30 @@ fn a_guest_in_lockstep_is_never_alone_while_it_moves_and_both_of_its_nodes_are_d
     watch.finish().nothing_lost(&boot);
 }
 
-#[test]
-fn a_guest_outlives_the_death_of_any_node_while_its_pair_changes() {
+/// The node that dies in a move.
+#[derive(Debug, Clone, Copy)]
+enum Dies {
+    Owner,
+    Target,
+}
+
+/// For each cell: the guest moves, to its secondary if it `swaps` and otherwise to the third node, and its owner, old or new, dies at a place.
+fn outlives(cells: &[(Dies, Place, bool)]) {
     let world = World::start(3);
     let (guest, boot) = at_work(&world);
     let watch = world.watch(&guest);
     watch.is_under_way();
-
-    // The node that is held, where, and whether the guest moves to its secondary or to the third node. The owner dies there, old or new.
-    let cells = [
-        (Held::Owner, Place::Standing, true),
-        (Held::Target, Place::Load, true),
-        (Held::Target, Place::EpochHalted, true),
-        (Held::Target, Place::EpochHalted, false),
-    ];
-    for (held, place, swaps) in cells {
-        eprintln!("=== {held:?} dies at {place:?}; it changes places: {swaps}");
+    for (who, place, swaps) in cells {
+        eprintln!("=== {who:?} dies at {place:?}; it changes places: {swaps}");
         let (owner, second) = world.protects("n1");
-        let third = world.third(&owner, &second);
-        let target = if swaps { second.clone() } else { third.clone() };
-        let (dies, heir) = match held {
-            Held::Owner => (&owner, &second),
-            Held::Target => (&target, if swaps { &owner } else { &second }),
+        let target = if *swaps { second.clone() } else { world.third(&owner, &second) };
+        let (dies, heir) = match who {
+            Dies::Owner => (&owner, &second),
+            Dies::Target => (&target, if *swaps { &owner } else { &second }),
         };
-        let hold = Hold::make(&world, dies, place);
+        let hold = Hold::make(&world, dies, *place);
         let begun = world.begin_detached(heir, &target);
-        hold.is_reached(&world, heir, &begun);
+        hold.is_reached_soon();
         world.kill(dies);
         drop(hold);
 
@@ -118,32 +116,41 @@ fn a_guest_outlives_the_death_of_any_node_while_its_pair_changes() {
         world.start_again(dies);
         world.in_sync(heir, "data", &world.nodes());
     }
-
-    // The former owner dies before it has a standby: the guest goes on alone.
-    let (owner, second) = world.protects("n1");
-    let hold = Hold::make(&world, &owner, Place::StepDown);
-    let begun = world.begin_detached(&second, &second);
-    assert!(world.ended(&second, &begun).is("succeeded"));
-    hold.is_reached_soon();
-    is_whole(&guest, &boot);
-    world.kill(&owner);
-    until("another secondary", SETTLE, || {
-        let vm = world.vm(&second, "web");
-        if vm.secondary.as_ref().is_some_and(|it| it.protects && it.node != owner) {
-            Ok(())
-        } else {
-            Err(format!("{vm:?}"))
-        }
-    });
-    is_whole(&guest, &boot);
     guest.check_memory();
     watch.finish().nothing_lost(&boot);
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Held {
-    Owner,
-    Target,
+#[test]
+fn a_guest_outlives_its_owner_while_it_stands_for_a_new_pair_or_is_loaded_there() {
+    outlives(&[(Dies::Owner, Place::Standing, true), (Dies::Target, Place::Load, true)]);
+}
+
+/// The guest has run there and written to its disk, and the secondary has only the epoch with which the pair began.
+#[test]
+fn a_guest_outlives_its_new_owner_before_the_first_epoch() {
+    outlives(&[(Dies::Target, Place::EpochHalted, true), (Dies::Target, Place::EpochHalted, false)]);
+}
+
+#[test]
+fn a_former_owner_acknowledges_epochs_before_it_has_a_standby() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    let (watch, before) = (world.watch(&guest), unprotected_ms(&world, "n1"));
+    watch.is_under_way();
+
+    let hold = Hold::make(&world, "n1", Place::StepDown);
+    let _ = world.pollux("n3", &["vm", "migrate", "web", "--to", "n2"]).code(0);
+    hold.is_reached_soon();
+    is_whole(&guest, &boot);
+    assert_eq!((nodes(&world, "n3"), unprotected_ms(&world, "n3")), (("n2".into(), "n1".into()), before));
+
+    // It takes over as soon as it has one.
+    world.kill("n2");
+    drop(hold);
+    world.runs_on("n1");
+    is_whole(&guest, &boot);
+    guest.check_memory();
+    watch.finish().nothing_lost(&boot);
 }
 
 #[test]
@@ -181,5 +188,36 @@ fn a_replica_moves_away_from_the_secondary_once_another_node_has_its_copy() {
     assert_eq!((nodes(&world, "n1"), unprotected_ms(&world, "n1")), (("n1".into(), "n3".into()), before));
     world.kill("n1");
     world.runs_on("n3");
+    is_whole(&guest, &boot);
+}
+
+#[test]
+fn a_disk_grows_in_lockstep_and_has_its_new_size_wherever_the_guest_goes_on() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    let before = unprotected_ms(&world, "n1");
+    let run = |command: &str| {
+        let ran = guest.run(command, SETTLE);
+        assert_eq!(ran.code, 0, "{command}: {}", ran.output);
+        ran.output.trim().to_owned()
+    };
+    let grows_and_is_written = |mib: u32| {
+        let _ = world.pollux("n3", &["volume", "grow", "data", "--size", &format!("{mib}M")]).code(0);
+        run(&format!("printf at{mib} | dd of=/dev/vda bs=1M seek={} conv=notrunc,fsync 2>&1", mib - 1));
+    };
+    let read =
+        |mib: u32| run(&format!("dd if=/dev/vda bs=1M skip={} count=1 iflag=direct 2>/dev/null | head -c 4", mib - 1));
+
+    // Each time the standby is older than the size.
+    grows_and_is_written(40);
+    let _ = world.pollux("n3", &["vm", "failover", "web"]).code(0);
+    assert_eq!(read(40), "at40");
+    let _ = world.pollux("n3", &["vm", "verify", "web"]).code(0);
+    grows_and_is_written(48);
+    assert_eq!(unprotected_ms(&world, "n3"), before);
+    world.kill("n2");
+    world.runs_on("n1");
+
+    assert_eq!((read(40), read(48)), ("at40".into(), "at48".into()));
     is_whole(&guest, &boot);
 }

@@ -296,9 +296,10 @@ impl Step<'_> {
         if !resigns && (pair.protects || by != pair.secondary.node) {
             self.is_owner(vm, by)?;
         }
-        let name = vm.spec.name.clone();
+        // A successor that has become the owner may die long before it has let the guest run, and could say so.
+        let (name, is_arriving) = (vm.spec.name.clone(), vm.successor != vm.waiting_successor());
         let generation = self.pair_up(id, None)?;
-        if resigns {
+        if resigns || is_arriving {
             // The owner lets nothing out without the secondary's word, and after this entry without that of the log. So it
             // keeps to a lease, whether it has heard of this or not.
             let vm = self.vm_mut(id)?;

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    level::GROWS_IN_USE_SINCE,
+    level::{GROWS_IN_LOCKSTEP_SINCE, GROWS_IN_USE_SINCE},
     limits::{REPLICAS_AT_FIRST_MAX, VOLUMES_MAX},
     spec::{check_name, check_size},
     text::size as sized,
@@ -134,11 +134,12 @@ impl Step<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Checks that its VM, if that runs, has this volume nowhere else: a copy of the guest has a disk of the old size.
+    /// Checks that its VM, if that runs, has this volume nowhere else: a copy of the guest has a disk of the old size. A secondary gives it
+    /// the new one before the guest runs there.
     fn can_grow_in_use(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let name = &vm.spec.name;
-        if vm.pair.is_some() {
+        if vm.pair.is_some() && self.state.level < GROWS_IN_LOCKSTEP_SINCE {
             let why = format!(
                 "VM {name} is in lockstep, and its second node has a disk of the old size; run `pollux vm protect {name} none`, grow the volume, \
                  and protect the VM again"

@@ -76,8 +76,9 @@ impl Between<'_> {
         hold(old.name == new.name || renamed, "a volume is called as a user said last", what)?;
         let grown = matches!(self.proposal.command, Command::Volume(VolumeCommand::GrowVolume { volume, .. }) if volume == old.id)
             && old.user.and_then(|vm| self.before.vms.get(&vm)).is_none_or(|vm| {
-                // Wherever there is a copy of the guest, there would be a disk of the old size.
-                vm.pair.is_none() && matches!(vm.phase, Phase::Stopped { .. } | Phase::Running { .. })
+                // Wherever there is a copy of the guest, there would be a disk of the old size. Only a secondary follows.
+                let follows = vm.pair.is_none() || self.before.level >= crate::level::GROWS_IN_LOCKSTEP_SINCE;
+                follows && matches!(vm.shown_phase(), Phase::Stopped { .. } | Phase::Running { .. })
             })
             && new.size > old.size;
         hold(old.size == new.size || grown, "a volume grows only, and while its VM is in one place", what)?;

@@ -198,6 +198,8 @@ fn a_disk_keeps_its_size_while_a_copy_of_its_guest_may_be_needed() {
     let grow = || Command::from(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB });
     let op = begin(&mut world, 1, N2);
     world.accept(N1, paired(op, 1));
+    world.accept(N3, VolumeCommand::GrowVolume { volume: DATA, size: 19 * GIB }.into());
+    beside_older_nodes(&mut world);
     let refusal = world.refuse(N3, grow());
     assert!(refusal.to_string().contains("VM web is in lockstep"), "{refusal}");
 

@@ -122,6 +122,16 @@ fn the_former_owner_takes_over_from_a_successor_that_does_not_run_the_guest() {
 }
 
 #[test]
+fn a_successor_that_ends_its_pair_before_the_guest_runs_keeps_to_a_lease() {
+    let (mut world, _, op) = succeeding(begin_move(2, N2));
+    world.accept(N1, regroup(op, 2));
+    let pair = world.web().pair.as_ref().expect("a pair").op;
+    world.accept(N2, end_pair(pair, 3));
+    assert!(world.web().leased, "if its host dies now, the VM is started elsewhere");
+    world.accept(N2, arrived(op, 4));
+}
+
+#[test]
 fn a_move_waits_for_a_new_secondary() {
     let (mut world, _, first) = succeeding(begin_pair(2, N3));
     let Outcome::Accepted(op) = world.accept(N2, begin_move(2, N3)) else { panic!("a move") };

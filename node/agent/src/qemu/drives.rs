@@ -349,6 +349,15 @@ impl Drives {
         self.state().drives.iter().find(|attached| attached.volume == volume)?.at
     }
 
+    /// The volumes in use that are larger than their drives.
+    pub(super) fn opened_larger(&self) -> Vec<VolumeId> {
+        let has_grown = |it: &Attached| {
+            let size = self.disks.as_ref().and_then(|disks| disks.size(it.volume).ok());
+            it.used.is_some() && size.is_some_and(|size| size > it.drive.size())
+        };
+        self.all().into_iter().filter(has_grown).map(|attached| attached.volume).collect()
+    }
+
     /// The volume may have grown since it came into use: has all replicas follow. Returns the place of the guest's disk,
     /// and its new size; `None`: the guest has that already, or does not use the volume as a disk.
     pub(super) async fn grow(&self, volume: VolumeId) -> Result<Option<(usize, u64)>, GuestError> {

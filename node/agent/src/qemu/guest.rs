@@ -184,6 +184,22 @@ impl QemuGuest {
         blocking(move || tracked.scan(pages)).await
     }
 
+    /// Gives the disk at this place of a guest that stands still its new size.
+    async fn enlarge(&self, disk: usize, size: u64) -> Result<(), GuestError> {
+        let socket = self.drives.connect_again(disk).await?;
+        self.machine.grow_disk(disk, socket, size).await.map_err(failed("a larger disk"))
+    }
+
+    /// Volumes may have grown since a standby was made, and its guest may know that: it must not find a smaller disk (safety rule 13).
+    async fn follow_growth(&self) -> Result<(), GuestError> {
+        for volume in self.drives.opened_larger() {
+            if let Some((disk, size)) = self.drives.grow(volume).await? {
+                self.enlarge(disk, size).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Halts the guest briefly.
     async fn halt_by(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestError> {
         self.run.begin_halt().await;
@@ -235,10 +251,12 @@ impl Guest for QemuGuest {
     async fn resume(&self, generation: Generation) -> Result<(), ResumeError> {
         let _alone = self.run.begin_resume().await;
         let before = self.emitted().await;
-        let opened = match self.drives.open(generation).await {
-            Ok(()) => self.cards.open(generation).await,
-            Err(error) => Err(error),
+        let opened = async {
+            self.drives.open(generation).await?;
+            self.follow_growth().await?;
+            self.cards.open(generation).await
         };
+        let opened = opened.await;
         *locked(&self.saved) = None;
         let told = match opened {
             Ok(()) => self.machine.cont().await,
@@ -444,10 +462,7 @@ impl Guest for QemuGuest {
         let Some((disk, size)) = self.drives.grow(volume).await? else { return Ok(()) };
         self.before_halt().await;
         self.halt().await?;
-        let replaced = match self.drives.connect_again(disk).await {
-            Ok(socket) => self.machine.grow_disk(disk, socket, size).await.map_err(failed("a larger disk")),
-            Err(error) => Err(error),
-        };
+        let replaced = self.enlarge(disk, size).await;
         self.go_on().await?;
         replaced
     }

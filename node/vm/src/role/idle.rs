@@ -35,11 +35,13 @@ pub(crate) struct Idle {
     in_vain: Option<Millis>,
     /// The daemon of the owner's node for which it waits, as a secondary without a copy.
     awaited: Option<Incarnation>,
+    /// The move that has made this node the owner, without a copy.
+    succeeded: Option<OpId>,
 }
 
 impl Idle {
     pub(crate) fn new(since: Millis) -> Self {
-        Self { since, moving: None, gave_way: None, in_vain: None, awaited: None }
+        Self { since, moving: None, gave_way: None, in_vain: None, awaited: None, succeeded: None }
     }
 
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
@@ -53,7 +55,9 @@ impl Idle {
         }
         if let Some(op) = seen.succeeded_by(me) {
             // Its copy was lost before the guest ran here. A guest that boots would end that of its secondary.
-            self.moving.get_or_insert(core.now);
+            if self.succeeded.replace(op) != Some(op) {
+                self.moving = Some(core.now);
+            }
             if seen.protecting().is_none() || core.now >= self.waits_for_secondary(core) {
                 let why = core.why_spoiled(op).unwrap_or_else(|| "its copy was lost when it moved".into());
                 release(core, fx, &seen, StopCause::QemuEnded(why));

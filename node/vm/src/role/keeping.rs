@@ -87,6 +87,10 @@ impl Keeping {
             // Whatever happens to this machine now, the next incarnation has a complete copy.
             return Turn::Stay(Role::Keeping(self));
         }
+        if self.ended.is_some() && !core.hung && seen.protecting().is_some() {
+            // Its secondary has the last copy. This daemon ends, and the next one waits for that.
+            return core.discard(fx);
+        }
         if core.hung {
             self.ended.get_or_insert_with(|| "its guest hangs".into());
         }

@@ -218,7 +218,8 @@ impl Secondary {
     }
 
     fn due(&self, core: &VmCore) -> Option<Millis> {
-        (!(self.ready && (self.connected || self.kept))).then_some(self.since + core.limits.connect_ms)
+        // A copy that was kept may be the last one. Its standby comes, or fails by itself.
+        (!(self.kept || (self.ready && self.connected))).then_some(self.since + core.limits.connect_ms)
     }
 
     /// The time by which the owner of a new pair has to connect.

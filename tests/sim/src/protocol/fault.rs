@@ -76,10 +76,10 @@ pub enum Kind {
 
 impl Temper {
     /// A defect that shows in rare company only gets that company.
-    pub(super) fn draw(rng: &mut Rng, control: Option<Control>) -> Self {
+    pub(super) fn draw(rng: &mut Rng, seed: u64, control: Option<Control>) -> Self {
         let mut temper = Self::draw_any(rng);
         let regroups = [Control::GoesOnUndecided, Control::LastUnawaited, Control::NewOwnerHoldsNothing];
-        if control.map_or_else(|| rng.chance(150), |control| regroups.contains(&control)) {
+        if control.map_or(seed % 7 == 3, |control| regroups.contains(&control)) {
             (temper.protect, temper.regroups, temper.traffic_ms) = (250, true, 30);
             temper.fault_ms = temper.fault_ms.max(400);
         }

@@ -379,7 +379,7 @@ impl World {
         self.put(pause, Happening::Pairs);
         let (node, place) = (self.rng.index(NODES), self.rng.index(NODES));
         // Now and then a secondary is to be replaced.
-        let replaces = !self.calm && self.rng.chance(150);
+        let replaces = self.temper.regroups && !self.calm && self.rng.chance(150);
         let state = &self.log.state;
         let bare = |vm: &&Vm| {
             let runs = matches!(vm.phase, Phase::Running { owner } if state.lives(owner) && owner.node != self.nodes[place].id);

@@ -160,7 +160,7 @@ pub(super) struct Part {
 impl World {
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
         let mut rng = Rng::new(seed);
-        let temper = Temper::draw(&mut rng, settings.control);
+        let temper = Temper::draw(&mut rng, seed, settings.control);
         let node = |number: usize| Node {
             id: NodeId(number as u64 + 1),
             daemon: None,
