@@ -4,7 +4,7 @@
 //! restarted in the middle of an answer. So each conversation begins with a number that the agent returns; everything
 //! before that is skipped. The guest is not trusted: the length of an answer and the time for it are limited.
 
-use std::{net::IpAddr, os::fd::OwnedFd, os::unix::net::UnixStream as StdUnixStream, time::Duration};
+use std::{net::IpAddr, os::fd::OwnedFd, os::unix::net::UnixStream as StdUnixStream, sync::Arc, time::Duration};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -59,9 +59,19 @@ struct Channel {
     read: Vec<u8>,
     /// Number of the last conversation.
     number: u32,
+    /// See [`GuestAgent::between_halts`].
+    halting: Arc<Mutex<()>>,
 }
 
 impl GuestAgent {
+    /// Sends nothing while somebody holds `halting`. QEMU writes a request to the guest's memory also while the guest is stopped, and that
+    /// memory would no longer fit a device state that was saved before.
+    #[must_use]
+    pub fn between_halts(mut self, halting: Arc<Mutex<()>>) -> Self {
+        self.channel.get_mut().halting = halting;
+        self
+    }
+
     /// Makes a new channel, and returns QEMU's end of it too.
     ///
     /// # Errors
@@ -73,7 +83,8 @@ impl GuestAgent {
         let (ours, qemus) = StdUnixStream::pair()?;
         ours.set_nonblocking(true)?;
         qemus.set_nonblocking(true)?;
-        let channel = Channel { stream: UnixStream::from_std(ours)?, read: Vec::new(), number: 0 };
+        let channel =
+            Channel { stream: UnixStream::from_std(ours)?, read: Vec::new(), number: 0, halting: Arc::default() };
         Ok((Self { channel: Mutex::new(channel) }, qemus.into()))
     }
 
@@ -164,6 +175,7 @@ impl Channel {
 
     async fn say(&mut self, request: &[u8]) -> Result<(), GuestAgentError> {
         let line = [request, b"\n"].concat();
+        let _runs = self.halting.lock().await;
         self.stream.write_all(&line).await.map_err(|_| GuestAgentError::Gone)
     }
 

@@ -361,11 +361,12 @@ impl Session {
     }
 
     async fn run(self: &Arc<Self>, base: Option<Base>) -> Result<(), String> {
+        let mut copied = base.is_some();
         let Copied { reader, pending: mut dirty, mut link, brake, .. } = match base {
             Some(base) => self.begin_after(base).await?,
             None => self.begin().await?,
         };
-        let (mut there, mut copied) = (Sent::default(), base.is_some());
+        let mut there = Sent::default();
         let (mut pace, mut stood) = (Pace::default(), Stood::default());
         let mut then = Instant::now();
         let mut run = Run {

@@ -241,7 +241,7 @@ impl Sink {
         let Last { epoch, state, report, at, since } = self.gathering.close().await?.take_last()?;
         self.gathering.cancel.cancel();
         *self.gathering.state.lock().unwrap_or_else(PoisonError::into_inner) = Some((state, since));
-        Some((Base { epoch, is_halted: false }, Event::AllReceived { report, at }))
+        Some((Base { epoch, halted: None }, Event::AllReceived { report, at }))
     }
 
     /// This node is the secondary of the next pair: ends the session, and returns the copy. `None`: it is not whole.

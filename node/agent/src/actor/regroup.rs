@@ -41,14 +41,14 @@ impl Actor {
     /// This node is the owner of a new pair.
     pub(super) fn pair_on(&mut self, op: OpId, to: Owner, generation: Generation) {
         self.end_successor(None);
-        let base = self.primary.take().and_then(Primary::pass_on).or(self.base.take());
         let reporter = self.begin_session();
+        // If this fails the pair ends, and the old session lets the guest go on then.
+        let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
+        let base = self.primary.take().and_then(Primary::pass_on).or(self.base.take());
         let Some(base) = base else { return self.fail_later(Event::SessionLost("the last epoch is unknown".into())) };
-        if let Some((guest, greeting, to)) = self.greet(op, to, generation) {
-            let primary = Primary::go_on(self.shared.services(), guest, (greeting, to), reporter, base);
-            primary.keep_to(self.terms);
-            self.primary = Some(primary);
-        }
+        let primary = Primary::go_on(self.shared.services(), guest, (greeting, to), reporter, base);
+        primary.keep_to(self.terms);
+        self.primary = Some(primary);
     }
 
     /// Another node is the owner of a new pair. Returns the state with which this one can be its secondary.

@@ -124,6 +124,8 @@ impl QemuGuest {
                 .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
                 .ok(),
         };
+        let run = Run::default();
+        let inside = Inside::new(agent.map(|agent| agent.between_halts(run.halting())));
         Arc::new(Self {
             vm: order.vm,
             offloads: order.offloads,
@@ -136,10 +138,10 @@ impl QemuGuest {
             precedence: StdMutex::new(precedence),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
-            run: Run::default(),
+            run,
             lockstep: StdMutex::default(),
             setups: StdMutex::default(),
-            inside: Inside::new(agent),
+            inside,
             left: AtomicBool::new(false),
             saved: StdMutex::default(),
             over: CancellationToken::new(),

@@ -213,6 +213,20 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_written_to_a_guest_that_is_halted() {
+        let run = super::super::run::Run::default();
+        let (agent, qemus) = GuestAgent::channel().unwrap();
+        let (agent, qemus) = (agent.between_halts(run.halting()), std::os::unix::net::UnixStream::from(qemus));
+        qemus.set_nonblocking(true).unwrap();
+        let has_heard = || std::io::Read::read(&mut &qemus, &mut [0; 64]).is_ok();
+
+        run.begin_halt().await;
+        assert!(agent.time().await.is_err() && !has_heard());
+        run.go_on(async { Ok(None) }).await.unwrap();
+        assert!(agent.time().await.is_err() && has_heard());
+    }
+
     /// Time that the guest needs to write out its file systems.
     const WRITES_OUT: Duration = Duration::from_millis(20_500);
 

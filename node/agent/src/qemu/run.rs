@@ -53,6 +53,11 @@ impl Run {
         self.state().may_run
     }
 
+    /// The lock that is held while the guest is halted.
+    pub(super) fn halting(&self) -> Arc<Mutex<()>> {
+        self.halting.clone()
+    }
+
     pub(super) fn is_halted(&self) -> bool {
         self.state().halted.is_some()
     }

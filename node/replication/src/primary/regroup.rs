@@ -57,12 +57,12 @@ pub struct Stand {
 }
 
 /// The end of the last pair, from which the next one goes on.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Base {
     /// The number by which the guest's volumes know its last epoch.
     pub epoch: u64,
-    /// The guest is halted on this node, and waits for the new session to let it go on.
-    pub is_halted: bool,
+    /// The guest is halted on this node, and waits for the new session to let it go on: this has every write since that epoch.
+    pub halted: Option<Reader>,
 }
 
 /// A session's part in a succession.
@@ -81,6 +81,7 @@ pub(super) struct Regrouping {
 /// A guest that stands. Whoever takes this lets it go on.
 struct Stood {
     epoch: u64,
+    reader: Reader,
     /// The state for this node, if it is to be the secondary.
     own: Option<Bytes>,
 }
@@ -121,7 +122,7 @@ impl Primary {
     pub fn pass_on(self) -> Option<Base> {
         let stood = self.session.regrouping.take_stood();
         self.session.part(ToTarget::Regrouped);
-        stood.map(|Stood { epoch, .. }| Base { epoch, is_halted: true })
+        stood.map(|Stood { epoch, reader, .. }| Base { epoch, halted: Some(reader) })
     }
 
     /// The log has a new pair with another owner. Returns the state with which this node can be its secondary. Close the gate before.
@@ -165,7 +166,7 @@ impl Session {
         self.guest.halt_to_save().await.map_err(in_words)?;
         let state = self.epoch_at_rest(epoch, reader, dirty, there).await;
         let handed = match &state {
-            Ok(Some(state)) => Some(self.hand_on(&stand, self.after + epoch, state, halted).await),
+            Ok(Some(state)) => Some(self.hand_on(&stand, self.after + epoch, state, halted, (reader, dirty)).await),
             Ok(None) => self.has_tried_enough().then(|| Err("no epoch could be the last one of its pair".into())),
             Err(_) => None,
         };
@@ -210,6 +211,7 @@ impl Session {
         epoch: u64,
         state: &Bytes,
         halted: Instant,
+        (reader, dirty): (&Reader, &mut PageSet),
     ) -> Result<Stood, String> {
         let me = self.greeting.from.node;
         let state_for = async |heir| self.guest.state_for(heir, *secondary, state.clone()).await.map_err(in_words);
@@ -219,11 +221,18 @@ impl Session {
             Some(successor) => tokio::try_join!(state_for(heir), successor.send_rest())?,
             None => (state_for(heir).await?, MoveReport::default()),
         };
+        if successor.is_some() {
+            // Its scan has shared all that QEMU wrote since the epoch's. The successor has that, and the state does not know of it.
+            reader.take(dirty);
+            if !dirty.is_empty() {
+                return Err("its memory changed after its last epoch; try again".into());
+            }
+        }
         let pause_ms = u32::try_from(millis(halted.elapsed())).unwrap_or(u32::MAX);
         let report = (heir == Heir::Owner).then_some(MoveReport { pause_ms, ..report });
         let to = successor.as_ref().map_or(self, Successor::session);
         to.unless_lost(to.say_last(epoch, &state, report)).await?;
-        Ok(Stood { epoch, own })
+        Ok(Stood { epoch, reader: reader.clone(), own })
     }
 
     /// Sends the last state, and waits until the other node has it.
@@ -260,12 +269,15 @@ impl Session {
             }
         }));
         let held = async {
-            let reader = self.guest.track().await.map_err(tracked)?;
+            let reader = match base.halted.clone() {
+                Some(reader) => reader,
+                None => self.guest.track().await.map_err(tracked)?,
+            };
             self.guest.hold_output(self.number, self.to.node, base.epoch).await.map_err(in_words)?;
             Ok::<_, String>(reader)
         };
         let held = held.await;
-        if base.is_halted {
+        if base.halted.is_some() {
             if let Err(why) = &held {
                 // The secondary could not undo its writes: it runs when the log has ended the pair.
                 self.give_up(Event::SessionLost(why.clone()));
