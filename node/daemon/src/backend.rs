@@ -12,6 +12,7 @@ use pollux_api::{
     RemoveNode, RemovedView, Runtime, StartVm, StopVm, TakeBack, TokenRequest, TokenView, VmLog, VmView, VolumeView,
     WhyView, console::Start,
 };
+use pollux_hooks::fault_points::{self, Place};
 use pollux_http::{Backend, Cluster, console::Duplex};
 use pollux_link::Token;
 use pollux_state::{
@@ -415,7 +416,8 @@ impl Cluster for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let owner = in_lockstep(vm)?;
-        if let Some(second) = vm.rights().1.filter(|second| !request.hard && state.changes_places(vm, second.node)) {
+        let offers = request.hard || fault_points::once(Place::Offer);
+        if let Some(second) = vm.rights().1.filter(|second| !offers && state.changes_places(vm, second.node)) {
             // Not as a move that a user asks for: the secondary may take the VM whatever its placement says.
             let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: throttle, warm, .. } = MigrateVm::to("");
             let (wishes, along) = (MoveWishes { blackout_ms_max, bandwidth, throttle, warm }, Vec::new());

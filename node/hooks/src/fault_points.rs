@@ -51,6 +51,8 @@ pub enum Place {
     EpochAcknowledged,
     /// Owner: the kernel lets the output of an acknowledged epoch pass, and none has left.
     Releasing,
+    /// The node that is asked for a failover has the VM offered where the pair could change places, once: see [`once`].
+    Offer,
     /// Secondary: it has loaded the state and is about to propose the takeover.
     TakeOver,
     /// The log has decided that this node runs the guest, which is about to be resumed.
@@ -117,6 +119,7 @@ mod held {
                 Self::EpochApplied => "epoch-applied",
                 Self::EpochAcknowledged => "epoch-acknowledged",
                 Self::Releasing => "releasing",
+                Self::Offer => "offer",
                 Self::TakeOver => "take-over",
                 Self::Resume => "resume",
                 Self::Announce => "announce",

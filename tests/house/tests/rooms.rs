@@ -49,7 +49,7 @@ qemu: checkpoint machine state
 qemu: execute spawner
 agent: actor console registry worker
 agent: fitness qemu
-replication: comparing guest turns
+replication: comparing guest
 replication: connection source
 net: bridge netlink
 net: plug port pump

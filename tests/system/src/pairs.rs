@@ -145,6 +145,8 @@ impl Pairs {
         let watch = world.watch(&self.guest);
         watch.is_under_way();
 
+        // A pair that changes places needs no takeover.
+        let _offer = is_takeover(place).then(|| Hold::make(world, &owner, Place::Offer));
         let (hold, vm, wish) = if is_early(place) {
             let _ = world.pollux(&owner, &["vm", "protect", "web", "none"]).code(0);
             let hold = Hold::make(world, &owner, place);

@@ -25,6 +25,8 @@ pub(super) struct Temper {
     pub(super) user_ms: Time,
     /// Longest time between two requests to a guest.
     pub(super) traffic_ms: Time,
+    /// Longest time until a daemon learns that a QEMU was killed.
+    reap_ms: Time,
     /// A proposal, an answer or a read is lost.
     pub(super) lose: u64,
     /// A proposal is on its way for long.
@@ -83,8 +85,8 @@ impl Temper {
             (temper.protect, temper.regroups, temper.traffic_ms) = (250, true, 30);
             temper.fault_ms = temper.fault_ms.max(400);
         }
-        if control == Some(Control::LostWithItsGuest) {
-            (temper.protect, temper.faults) = (250, vec![Kind::KillMachine]);
+        if control.map_or(seed % 49 == 5, |control| control == Control::LostWithItsGuest) {
+            (temper.protect, temper.faults, temper.reap_ms) = (250, vec![Kind::KillMachine], 120);
         }
         if control == Some(Control::ReleaseWhenFull) {
             (temper.protect, temper.traffic_ms) = (250, 4);
@@ -102,6 +104,7 @@ impl Temper {
             fault_ms: rng.pick(&[60, 150, 400, 1_500]),
             user_ms: rng.pick(&[60, 120, 300]),
             traffic_ms: rng.pick(&[4, 12, 30]),
+            reap_ms: 20,
             lose: some(rng, 60),
             delay: some(rng, 40),
             crash_between: some(rng, 3),
@@ -267,7 +270,7 @@ impl World {
     }
 
     pub(super) fn kill_machine_of(&mut self, process: Process, vm: VmId) {
-        let delay = self.soon(0, 20);
+        let delay = self.soon(0, self.temper.reap_ms);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return };
         machine.state = State::Dead;
         let serial = machine.serial;
