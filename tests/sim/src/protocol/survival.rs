@@ -68,7 +68,10 @@ impl World {
     /// An entry of the log was applied to the state `before`.
     pub(super) fn check_survival(&mut self, before: &ClusterState, command: &Command) {
         let changes = before.vms.values().map(|vm| (vm, self.log.state.vms.get(&vm.id)));
-        let changes = changes.filter(|(before, after)| after.map(|vm| &vm.phase) != Some(&before.phase));
+        // The end of a pair leaves the phase as it is.
+        let changes = changes.filter(|(before, after)| {
+            after.is_none_or(|vm| vm.phase != before.phase || vm.pair.is_none() && before.pair.is_some())
+        });
         let changes: Vec<_> = changes
             .map(|(before, after)| {
                 let (had, has) = (self.survivors(Some(before)), self.survivors(after));
@@ -126,16 +129,23 @@ impl World {
 
     /// A core proposes something.
     pub(super) fn note_abort(&mut self, process: Process, command: &Command) {
-        let (vm, op, wished) = if let Command::Vm(VmCommand::AbortMove { vm, op, .. }) = command {
+        let (vm, op, other_cause) = if let Command::Vm(VmCommand::AbortMove { vm, op, .. }) = command {
             (vm, op, true)
         } else if let Command::Vm(VmCommand::EndPair { vm, op, reason, .. }) = command {
-            (vm, op, ["a user wants", "about to move"].iter().any(|wish| reason.contains(wish)))
+            (
+                vm,
+                op,
+                ["a user wants", "about to move", "it timed out", "acknowledged nothing"]
+                    .iter()
+                    .any(|cause| reason.contains(cause)),
+            )
         } else {
             return;
         };
-        // An owner that gives its secondary up because its own guest is lost gives the last copy up.
+        // An owner that gives its secondary up because its own guest is lost gives the last copy up. One that has
+        // another cause cannot know of an end that it has not been told yet.
         let machine = self.machine(process, *vm).filter(|machine| machine.acted);
-        match machine.map(|machine| machine.alive() || wished && !machine.mourned) {
+        match machine.map(|machine| machine.alive() || other_cause && !machine.mourned) {
             Some(true) => self.oracle.called_off.insert(*op),
             Some(false) => self.oracle.called_off.remove(op),
             None => false,
