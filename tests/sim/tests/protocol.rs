@@ -44,6 +44,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
     // Exceptions that are the rule would prove nothing, nor would a whole copy that nobody ever needed.
     let given_up = |exception: &str| total.given_up.get(exception).copied().unwrap_or_default();
     let rare = given_up("silent") + given_up("called_off") < SEEDS / 50 && given_up("may_have_acted") < SEEDS / 5;
+    assert!(given_up("pair_ended") < SEEDS / 50, "pairs end lightly: {total:?}");
     assert!(rare && total.given_up.len() > 1, "whole copies are given up lightly: {total:?}");
 }
 

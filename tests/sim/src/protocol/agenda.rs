@@ -114,7 +114,7 @@ pub(super) enum Task {
     /// A step in the change of a pair.
     Regroup(VmId, super::regroup::Step),
     /// The output that waited up to this epoch leaves.
-    LetOut { vm: VmId, machine: u64, epoch: u64 },
+    LetOut { vm: VmId, machine: u64, session: Option<u64>, epoch: u64 },
     /// The daemon was asked to end while it took a guest over, and has had its time for that. `keeps`: its guests are for the
     /// next one.
     End { keeps: bool },

@@ -136,8 +136,9 @@ impl World {
             Task::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
             Task::Quiet { vm, session } => self.quiet(process, vm, session),
             Task::Regroup(vm, step) => self.regroup_step(process, vm, step),
-            Task::LetOut { vm, machine, epoch } => {
-                if self.machine(process, vm).is_some_and(|it| it.serial == machine) {
+            Task::LetOut { vm, machine, session, epoch } => {
+                let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
+                if held.is_some_and(|hold| hold.session == session) {
                     self.let_out(process, vm, epoch);
                 }
             }

@@ -38,6 +38,8 @@ const ALONE: u64 = 1 << 41;
 /// Output of a guest that nobody may hear yet.
 #[derive(Debug, Default)]
 pub(super) struct Hold {
+    /// The session whose epochs these are: each counts from 1.
+    pub(super) session: Option<u64>,
     /// The epoch under way.
     epoch: u64,
     frames: VecDeque<(u64, Frame)>,
@@ -110,9 +112,10 @@ impl World {
     /// What the guest sends belongs to the first epoch of a new session. `false`: its machine has ended.
     pub(super) fn hold_anew(&mut self, process: Process, vm: VmId) -> bool {
         self.flush(process, vm);
+        let session = self.part(process, vm).and_then(|part| part.session);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return false };
         let hold = machine.hold.get_or_insert_default();
-        hold.epoch = 1;
+        (hold.session, hold.epoch) = (session, 1);
         hold.frames.iter_mut().for_each(|(epoch, _)| *epoch = 1);
         hold.announcement = hold.announcement.map(|_| 1);
         true
@@ -233,7 +236,7 @@ impl World {
         let (session, Some(machine)) = (part.session, part.machine.as_mut()) else { return };
         if machine.fence.unlock(Ticket(EPOCHS + epoch), clocks) {
             let machine = machine.serial;
-            self.put_to(process, delay, Task::LetOut { vm, machine, epoch });
+            self.put_to(process, delay, Task::LetOut { vm, machine, session, epoch });
             if busy && self.mishap(self.temper.ambush) {
                 // The secondary takes the owner for lost while what it let go is on its way.
                 session.into_iter().for_each(|id| self.sever(id, None));

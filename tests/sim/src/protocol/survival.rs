@@ -44,7 +44,9 @@ enum Exception {
     TakenOver,
     /// Its owner was cut off or dead for longer than a lease, and a user has chosen that it reboots elsewhere then.
     OutOfReach,
-    /// The source called the move off, or an owner its pair, while it still had its copy, as far as it had heard, and the log took its word.
+    /// An owner ended its pair while it still had its copy, as far as it had heard, and the log took its word.
+    PairEnded,
+    /// The source called the move off while it still had its copy, as far as it had heard, and the log took its word.
     CalledOff,
     /// The owner gave up its place to two nodes that had the guest, and both were lost before the entry.
     Regrouped,
@@ -58,6 +60,7 @@ impl Exception {
             Self::Silent => "silent",
             Self::TakenOver => "taken_over",
             Self::OutOfReach => "out_of_reach",
+            Self::PairEnded => "pair_ended",
             Self::CalledOff => "called_off",
             Self::Regrouped => "regrouped",
         }
@@ -258,7 +261,7 @@ impl World {
             (Command::Vm(VmCommand::Regroup { .. }), _) => Some(Exception::Regrouped),
             (Command::Vm(VmCommand::TakeOver { .. }), Phase::Running { .. }) => Some(Exception::TakenOver),
             (Command::Vm(VmCommand::EndPair { op, .. }), _) if self.oracle.called_off.contains(op) => {
-                Some(Exception::CalledOff)
+                Some(Exception::PairEnded)
             }
             (Command::Vm(VmCommand::Restart { .. }), _) => Some(Exception::OutOfReach),
             // Its secondary had the time to go on with it.
