@@ -35,7 +35,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    GuestState, STREAMS, Services, millis,
+    GuestState, STREAMS, Services,
+    guest::tracked,
+    millis,
     pages::{self, PIECE_PAGES, PageStream, Tally, Way},
 };
 
@@ -91,7 +93,7 @@ pub async fn take(
 
 /// The number of pages that the guest writes per second, each counted once, and the size of its working set.
 async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64), String> {
-    let reader = guest.track().await.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
+    let reader = guest.track().await.map_err(tracked)?;
     let mut dirty = PageSet::empty(guest.memory().pages());
     let began = Instant::now();
     let mut looks = [(0.0, 0); LOOKS_MS.len()];

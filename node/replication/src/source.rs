@@ -33,6 +33,7 @@ use super::{
     Budget, GuestState, Services,
     connection::Connection,
     control::{receive_message, send_console, send_message},
+    guest::tracked,
     micros, millis,
     pages::{self, SendError, Tally, Way, unless_stalled},
     readers::Reader,
@@ -211,8 +212,7 @@ impl Session {
 
     /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
     async fn connect(&self) -> Result<RecvStream, String> {
-        let reader = self.guest.track().await;
-        let reader = reader.map_err(|error| format!("the guest's memory cannot be tracked: {error}"))?;
+        let reader = self.guest.track().await.map_err(tracked)?;
         if self.reader.set(reader).is_err() {
             return Err("tracked twice".into());
         }

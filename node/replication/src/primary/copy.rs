@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout};
 
 use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX};
 use crate::{
-    GuestError,
     control::send_message,
     flow::Link,
+    guest::{as_reason, tracked},
     pages::{Way, unless_stalled},
     readers::Reader,
     source::LANDING_MS_MAX,
@@ -57,10 +57,6 @@ impl Way for FirstCopy {
     fn starved_ms_max(&self) -> u64 {
         LANDING_MS_MAX
     }
-}
-
-pub(super) fn tracked(error: GuestError) -> String {
-    format!("the guest's memory cannot be tracked: {error}")
 }
 
 /// The first copy, without the latest writes.
@@ -196,12 +192,11 @@ impl Session {
 
     /// Halts the guest briefly to copy its state.
     async fn specimen(&self, reader: &Reader, mut pending: PageSet) -> Result<Specimen, String> {
-        let in_words = |error: GuestError| error.to_string();
         self.guest.before_halt().await;
-        self.guest.halt_to_save().await.map_err(in_words)?;
+        self.guest.halt_to_save().await.map_err(as_reason)?;
         let (halted, mut written) = (Instant::now(), PageSet::empty(self.greeting.pages));
         let looked = async {
-            let state = self.guest.sample_state().await.map_err(in_words)?;
+            let state = self.guest.sample_state().await.map_err(as_reason)?;
             self.guest.scan(reader, &mut written).await.map_err(tracked)?;
             pending.union_with(&written);
             if pending.len() > ASIDE_PAGES_MAX {
@@ -212,7 +207,7 @@ impl Session {
             Ok(Specimen { set: pending, aside, state, written: written.len(), halted })
         };
         let looked = looked.await;
-        self.guest.go_on().await.map_err(in_words)?;
+        self.guest.go_on().await.map_err(as_reason)?;
         looked
     }
 

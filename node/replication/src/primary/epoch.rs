@@ -28,11 +28,12 @@ use tracing::Instrument as _;
 
 use super::{Epochs, Session, aside::Aside, copy::ROUND_TRIP_MS_MAX};
 use crate::{
-    ConsoleLog, GuestError,
+    ConsoleLog,
     control::{send_console, send_message},
     copies::Copies,
     cost::Took,
     flow::Link,
+    guest::as_reason,
     pages::{BUSY_BYTES, unless_stalled},
     readers::Reader,
     staging::STAGED_BYTES_MAX,
@@ -137,8 +138,7 @@ impl Session {
         sent: &mut Sent,
     ) -> Result<Ended, String> {
         let began = Instant::now();
-        let in_words = |error: GuestError| error.to_string();
-        self.guest.halt_to_save().await.map_err(in_words)?;
+        self.guest.halt_to_save().await.map_err(as_reason)?;
         let worked = self.guest.worked();
         tracing::trace!(epoch, "the guest stands still");
         fault_points::at(Place::EpochHalted).await;
@@ -146,7 +146,7 @@ impl Session {
         let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
         tracing::trace!(epoch, pages, "its changes are copied aside");
         let go_on = async {
-            let went_on = self.guest.go_on().await.map_err(in_words);
+            let went_on = self.guest.go_on().await.map_err(as_reason);
             tracing::trace!(epoch, "the guest goes on");
             went_on.map(|()| began.elapsed())
         };

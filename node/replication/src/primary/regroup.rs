@@ -8,7 +8,10 @@
 //! A guest whose gate was closed does not run again, whoever lets it go on.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -25,14 +28,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    Epochs, Primary, Session, Successor,
-    copy::{Copied, tracked},
-    epoch::Sent,
-};
+use super::{Epochs, Primary, Session, Successor, copy::Copied, epoch::Sent};
 use crate::{
-    GuestError, Heir,
+    Heir,
     control::{send_console, send_message},
+    guest::{as_reason, tracked},
     millis,
     pages::unless_stalled,
     readers::Reader,
@@ -72,7 +72,7 @@ pub(super) struct Regrouping {
     pub(super) is_successors: bool,
     wanted: watch::Sender<Option<Stand>>,
     /// Epochs at whose end the guest could not stand.
-    attempts: Mutex<u32>,
+    attempts: AtomicU32,
     stood: Mutex<Option<Stood>>,
     /// Number of last states that the other node has.
     has_last: watch::Sender<u64>,
@@ -108,7 +108,7 @@ impl Regrouping {
 impl Primary {
     /// Keeps the guest halted at the end of the next epoch. Reports `Standing` or `SuccessorLost`.
     pub fn stand(&self, stand: Stand) {
-        *self.session.regrouping.attempts.lock().unwrap_or_else(PoisonError::into_inner) = 0;
+        self.session.regrouping.attempts.store(0, Ordering::Relaxed);
         self.session.regrouping.wanted.send_replace(Some(stand));
     }
 
@@ -136,10 +136,6 @@ impl Primary {
     }
 }
 
-fn in_words(error: GuestError) -> String {
-    error.to_string()
-}
-
 impl Session {
     /// Waits until the guest is to stand, and the secondary has shown that it can load it.
     pub(super) async fn wanted_stand(&self) -> Stand {
@@ -163,7 +159,7 @@ impl Session {
         there: &mut Sent,
     ) -> Result<(), String> {
         let halted = Instant::now();
-        self.guest.halt_to_save().await.map_err(in_words)?;
+        self.guest.halt_to_save().await.map_err(as_reason)?;
         let state = self.epoch_at_rest(epoch, reader, dirty, there).await;
         let handed = match &state {
             Ok(Some(state)) => Some(self.hand_on(&stand, self.after + epoch, state, halted, (reader, dirty)).await),
@@ -190,7 +186,7 @@ impl Session {
             None => {}
         }
         self.guest.take_back().await;
-        self.guest.go_on().await.map_err(in_words)?;
+        self.guest.go_on().await.map_err(as_reason)?;
         if matches!(state, Ok(None)) {
             // The guest has to get on with it.
             tokio::time::sleep(halted.elapsed()).await;
@@ -199,9 +195,7 @@ impl Session {
     }
 
     fn has_tried_enough(&self) -> bool {
-        let mut attempts = self.regrouping.attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        *attempts += 1;
-        *attempts >= ATTEMPTS_MAX
+        self.regrouping.attempts.fetch_add(1, Ordering::Relaxed) + 1 >= ATTEMPTS_MAX
     }
 
     /// Gives each node of the new pair the state for its place, unless it has that. The guest has stood since `halted`.
@@ -214,7 +208,7 @@ impl Session {
         (reader, dirty): (&Reader, &mut PageSet),
     ) -> Result<Stood, String> {
         let me = self.greeting.from.node;
-        let state_for = async |heir| self.guest.state_for(heir, *secondary, state.clone()).await.map_err(in_words);
+        let state_for = async |heir| self.guest.state_for(heir, *secondary, state.clone()).await.map_err(as_reason);
         let own = if *secondary == me { Some(state_for(Heir::Secondary).await?) } else { None };
         let heir = if *owner == me { Heir::Secondary } else { Heir::Owner };
         let (state, report) = match successor {
@@ -273,7 +267,7 @@ impl Session {
                 Some(reader) => reader,
                 None => self.guest.track().await.map_err(tracked)?,
             };
-            self.guest.hold_output(self.number, self.to.node, base.epoch).await.map_err(in_words)?;
+            self.guest.hold_output(self.number, self.to.node, base.epoch).await.map_err(as_reason)?;
             Ok::<_, String>(reader)
         };
         let held = held.await;
@@ -283,7 +277,7 @@ impl Session {
                 self.give_up(Event::SessionLost(why.clone()));
                 self.cancel.cancelled().await;
             }
-            self.guest.go_on().await.map_err(in_words)?;
+            self.guest.go_on().await.map_err(as_reason)?;
         }
         let reader = held?;
         let _ = self.events.send(Event::PairCopied).await;

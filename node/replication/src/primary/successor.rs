@@ -15,12 +15,8 @@ use pollux_vm::{
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::{sync::mpsc, time::sleep};
 
-use super::{
-    Epochs, Rounds, Session,
-    copy::{Copied, tracked},
-    regroup::Regrouping,
-};
-use crate::{Budget, GuestState, Services, pages::Tally};
+use super::{Epochs, Rounds, Session, copy::Copied, regroup::Regrouping};
+use crate::{Budget, GuestState, Services, guest::tracked, pages::Tally};
 
 /// Interval at which the progress is reported.
 const PROGRESS: Duration = Duration::from_millis(200);

@@ -109,7 +109,7 @@ impl World {
         }
     }
 
-    /// What the guest sends belongs to the first epoch of a new session. `false`: its machine has ended.
+    /// The guest's output belongs to the first epoch of a new session from here on. `false`: its machine has ended.
     pub(super) fn hold_anew(&mut self, process: Process, vm: VmId) -> bool {
         self.flush(process, vm);
         let session = self.part(process, vm).and_then(|part| part.session);
