@@ -114,6 +114,11 @@ fn a_delete_ignores_what_it_does_not_know_in_its_query() {
 #[test]
 fn metrics_are_served_as_prometheus_reads_them_and_nothing_else_is_over_tcp() {
     let cluster = Cluster::of(1);
+    // A cluster of one is well before its daemon has examined the host.
+    until("the versions of this node", || {
+        let metrics = cluster.scraped("GET /metrics");
+        if metrics.contains("\npollux_build_info{") { Ok(()) } else { Err(metrics) }
+    });
     for metrics in [cluster.scraped("GET /metrics"), cluster.raw("GET /metrics", "")] {
         assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("\npollux_build_info{"), "{metrics}");
         assert!(metrics.contains("content-type: text/plain; version=0.0.4"), "{metrics}");
