@@ -62,6 +62,10 @@ pub const OFFLOADS_SINCE: u32 = 5;
 pub const SUCCESSORS_SINCE: u32 = 6;
 /// The level from which a volume may grow while its VM is in lockstep.
 pub const GROWS_IN_LOCKSTEP_SINCE: u32 = 6;
+/// The level from which disks and network cards come and go in lockstep.
+pub const PLUGS_IN_LOCKSTEP_SINCE: u32 = 6;
+/// The level from which a daemon can be asked whether it has a remnant of a guest.
+pub const REMNANTS_SINCE: u32 = 6;
 /// The level from which the log counts the time for which VMs lack their protection.
 pub const EXPOSURE_SINCE: u32 = 6;
 

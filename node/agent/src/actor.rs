@@ -15,6 +15,7 @@
 mod asking;
 mod lockstep;
 mod reach;
+mod refit;
 mod regroup;
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
@@ -30,7 +31,9 @@ use pollux_state::{
     vm::{Phase, Terms, Vm, VmSpec},
 };
 use pollux_vm::{
-    Activity, Effect, Event, Leave, Millis, Remains, Ticket, View, VmCore, event::Progress, message::Greeting,
+    Activity, Effect, Event, Leave, Millis, Remains, Ticket, View, VmCore,
+    event::Progress,
+    message::{Greeting, Refit},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -373,6 +376,7 @@ impl Actor {
                 // The caller may have stopped waiting.
                 let _ = answer.send(told);
             }
+            Mail::Refit { without, answer } => self.have_refitted(without, answer),
             Mail::Compare { answer } => drop(answer.send(self.compare())),
             Mail::Stream(stream) => self.span().in_scope(|| self.stream(stream)),
         }
@@ -542,7 +546,9 @@ impl Actor {
     async fn carry_out(&mut self, effect: Effect) {
         match effect {
             Effect::Launch { standby, generation } => {
-                self.launch(if standby { Origin::Standby } else { Origin::Nothing }, generation).await;
+                let copy =
+                    if self.sink.as_ref().is_some_and(Sink::is_of_pair) { Origin::Remnant } else { Origin::Standby };
+                self.launch(if standby { copy } else { Origin::Nothing }, generation).await;
             }
             Effect::TakeUp { generation } => self.launch(Origin::Left, generation).await,
             Effect::Keep { generation } => {
@@ -638,6 +644,7 @@ impl Actor {
             Effect::CallOff => self.call_off(),
             Effect::PairOn { op, to, generation } => self.pair_on(op, to, generation),
             Effect::StepDown { op, from, generation } => self.step_down(op, from, generation).await,
+            Effect::Refit(refit) => self.refit(refit).await,
             Effect::StepOut => drop(self.end_old_pair()),
             Effect::AdmitPairOn { op, from, generation } => self.admit_pair_on(op, from, generation).await,
             Effect::StepUp => self.step_up().await,
@@ -688,6 +695,10 @@ impl Actor {
     }
 
     async fn launch(&mut self, from: Origin, generation: Generation) {
+        self.launch_with(from, generation, Refit { index: self.core.view().index, without: None }).await;
+    }
+
+    async fn launch_with(&mut self, from: Origin, generation: Generation, devices: Refit) {
         let Some(spec) = self.spec.clone() else {
             return self.fail_later(Event::MachineFailed("the VM's description is not there".into()));
         };
@@ -701,8 +712,7 @@ impl Actor {
         let (events, reports) = worker::reports();
         let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::level::OFFLOADS_SINCE;
         let order = Order { vm: self.vm, spec, generation, from, offloads, events };
-        let (number, as_of) = (self.machine, self.core.view().index);
-        self.worker.queue(Job::Launch { number, as_of, order: Box::new(order), reports }).await;
+        self.worker.queue(Job::Launch { number: self.machine, devices, order: Box::new(order), reports }).await;
     }
 
     fn connect(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
@@ -731,6 +741,7 @@ impl Actor {
             index: self.core.view().index,
             pages: guest.memory().pages(),
             streams: STREAMS,
+            traces: None,
         };
         Some((guest, greeting, To { node: to.node, address }))
     }

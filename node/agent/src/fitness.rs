@@ -37,7 +37,7 @@ impl QemuHost {
             found.push(Obstacle::new(FIRMWARE, why));
         }
         found.extend(bridges(spec));
-        found.extend(memory(spec));
+        found.extend(memory(spec, self.spare_mib()));
         match self.of_qemu(spec).await {
             Ok(missing) => found.extend(missing),
             Err(error) => found.push(Obstacle::new("qemu", error.to_string())),
@@ -129,8 +129,9 @@ fn narrow(nic: &Nic, carried: &Carried) -> Obstacle {
     )
 }
 
-fn memory(spec: &VmSpec) -> Option<Obstacle> {
-    let has = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_mib(&text))?;
+/// The obstacle, if such a VM needs more memory than is available, and `spare_mib` more.
+pub(super) fn memory(spec: &VmSpec, spare_mib: u64) -> Option<Obstacle> {
+    let has = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_mib(&text))? + spare_mib;
     let needs = spec.memory_mib.saturating_add(OVERHEAD_MIB);
     (needs > has).then(|| {
         let text =

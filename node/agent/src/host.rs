@@ -103,6 +103,8 @@ pub enum Origin {
     Nothing,
     /// A copy of the guest will be loaded.
     Standby,
+    /// The same for a pair: its memory is the VM's [remnant](GuestState::remnant), if this node has one.
+    Remnant,
     /// The guest continues as an earlier incarnation of this daemon left it.
     Left,
     /// A standby with the memory of the machine before it: see [`Guest::step_down`].
@@ -220,8 +222,8 @@ pub trait Guest: GuestState {
         Err(GuestError("this guest cannot be left".into()))
     }
 
-    /// The guest stands at the end of its last epoch here, and its gate is closed: ends the machine, and makes a standby with the same
-    /// memory, which may change meanwhile by the epochs of the next owner.
+    /// This is a standby, or its guest stands at the end of its last epoch here behind a closed gate: ends the machine, and makes a standby
+    /// with the same memory, which may change meanwhile by the epochs of the owner.
     async fn step_down(&self, _order: Order) -> Result<Arc<dyn Guest>, GuestError> {
         self.end().await;
         Err(GuestError("this guest cannot be protected".into()))

@@ -32,6 +32,17 @@ pub trait Platform: Host {
     /// True if guests can be left to the next incarnation of this daemon.
     fn can_leave_guests(&self) -> bool;
 
+    /// True if the memory of a guest of `vm` or of its copy is here, and would be that of its next standby (safety rule 26).
+    fn has_remnant(&self, _vm: VmId) -> bool {
+        false
+    }
+
+    /// Frees the remnants that are old, or not `wanted`.
+    fn sweep_remnants(&self, _wanted: &dyn Fn(VmId) -> bool) {}
+
+    /// No daemon follows this one: frees all remnants.
+    async fn end_remnants(&self) {}
+
     /// The number of guests on this node, standbys included.
     fn machines(&self) -> usize;
 

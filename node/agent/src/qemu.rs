@@ -10,6 +10,7 @@ mod guest;
 mod inside;
 mod kept_guests;
 mod platform;
+mod remnants;
 mod run;
 mod setups;
 mod tracking;
@@ -44,9 +45,10 @@ use cards::{NicPort, end_ports};
 use drives::{Drives, Sockets};
 use guest::QemuGuest;
 use kept_guests::KeptGuests;
+use remnants::Remnants;
 
 use super::{
-    fitness::Answers,
+    fitness::{self, Answers},
     host::{Disks, Guest, Host, Left, Order, Origin},
 };
 
@@ -79,6 +81,7 @@ struct Maker {
     disks: OnceLock<Arc<dyn Disks>>,
     /// The guests that are kept for the next incarnation of the daemon.
     kept_guests: OnceLock<KeptGuests>,
+    remnants: OnceLock<Remnants>,
     census: Census,
 }
 
@@ -135,9 +138,15 @@ impl QemuHost {
             trials: AtomicU64::new(0),
             disks: OnceLock::new(),
             kept_guests: OnceLock::new(),
+            remnants: OnceLock::new(),
             census: Census::default(),
         };
         Ok(Self { maker: Arc::new(maker), answers: Answers::default() })
+    }
+
+    /// Memory that is in use, and would be freed for a VM, in MiB.
+    pub(super) fn spare_mib(&self) -> u64 {
+        self.maker.remnants.get().map_or(0, Remnants::spare_bytes) >> 20
     }
 }
 
@@ -148,6 +157,17 @@ impl Host for QemuHost {
         if order.from != Origin::Left {
             maker.forget(order.vm).await?;
         }
+        if order.from == Origin::Remnant
+            && let Some(memory) = maker.take_remnant(&order)
+        {
+            return maker.launch(order, memory, None).await;
+        }
+        maker.forget_remnant(order.vm);
+        if let (Some(remnants), Some(_)) = (maker.remnants.get(), fitness::memory(&order.spec, 0)) {
+            // The host needs the room.
+            remnants.sweep(|_| false);
+        }
+        let order = Order { from: if order.from == Origin::Remnant { Origin::Standby } else { order.from }, ..order };
         let (memory, left) = maker.memory(&order).await?;
         maker.launch(order, memory, left).await
     }
@@ -175,7 +195,8 @@ impl Maker {
         left: Option<LeftState>,
     ) -> Result<Arc<dyn Guest>, GuestError> {
         let mut ports = Vec::new();
-        let group = self.group("vm", &order).await?;
+        let release = || self.remnants.get().map(|remnants| remnants.release(order.vm));
+        let group = self.group("vm", &order).await.inspect_err(|_| _ = release())?;
         let made = async {
             let (drives, sockets) = Drives::make(&order, self.disks.get().cloned(), &self.uefi).await?;
             match self.machine(&order, &memory, &mut ports, sockets, group.as_deref()).await {
@@ -191,6 +212,7 @@ impl Maker {
             Err(error) => {
                 end_ports(&mut ports).await;
                 end_group(group).await;
+                release();
                 return Err(error);
             }
         };
@@ -231,6 +253,15 @@ impl Maker {
     async fn forget(&self, vm: VmId) -> Result<(), GuestError> {
         let Some(kept) = self.kept_guests.get().cloned() else { return Ok(()) };
         blocking(move || kept.forget(vm)).await
+    }
+
+    /// The remnant of a VM, for this machine.
+    fn take_remnant(&self, order: &Order) -> Option<Arc<GuestMemory>> {
+        self.remnants.get()?.take(order.vm, order.spec.memory_mib << 20)
+    }
+
+    fn forget_remnant(&self, vm: VmId) {
+        self.remnants.get().into_iter().for_each(|remnants| remnants.forget(vm));
     }
 
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).

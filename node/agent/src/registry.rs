@@ -196,7 +196,7 @@ impl Vms {
         self.guest(vm).and_then(|guest| *guest.comparison()?.borrow())
     }
 
-    async fn ask(
+    pub(super) async fn ask(
         &self,
         vm: VmId,
         mail: impl FnOnce(oneshot::Sender<Result<(), String>>) -> Mail,

@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 
 use super::{
+    actor::Mail,
     host::{Guest, PlugError},
     plugs::Plugging,
     registry::Vms,
@@ -30,6 +31,8 @@ const TURN_MS_MAX: u64 = 2_500;
 /// Maximum time for which guests are not left yet because a device of one comes or goes, in milliseconds. A guest has 8 s to let
 /// go of one.
 const PLUG_MS_MAX: u64 = 10_000;
+/// Maximum time until a secondary has a standby with other devices, in milliseconds: it starts QEMU twice.
+const REFIT_MS_MAX: u64 = 10_000;
 /// Time after which others need not wait any longer for file systems to be thawed, in milliseconds: a guest agent that is gone never does that.
 const THAW_MS_MAX: u64 = 1_000;
 
@@ -111,7 +114,9 @@ impl Vms {
     /// # Errors
     /// See [`PlugError`].
     pub async fn plug(&self, vm: VmId, spec: VmSpec, device: Device) -> Result<(), PlugError> {
-        let (generation, guest) = self.running(vm).await.map_err(|why| PlugError::Without(GuestError(why)))?;
+        let without = |why| PlugError::Without(GuestError(why));
+        self.refit(vm, None).await.map_err(without)?;
+        let (generation, guest) = self.running(vm).await.map_err(without)?;
         // A task of its own: whoever waits may be gone, and nothing must be left half plugged.
         let plugging = self.shared.tasks.spawn(async move { guest.plug(generation, &spec, &device).await });
         plugging.await.unwrap_or_else(|error| Err(PlugError::Unknown(GuestError(error.to_string()))))
@@ -125,6 +130,17 @@ impl Vms {
         let (_, guest) = self.running(vm).await?;
         let unplugging = self.shared.tasks.spawn(async move { guest.unplug(&spec, &device).await });
         unplugging.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    }
+
+    /// Waits until a secondary that protects `vm` has a standby with the devices that the log has, `without` one (safety rule 27).
+    ///
+    /// # Errors
+    /// The reason, for people.
+    pub async fn refit(&self, vm: VmId, without: Option<Device>) -> Result<(), String> {
+        let refitted = self.ask(vm, |answer| Mail::Refit { without, answer });
+        let late = |_| Err(format!("that takes more than {} s", REFIT_MS_MAX / 1000));
+        let refitted = tokio::time::timeout(Duration::from_millis(REFIT_MS_MAX), refitted).await.unwrap_or_else(late);
+        refitted.map_err(|why| format!("its second node could not follow: {why}"))
     }
 
     /// Has the guest of `vm` write out and freeze its file systems, if its agent can do that, and halts it for at most `time`. Whoever needs it still

@@ -15,7 +15,7 @@ use pollux_state::{
     id::{Generation, VmId},
     vm::VmSpec,
 };
-use pollux_vm::{Event, Ticket};
+use pollux_vm::{Event, Ticket, message::Refit};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -36,11 +36,11 @@ const GUEST_EVENTS_MAX: usize = 16;
 /// A job for the machine.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// `number`: the number of the machine, which identifies its events. `as_of`: the log entry that requires the
+    /// `number`: the number of the machine, which identifies its events. `devices` names the log entry that requires the
     /// machine. Its answer may arrive before the entry itself, and the VM's specification may have changed up to there.
     Launch {
         number: u64,
-        as_of: u64,
+        devices: Refit,
         order: Box<Order>,
         reports: mpsc::Receiver<GuestEvent>,
     },
@@ -139,9 +139,9 @@ impl Bench {
         match job {
             // An end follows, or the actor is gone.
             Job::Launch { .. } if self.doom.is_cancelled() => {}
-            Job::Launch { number, as_of, mut order, reports } => {
-                if let Some(spec) = self.spec(order.vm, as_of).await {
-                    order.spec = spec;
+            Job::Launch { number, devices: Refit { index, without }, mut order, reports } => {
+                if let Some(spec) = self.spec(order.vm, index).await {
+                    order.spec = without.map(|device| spec.without(&device)).unwrap_or(spec);
                     self.launch(number, *order, reports).await;
                 }
             }

@@ -19,18 +19,19 @@ mod holder;
 mod precedence;
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use rustix::{
     event::{PollFd, PollFlags, poll},
-    fs::{Mode, OFlags},
     time::Timespec,
 };
 
-pub use holder::Holder;
+pub use holder::{Holder, Watcher};
 pub use precedence::Precedence;
 
 /// The controllers that limits need.
@@ -150,6 +151,8 @@ impl Groups {
         make(&group.path)?;
         group.empty()?;
         group.remove_parts();
+        // Its last machine may have been frozen, and its group not removed.
+        group.write("cgroup.freeze", 0)?;
         if self.unlimited.is_none() {
             group.write("memory.max", memory_bytes.saturating_add(MEMORY_BEYOND_GUEST))?;
             group.write("pids.max", u64::from(vcpus.saturating_add(THREADS_BEYOND_VCPUS)))?;
@@ -213,6 +216,23 @@ impl Group {
         }
     }
 
+    /// Stops all its threads for good; they can still be killed. Blocks for at most `most`.
+    ///
+    /// # Errors
+    /// One has not stopped by then, or the kernel refuses.
+    pub fn freeze(&self, most: Duration) -> Result<(), GroupError> {
+        let (events, deadline) = (self.events()?, Instant::now() + most);
+        self.write("cgroup.freeze", 1)?;
+        while !self.says(&events, "frozen 1")? {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(self.failed("freeze", io::ErrorKind::TimedOut.into()));
+            }
+            self.next_event(&events, left)?;
+        }
+        Ok(())
+    }
+
     /// Removes the threaded groups below it, which a killed daemon's throttle left. They are empty.
     fn remove_parts(&self) {
         for part in children(&self.path) {
@@ -224,11 +244,10 @@ impl Group {
 
     /// Kills everything in it and waits until nothing is left.
     fn empty(&self) -> Result<(), GroupError> {
-        let events = rustix::fs::open(self.path.join("cgroup.events"), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| self.failed("watch", errno.into()))?;
+        let events = self.events()?;
         let deadline = Instant::now() + EMPTY_MAX;
         // A process that is still joining is not in the group yet, so the kill is repeated until the group is empty.
-        while self.is_populated()? {
+        while !self.says(&events, "populated 0")? {
             self.write("cgroup.kill", 1)?;
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -238,20 +257,29 @@ impl Group {
                     processes: processes.split_whitespace().collect::<Vec<_>>().join(", "),
                 });
             }
-            // The kernel reports `POLLPRI` when `populated` changes.
-            let wait = Timespec { tv_sec: 1, tv_nsec: 0 };
-            let mut change = [PollFd::new(&events, PollFlags::PRI)];
-            match poll(&mut change, Some(&wait)) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(errno) => return Err(self.failed("watch", errno.into())),
-            }
+            self.next_event(&events, Duration::from_secs(1))?;
         }
         Ok(())
     }
 
-    fn is_populated(&self) -> Result<bool, GroupError> {
-        let events = fs::read_to_string(self.path.join("cgroup.events"));
-        Ok(!events.map_err(|source| self.failed("look into", source))?.lines().any(|line| line == "populated 0"))
+    fn events(&self) -> Result<File, GroupError> {
+        File::open(self.path.join("cgroup.events")).map_err(|source| self.failed("watch", source))
+    }
+
+    /// True if `events` has this line now.
+    fn says(&self, events: &File, line: &str) -> Result<bool, GroupError> {
+        let mut text = [0; 256];
+        let length = events.read_at(&mut text, 0).map_err(|source| self.failed("look into", source))?;
+        Ok(String::from_utf8_lossy(&text[..length]).lines().any(|it| it == line))
+    }
+
+    /// Waits until `events` differs from what was read last, at most for this long.
+    fn next_event(&self, events: &File, most: Duration) -> Result<(), GroupError> {
+        let wait = Timespec::try_from(most).unwrap_or_default();
+        match poll(&mut [PollFd::new(events, PollFlags::PRI)], Some(&wait)) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+            Err(errno) => Err(self.failed("watch", errno.into())),
+        }
     }
 
     pub(crate) fn write(&self, file: &'static str, value: u64) -> Result<(), GroupError> {

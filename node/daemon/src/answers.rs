@@ -17,7 +17,7 @@ use crate::{
     daemon::Daemon,
     plugs,
     question::{Ask, Doing, Question, Troubles, ask},
-    snapshots, storage, views,
+    remnants, snapshots, storage, views,
 };
 
 /// Longest time for a node to confirm that it knows the cluster's current state, in milliseconds.
@@ -75,6 +75,7 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::Grow(vm, volume) => json::<ask::Grow>(&grow_here(daemon, vm, volume).await),
         Question::Plug(vm, device, comes) => json::<ask::Plug>(&plugs::change_here(daemon, vm, device, comes).await),
         Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
+        Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(remnants::here(daemon, vm)).await),
         Question::Inject(order) => json::<ask::Inject>(&chaos::begin_here(daemon, order).await),
         Question::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
         Question::TakeKey(key) => json::<ask::TakeKey>(&ca_key::take_here(daemon, &key)),

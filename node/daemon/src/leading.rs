@@ -9,7 +9,7 @@ use pollux_leader::{Daemon, Health};
 use pollux_raft::Consensus;
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
-    id::NodeId,
+    id::{NodeId, VmId},
     node::Node,
     placement::Scheduler,
     vm::{Vm, VmSpec},
@@ -61,6 +61,10 @@ impl Daemon for Api {
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String> {
         let obstacles = beside::obstacles(self.checker(state, health), vm, on).await;
         obstacles.into_iter().next().map(|first| first.what)
+    }
+
+    async fn remnant(&self, vm: VmId, on: NodeId) -> Option<bool> {
+        forward::ask(&self.0, on, ask::Remnant(vm)).await.flatten()
     }
 
     async fn target_of(

@@ -52,6 +52,7 @@ mod preflight;
 mod problems;
 mod question;
 mod recovery;
+mod remnants;
 mod removal;
 mod run;
 mod service;

@@ -21,6 +21,8 @@ use crate::{
 
 /// Time to learn from the log whether a VM moves, in milliseconds.
 const CURRENT_MS_MAX: u64 = 1_000;
+/// Maximum number of pairs that are tried until the log knows that a device is gone.
+const PAIRS_MAX: u32 = 3;
 
 impl Api {
     /// Gives a VM another device, or takes one from it.
@@ -61,7 +63,7 @@ async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError
     let name = &vm.spec.name;
     let why = match vms.plug(id, vm.spec.clone(), device.clone()).await {
         Ok(()) => return Ok(index),
-        Err(PlugError::Without(why)) => match tell(daemon, id, device, false).await {
+        Err(PlugError::Without(why)) => match take_back(daemon, id, device).await {
             Ok(_) => {
                 let why = format!("VM {name} did not get it: {why}");
                 return Err(ApiError::conflict(why).todo("nothing was changed"));
@@ -110,7 +112,39 @@ async fn let_go(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiErr
         ApiError::conflict(format!("VM {name} still has it: {why}"))
             .todo(format!("try again when the guest is ready, or stop VM {name} first"))
     })?;
-    tell(daemon, id, device, false).await
+    take_back(daemon, id, device).await
+}
+
+/// Tells the log that the guest does not have a device, once its secondary's standby has not either (safety rule 27).
+async fn take_back(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+    let vms = daemon.vms().ok_or_else(starting)?;
+    let mut attempts = 1..PAIRS_MAX;
+    loop {
+        let state = daemon.applied();
+        let vm = state.vms.get(&id).ok_or_else(gone)?;
+        // It names the generation from before: the standby of a later pair has the device.
+        let unplug = command(daemon, vm, device.clone(), false);
+        let told = match vms.refit(id, Some(device.clone())).await {
+            Ok(()) => say(daemon, unplug).await,
+            Err(why) => {
+                Err(ApiError::conflict(format!("the guest of VM {} has let go of it, but {why}", vm.spec.name))
+                    .todo("run the command again"))
+            }
+        };
+        if told.is_ok() || attempts.next().is_none() || !has_other_pair(daemon, vm).await {
+            return told;
+        }
+    }
+}
+
+/// True if the VM has stayed on this node, and its pair has changed, or does so in a moment.
+async fn has_other_pair(daemon: &Daemon, before: &Vm) -> bool {
+    let mut applied = daemon.consensus.watch();
+    let changed =
+        applied.wait_for(|view| view.state.vms.get(&before.id).is_none_or(|vm| vm.generation != before.generation));
+    let changed =
+        tokio::time::timeout(Duration::from_millis(CURRENT_MS_MAX), changed).await.is_ok_and(|seen| seen.is_ok());
+    changed && daemon.applied().vms.get(&before.id).is_some_and(|vm| vm.shown_phase() == before.shown_phase())
 }
 
 /// Waits until the VM does not move any more. Returns whether it did, and the node that runs it.
@@ -134,7 +168,10 @@ fn unplug_there(daemon: &Daemon, owner: NodeId, vm: VmId, device: Device) -> Box
 /// Tells the log what a VM of this node has from here on, or has no more.
 async fn tell(daemon: &Daemon, vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError> {
     let state = daemon.applied();
-    let command = command(daemon, state.vms.get(&vm).ok_or_else(gone)?, device, comes);
+    say(daemon, command(daemon, state.vms.get(&vm).ok_or_else(gone)?, device, comes)).await
+}
+
+async fn say(daemon: &Daemon, command: Command) -> Result<u64, ApiError> {
     let (_, index) = propose(daemon, daemon.minter().mint(), command).await?;
     caught_up(daemon, index).await;
     Ok(index)

@@ -28,8 +28,9 @@ const SAMPLE_MS_MAX: u64 = 12_000;
 const ADD_POOL_MS_MAX: u64 = 30_000;
 /// Time for a snapshot, in milliseconds: it freezes the guest's file systems, and other nodes copy their replicas.
 const SNAPSHOT_MS_MAX: u64 = 9_000;
-/// Time for a device to come or go, in milliseconds: the guest has to let go of it, and its last writes to be on stable storage.
-const PLUG_MS_MAX: u64 = 13_000;
+/// Time for a device to come or go, in milliseconds: the guest has to let go of it, its last writes to be on stable storage, and its
+/// second node to follow.
+const PLUG_MS_MAX: u64 = 25_000;
 
 /// Time for a node to begin a fault of its own, in milliseconds: the log has to agree.
 const INJECT_MS_MAX: u64 = 9_000;
@@ -125,6 +126,8 @@ questions! {
     Grow(vm: VmId, volume: VolumeId) -> Result<(), String>, SNAPSHOT_MS_MAX, Again;
     /// Give this VM, which you run, another device; or, if `false`, take it away. Answered with the place in the log from which on it is so.
     Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    /// Have you a remnant of this VM's guest? If so: does the node that runs it answer you?
+    Remnant(vm: VmId) -> Option<bool>, ANSWER_MS_MAX, Again;
     /// Break on purpose, if the log lets you. Answered right before that.
     Inject(order: FaultOrder) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
     /// Could this fault take hold on you? Nothing is done.

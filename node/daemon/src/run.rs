@@ -31,7 +31,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     address, beginning, chaos,
     ending::{self, Told},
-    facts, measure, removal,
+    facts, measure, remnants, removal,
     service::Reception,
     storage,
 };
@@ -177,7 +177,7 @@ impl Run {
         }
         self.guests_off.cancel();
         // Meanwhile the API can still report on them.
-        close(daemon).await;
+        close(daemon, told.next_follows.is_cancelled()).await;
         if matches!(lived, Err(RunError::Removed { .. })) {
             removal::leave(daemon).await;
         }
@@ -219,8 +219,8 @@ impl Run {
             }
         };
         let clearing = Box::pin(storage::note::clear(&self.daemon, left));
-        self.told.once.run_until_cancelled(futures::future::join(settling, clearing)).await;
-        self.told.once.cancelled().await;
+        let sweeping = remnants::sweep(&self.daemon);
+        self.told.once.run_until_cancelled(futures::future::join3(settling, clearing, sweeping)).await;
         Ok(())
     }
 
@@ -326,11 +326,14 @@ impl Run {
 }
 
 /// Ends the node's VMs, then the volumes that they use.
-async fn close(daemon: &Daemon) {
+async fn close(daemon: &Daemon, next_follows: bool) {
     if let Some(vms) = daemon.vms()
         && tokio::time::timeout(Duration::from_millis(VMS_END_MS_MAX), vms.shutdown()).await.is_err()
     {
         tracing::error!("the VMs did not end in time; they end with this process");
+    }
+    if !next_follows {
+        daemon.host.end_remnants().await;
     }
     daemon.host.close();
     if let Some(volumes) = daemon.volumes()

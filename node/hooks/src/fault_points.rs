@@ -39,7 +39,7 @@ pub enum Place {
     EpochMerged,
     /// Owner: the guest stands for a new pair, all nodes of which have it, and the log has not been asked yet.
     Standing,
-    /// Former owner: it is the secondary now, and has no standby yet.
+    /// Secondary: its machine is about to be replaced by a standby, for it was the owner, or the guest gets other devices.
     StepDown,
     /// A whole epoch has been sent.
     EpochSent,
@@ -61,6 +61,10 @@ pub enum Place {
     Announce,
     /// Owner: skips the middle page of an epoch, once: see [`once`].
     SkipPage,
+    /// Owner: forgets which pages it has written since the secondary had its remnant, once: see [`once`].
+    ForgetTrace,
+    /// Owner in lockstep: the secondary's standby has the devices that the guest is to have, and nothing else has been done.
+    Refitted,
     /// The guest is paused for the next daemon, and nothing has been prepared for it.
     Leave,
     /// Everything is prepared for the next daemon, and this one has not been told.
@@ -124,6 +128,8 @@ mod held {
                 Self::Resume => "resume",
                 Self::Announce => "announce",
                 Self::SkipPage => "skip-page",
+                Self::ForgetTrace => "forget-trace",
+                Self::Refitted => "refitted",
                 Self::Leave => "leave",
                 Self::Left => "left",
                 Self::TakeUp => "take-up",

@@ -14,6 +14,7 @@
 //! [`Daemon`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
 
 pub mod draining;
+mod formers;
 mod pairing;
 pub mod restarting;
 mod silence;
@@ -24,7 +25,7 @@ use async_trait::async_trait;
 use pollux_raft::{Consensus, NodeHealth};
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
-    id::NodeId,
+    id::{NodeId, VmId},
     node::Node,
     placement::Scheduler,
     vm::{Vm, VmSpec},
@@ -62,6 +63,11 @@ pub trait Daemon: Send + Sync {
 
     /// The reason why a node cannot hold the copy of a VM in lockstep now. `None`: it can.
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String>;
+
+    /// `None`: a node has no remnant of the guest, or does not say. Otherwise true if it reaches the VM's owner.
+    async fn remnant(&self, _vm: VmId, _on: NodeId) -> Option<bool> {
+        None
+    }
 
     /// The node to which a VM would move from this one, or the obstacle.
     async fn target_of(

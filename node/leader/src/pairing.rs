@@ -2,7 +2,7 @@
 //! a secondary that has to go, or is not the one that a user prefers.
 //!
 //! The leader proposes one entry; the two nodes see it in the log and form the pair. After a pair has failed, the leader
-//! tries again later, and with another node if there is a choice.
+//! tries again later, and with another node if there is a choice. A [node with a remnant](crate::formers) of the guest comes first, and at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,17 +11,27 @@ use std::{
 
 use pollux_raft::Verdict;
 use pollux_state::{
-    ClusterState, Replace, UnixMs, VmCommand,
+    ClusterState, Outcome, Replace, UnixMs, VmCommand,
     id::{NodeId, OpId, VmId},
+    node::Node,
     placement,
     vm::{Desired, Part, Phase, Protection, Vm},
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::Daemon;
+use crate::{
+    Daemon, Health,
+    formers::{Former, Formers},
+};
 
 /// Interval between checks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The same while a node with a remnant is about to be fit for its place.
+const LOOK_SOON: Duration = Duration::from_millis(100);
+/// Number of pairs in a row with such a node that may fail before it counts as any other.
+const HURRIED_MAX: u32 = 3;
+/// Memory from which a first copy is given up for a node with a remnant, in MiB. A smaller one ends as soon.
+const WORTH_A_CHANGE_MIB: u64 = 1_024;
 /// Time limit for the leader to report the health of the nodes, or to accept a proposal, in milliseconds.
 const ANSWER_MS_MAX: u64 = 2_000;
 /// Pause after a pair has failed, doubled after each further failure, in milliseconds.
@@ -47,6 +57,8 @@ struct Attempts {
     not_before: Option<Instant>,
     /// The secondary of the last pair that ended.
     avoid: Option<NodeId>,
+    /// Number of times that a node was chosen for its remnant since the last steady pair.
+    hurried: u32,
     /// The last time at which a user asked for protection.
     asked: UnixMs,
 }
@@ -85,6 +97,7 @@ impl Attempts {
         }
         if let Some((_, node, since)) = self.pair.take() {
             let steady = now - since >= Duration::from_millis(STEADY_MS);
+            self.hurried = if steady { 0 } else { self.hurried };
             self.failed(node, if steady { 0 } else { self.failures + 1 }, now);
         }
     }
@@ -101,24 +114,34 @@ pub(crate) async fn run(daemon: &dyn Daemon) {
     let mut looks = tokio::time::interval(LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut attempts = BTreeMap::<VmId, Attempts>::new();
+    let mut formers = Formers::default();
     loop {
         looks.tick().await;
-        let me = daemon.node();
+        let (me, state) = (daemon.node(), daemon.consensus().watch().borrow().state.clone());
+        formers.see(&state, Instant::now());
         if *daemon.consensus().leader().borrow() != Some(me) {
             attempts.clear();
             continue;
         }
-        let state = daemon.consensus().watch().borrow().state.clone();
+        let returned = formers.ask(daemon, &state).await;
         let now = Instant::now();
         attempts.retain(|vm, _| state.vms.contains_key(vm));
         for vm in state.vms.values().filter(|vm| vm.protection == Protection::Lockstep) {
             let tried = attempts.entry(vm.id).or_default();
             tried.see(vm, now);
+            let former = returned.get(&vm.id).copied();
+            if let Some(former) = former.filter(|_| tried.hurried < HURRIED_MAX) {
+                looks.reset_after(LOOK_SOON);
+                if let Some(has_begun) = hurry(daemon, &state, vm, former).await {
+                    tried.hurried += u32::from(has_begun);
+                    continue;
+                }
+            }
             let due = tried.not_before.is_none_or(|at| now >= at);
             let replace = wants_successor(&state, vm);
             if !due
                 || !(wants_pair(&state, vm) || replace.is_some())
-                || pair(daemon, &state, vm, tried.avoid, replace).await
+                || pair(daemon, &state, vm, (tried.avoid, former), replace).await
             {
                 continue;
             }
@@ -149,10 +172,37 @@ async fn dismiss(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, waited: Dur
     if may_come && waited < Duration::from_millis(IRREPLACEABLE_MS) {
         return;
     }
-    let proposal = daemon.proposal(VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }.into());
-    if let Err(error) = daemon.consensus().propose(proposal, Duration::from_millis(ANSWER_MS_MAX)).await {
-        tracing::debug!(vm = vm.spec.name, %error, "its second node stays for now");
+    propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
+}
+
+/// Has a node with a remnant become the secondary, and tells whether the log has agreed. `None`: it cannot be that now.
+async fn hurry(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, former: Former) -> Option<bool> {
+    let is_wanted =
+        vm.terms.second_node.is_none_or(|wish| wish == former.node || Some(wish) == vm.phase.owner().map(|it| it.node));
+    let changes = vm.pair.is_some() && vm.spec.memory_mib >= WORTH_A_CHANGE_MIB;
+    if !(former.reaches_owner && is_wanted && (wants_pair(state, vm) || changes)) {
+        return None;
     }
+    let (candidates, health) = candidates(daemon, state, vm).await?;
+    let node = candidates.into_iter().find(|node| node.id == former.node)?;
+    if daemon.against_copy(state, vm, node, &health).await.is_some() {
+        return None;
+    }
+    let (id, expect) = (vm.id, vm.generation);
+    if changes && !propose(daemon, vm, VmCommand::DismissSecondary { vm: id, expect }).await {
+        return Some(false);
+    }
+    Some(propose(daemon, vm, VmCommand::BeginPair { vm: id, expect, to: node.id }).await)
+}
+
+/// The nodes that could be the secondary as far as the log knows, the best first. `None`: their health is unknown.
+async fn candidates<'a>(daemon: &dyn Daemon, state: &'a ClusterState, vm: &'a Vm) -> Option<(Vec<&'a Node>, Health)> {
+    let health = daemon.consensus().liveness(Duration::from_millis(ANSWER_MS_MAX)).await.ok()?;
+    let well: BTreeSet<NodeId> = health.iter().filter(|it| it.verdict == Verdict::Alive).map(|it| it.node).collect();
+    let mut candidates = placement::beside(state, vm);
+    candidates.retain(|node| well.contains(&node.id) && state.lacks_in_sync_on(&vm.spec, node.id).is_none());
+    candidates.retain(|node| !state.loses_replica_on(vm, node.id));
+    Some((candidates, Some(health.into_iter().map(|health| (health.node, health)).collect())))
 }
 
 /// Proposes a secondary, or one to `replace` the current one. `false`: no node can be one.
@@ -160,16 +210,12 @@ async fn pair(
     daemon: &dyn Daemon,
     state: &ClusterState,
     vm: &Vm,
-    avoid: Option<NodeId>,
+    (avoid, former): (Option<NodeId>, Option<Former>),
     replace: Option<Replace>,
 ) -> bool {
-    let deadline = Duration::from_millis(ANSWER_MS_MAX);
-    let Ok(health) = daemon.consensus().liveness(deadline).await else { return true };
-    let well: BTreeSet<NodeId> = health.iter().filter(|it| it.verdict == Verdict::Alive).map(|it| it.node).collect();
-    let health = Some(health.into_iter().map(|health| (health.node, health)).collect());
-    let mut candidates = placement::beside(state, vm);
-    candidates.retain(|node| well.contains(&node.id) && state.lacks_in_sync_on(&vm.spec, node.id).is_none());
-    candidates.retain(|node| !state.loses_replica_on(vm, node.id));
+    let Some((mut candidates, health)) = candidates(daemon, state, vm).await else { return true };
+    // The owner would try to reach it for a long time.
+    candidates.retain(|node| former != Some(Former { node: node.id, reaches_owner: false }));
     if let Some(Replace::Prefers(wish)) = replace {
         candidates.retain(|node| node.id == wish);
     }
@@ -180,11 +226,17 @@ async fn pair(
             tracing::info!(vm = vm.spec.name, node = node.name, why, "the node cannot be the VM's second node");
             continue;
         }
-        let command = VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id }.into();
-        if let Err(error) = daemon.consensus().propose(daemon.proposal(command), deadline).await {
-            tracing::debug!(vm = vm.spec.name, %error, "no second node yet");
-        }
+        propose(daemon, vm, VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id }).await;
         return true;
     }
     false
+}
+
+/// `false`: the log has refused, or not decided in time. The next look tells.
+async fn propose(daemon: &dyn Daemon, vm: &Vm, command: VmCommand) -> bool {
+    let proposal = daemon.proposal(command.into());
+    let proposed = daemon.consensus().propose(proposal, Duration::from_millis(ANSWER_MS_MAX)).await;
+    let proposed =
+        proposed.inspect_err(|error| tracing::debug!(vm = vm.spec.name, %error, "its pair stays as it is for now"));
+    proposed.is_ok_and(|applied| !matches!(applied.outcome, Outcome::Refused(_)))
 }

@@ -99,6 +99,31 @@ impl PageSet {
         self.words.fill(0);
     }
 
+    /// The runs of consecutive pages in it, rising.
+    pub fn runs(&self) -> impl Iterator<Item = Range<u64>> + '_ {
+        let mut pages = self.iter().peekable();
+        std::iter::from_fn(move || {
+            let first = pages.next()?;
+            let mut end = first + 1;
+            while pages.next_if_eq(&end).is_some() {
+                end += 1;
+            }
+            Some(first..end)
+        })
+    }
+
+    /// Adds runs that come from elsewhere. `false`: one is not below the bound, and the rest was not added.
+    #[must_use]
+    pub fn insert_runs(&mut self, runs: impl IntoIterator<Item = Range<u64>>) -> bool {
+        runs.into_iter().all(|run| {
+            let fits = run.start <= run.end && run.end <= self.pages;
+            if fits {
+                self.insert_range(run);
+            }
+            fits
+        })
+    }
+
     /// The pages in it, rising.
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
         self.words.iter().zip(0u64..).flat_map(|(word, at)| {

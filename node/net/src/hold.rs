@@ -34,10 +34,10 @@ impl Hold {
         Self { epoch: 1, ..Self::default() }
     }
 
-    /// Begins again for another secondary, which has nothing: waiting frames belong to its first epoch.
-    pub fn begin_anew(&mut self) {
-        self.epoch = 1;
-        self.frames.iter_mut().for_each(|frame| frame.epoch = 1);
+    /// Begins again with `epoch`, for a secondary that has nothing of this card: waiting frames belong to that.
+    pub fn begin_anew(&mut self, epoch: u64) {
+        self.epoch = epoch;
+        self.frames.iter_mut().for_each(|frame| frame.epoch = epoch);
     }
 
     /// `false`: there is no room for it.
@@ -87,6 +87,17 @@ mod tests {
         assert_eq!(first, [b"one", b"two"]);
         assert_eq!(hold.next_of(1), None, "the next epoch is not acknowledged");
         assert_eq!((hold.next_of(u64::MAX).map(|(frame, _)| frame), hold.bytes()), (Some(b"three".to_vec()), 0));
+    }
+
+    #[test]
+    fn a_card_that_comes_in_a_later_epoch_waits_for_that() {
+        // The control counts from the first, as the cards that were there do.
+        for (begins, waits) in [(40, true), (1, false)] {
+            let mut hold = Hold::new();
+            hold.begin_anew(begins);
+            assert!(hold.push(b"one"));
+            assert_eq!(hold.next_of(39).is_none(), waits);
+        }
     }
 
     #[test]

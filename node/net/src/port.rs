@@ -113,7 +113,7 @@ enum Command {
     Drain(oneshot::Sender<Drained>),
     Announce(MacAddr, oneshot::Sender<Result<(), Refusal>>),
     Advance(Generation, oneshot::Sender<Result<(), OpenRefused>>),
-    Hold(u64, oneshot::Sender<()>),
+    Hold(u64, u64, oneshot::Sender<()>),
     Seal(oneshot::Sender<u64>),
     Release(u64, oneshot::Sender<Option<Duration>>),
     LetGo(u64, oneshot::Sender<()>),
@@ -243,8 +243,8 @@ impl Port {
                 let advanced = self.pump.advance(generation);
                 self.answer(answer, advanced);
             }
-            Command::Hold(number, answer) => {
-                self.pump.hold(number);
+            Command::Hold(number, epoch, answer) => {
+                self.pump.hold(number, epoch);
                 self.answer(answer, ());
             }
             Command::Seal(answer) => {
@@ -398,12 +398,12 @@ impl PortHandle {
         Ok(advanced?)
     }
 
-    /// Holds what the guest sends from here on, by epochs, for the `number`th second node.
+    /// Holds what the guest sends from here on, by epochs, for the `number`th second node; `epoch` is the current one.
     ///
     /// # Errors
     /// The port has ended.
-    pub async fn hold(&self, number: u64) -> Result<(), PortEnd> {
-        self.ask(|answer| Command::Hold(number, answer)).await
+    pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), PortEnd> {
+        self.ask(|answer| Command::Hold(number, epoch, answer)).await
     }
 
     /// Ends an epoch, while QEMU is stopped: everything it has sent belongs to it. Its number, from 1.

@@ -106,13 +106,10 @@ impl Pump {
         Ok(())
     }
 
-    /// Output of the guest waits from here on, for the `number`th second node.
-    pub(crate) fn hold(&mut self, number: u64) {
+    /// Output of the guest waits from here on, for the `number`th second node, as part of this `epoch`.
+    pub(crate) fn hold(&mut self, number: u64, epoch: u64) {
         self.held_for = number;
-        match &mut self.hold {
-            Some(hold) => hold.begin_anew(),
-            None => self.hold = Some(Hold::new()),
-        }
+        self.hold.get_or_insert_with(Hold::new).begin_anew(epoch);
     }
 
     /// Ends an epoch of a guest that stands still, with everything it has sent. 0: nothing is held.

@@ -57,7 +57,7 @@ fn what_a_guest_in_lockstep_says_waits_for_its_epoch() {
         let world = World::join();
         let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.hold(2).await.unwrap();
+        guest.port.hold(2, 1).await.unwrap();
         let mut held = guest.port.held();
 
         guest.says(1);
@@ -195,7 +195,7 @@ fn a_large_part_of_a_stream_is_cut_into_segments_only_where_it_has_to_be() {
         for port in [&guest.port, &other.port] {
             port.open_gate(G1).await.unwrap();
         }
-        guest.port.hold(1).await.unwrap();
+        guest.port.hold(1, 1).await.unwrap();
 
         for tag in [&[][..], &TAG] {
             let stream = stream(WORLD, GUEST, tag, 65_000);
@@ -263,7 +263,7 @@ fn an_announcement_in_lockstep_waits_for_its_epoch() {
         let _world = World::join();
         let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.hold(1).await.unwrap();
+        guest.port.hold(1, 1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
         until("all three frames wait", || *guest.port.held().borrow() == 3 * HELD).await;

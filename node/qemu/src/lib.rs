@@ -49,6 +49,7 @@ pub use inject::TrackingRefused;
 pub use launch::{Accelerator, FirmwareFd, Identity, Launch, Role, TrackingWish};
 pub use machine::{Machine, MachineEvent, ProcessorsError, SlowDownError, StartError, Status};
 pub use outline::{Outline, OutlineError};
+pub use plug::Plugged;
 pub use processor::Processor;
 pub use processors::Processors;
 pub use qmp::{Event, Pending, Qmp, QmpError};

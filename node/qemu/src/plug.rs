@@ -16,6 +16,24 @@ const LOOK: Duration = Duration::from_millis(500);
 /// Pause before QEMU is asked again for what it refused.
 const AGAIN: Duration = Duration::from_millis(20);
 
+/// A device of a machine, by its place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Plugged {
+    /// A disk.
+    Disk(usize),
+    /// A network card.
+    Nic(usize),
+}
+
+impl Plugged {
+    fn id(self) -> String {
+        match self {
+            Self::Disk(at) => devices::disk_id(at),
+            Self::Nic(at) => devices::nic_id(at),
+        }
+    }
+}
+
 impl Machine {
     /// Plugs in a disk. The guest may use it before this returns.
     ///
@@ -73,52 +91,27 @@ impl Machine {
         plugged
     }
 
-    /// Asks the guest to let go of the disk at this place. `false`: it has not within `most`, and still has it; it may
-    /// yet do so.
+    /// Asks the guest to let go of a device, unless it has ejected that.
     ///
     /// # Errors
     /// See [`QmpError`].
-    pub async fn unplug_disk(&self, at: usize, most: Duration) -> Result<bool, QmpError> {
-        let gone = self.unplug(&devices::disk_id(at), most).await?;
-        if !gone {
-            return Ok(false);
-        }
-        let until = Instant::now() + LOOK;
-        loop {
-            match self.drop_drives(at).await {
-                // The device lets go of it a moment after it has left the machine.
-                Err(QmpError::Rejected { .. }) if Instant::now() < until => sleep(AGAIN).await,
-                dropped => return dropped.map(|()| true),
-            }
+    pub async fn ask_to_let_go(&self, device: Plugged) -> Result<(), QmpError> {
+        match self.add("device_del", json!({ "id": device.id() })).await {
+            // It is gone, or the guest has been asked before, and has not answered yet.
+            Ok(()) | Err(QmpError::Rejected { .. }) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
-    /// The same for a network card.
+    /// Waits for that. `false`: it has not within `most`, and still has the device; it may yet do so.
     ///
     /// # Errors
     /// See [`QmpError`].
-    pub async fn unplug_nic(&self, at: usize, most: Duration) -> Result<bool, QmpError> {
-        let gone = self.unplug(&devices::nic_id(at), most).await?;
-        if gone {
-            self.drop_netdev(at).await;
-        }
-        Ok(gone)
-    }
-
-    async fn unplug(&self, id: &str, most: Duration) -> Result<bool, QmpError> {
+    pub async fn has_let_go(&self, device: Plugged, most: Duration) -> Result<bool, QmpError> {
         let until = Instant::now() + most;
-        if !self.has(id).await? {
-            // The guest has ejected it.
-            return Ok(true);
-        }
-        match self.add("device_del", json!({ "id": id })).await {
-            // The guest has been asked before, and has not answered yet.
-            Ok(()) | Err(QmpError::Rejected { .. }) => {}
-            Err(error) => return Err(error),
-        }
         loop {
             let deleted = self.deleted.notified();
-            if !self.has(id).await? {
+            if !self.has(&device.id()).await? {
                 return Ok(true);
             }
             if Instant::now() >= until {
@@ -126,6 +119,21 @@ impl Machine {
             }
             // Either way the next look tells.
             let _ = timeout_at(until.min(Instant::now() + LOOK), deleted).await;
+        }
+    }
+
+    /// Ends the connection of a disk that the guest has let go of.
+    ///
+    /// # Errors
+    /// See [`QmpError`].
+    pub async fn drop_disk(&self, at: usize) -> Result<(), QmpError> {
+        let until = Instant::now() + LOOK;
+        loop {
+            match self.drop_drives(at).await {
+                // The device lets go of it a moment after it has left the machine.
+                Err(QmpError::Rejected { .. }) if Instant::now() < until => sleep(AGAIN).await,
+                dropped => return dropped,
+            }
         }
     }
 
@@ -146,7 +154,7 @@ impl Machine {
     }
 
     /// Removes the backend of a network card that is gone, if there is one.
-    async fn drop_netdev(&self, at: usize) {
+    pub async fn drop_netdev(&self, at: usize) {
         // The only reason to refuse is that there is none.
         let _ = self.add("netdev_del", json!({ "id": format!("net{at}") })).await;
     }

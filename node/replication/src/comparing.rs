@@ -5,13 +5,15 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use pollux_state::id::OpId;
 use pollux_vm::message::Slice;
 use pollux_wire::limits::PAGE_BYTES;
+use twox_hash::XxHash3_64;
 
 use super::Memory;
 
 /// Pages compared with one epoch: 4 MiB, read in about a millisecond.
-const SLICE_PAGES: u64 = 1024;
+pub(crate) const SLICE_PAGES: u64 = 1024;
 
 /// Progress of a comparison.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,7 +70,7 @@ impl Comparing {
         state.asked = true;
         let Compared { pages: first, of, .. } = state.compared;
         drop(state);
-        Some(Slice { first, sums: sums(memory, first, SLICE_PAGES.min(of - first)) })
+        Some(Slice { first, sums: sums(memory, first, SLICE_PAGES.min(of - first), crc32fast::hash) })
     }
 
     /// Records the result for a slice.
@@ -85,9 +87,9 @@ impl Comparing {
 }
 
 /// Does not read holes, because that would fill them.
-fn sums(memory: &dyn Memory, first: u64, pages: u64) -> Vec<u32> {
+pub(crate) fn sums<T: Copy>(memory: &dyn Memory, first: u64, pages: u64, of: impl Fn(&[u8]) -> T) -> Vec<T> {
     let mut page = [0; PAGE_BYTES];
-    let zero = crc32fast::hash(&page);
+    let zero = of(&page);
     let mut data = memory.next_data(first);
     let sum = |number| {
         if number < data {
@@ -95,20 +97,35 @@ fn sums(memory: &dyn Memory, first: u64, pages: u64) -> Vec<u32> {
         }
         memory.read(number, &mut page);
         data = memory.next_data(number + 1);
-        crc32fast::hash(&page)
+        of(&page)
     };
     (first..first + pages).map(sum).collect()
 }
 
+/// The digest of a page in `pair`. Where it alone decides that a page is not sent, 32 bits are too few; and no guest knows the seed.
+pub(crate) fn digest(pair: OpId) -> impl Fn(&[u8]) -> u64 {
+    let seed = XxHash3_64::oneshot(&pair.0);
+    move |page| XxHash3_64::oneshot_with_seed(seed, page)
+}
+
+/// The pages from `first` on whose sums in `memory` are not `theirs`.
+pub(crate) fn others<T: Copy + Eq>(
+    memory: &dyn Memory,
+    first: u64,
+    theirs: &[T],
+    of: impl Fn(&[u8]) -> T,
+) -> Result<Vec<u64>, String> {
+    let pages = theirs.len() as u64;
+    if first.checked_add(pages).is_none_or(|end| end > memory.pages()) {
+        return Err(format!("{pages} pages from {first} on are not in the guest"));
+    }
+    let pairs = (first..).zip(theirs.iter().zip(sums(memory, first, pages, of)));
+    Ok(pairs.filter(|(_, (theirs, ours))| *theirs != ours).map(|(page, _)| page).collect())
+}
+
 /// The pages of the slice that differ in `memory`.
 pub(crate) fn differing(slice: &Slice, memory: &dyn Memory) -> Result<Vec<u64>, String> {
-    let pages = slice.sums.len() as u64;
-    if slice.first.checked_add(pages).is_none_or(|end| end > memory.pages()) {
-        return Err(format!("{pages} pages from {} on are not in the guest", slice.first));
-    }
-    let ours = sums(memory, slice.first, pages);
-    let pairs = (slice.first..).zip(slice.sums.iter().zip(ours));
-    Ok(pairs.filter(|(_, (theirs, ours))| *theirs != ours).map(|(page, _)| page).collect())
+    others(memory, slice.first, &slice.sums, crc32fast::hash)
 }
 
 #[cfg(test)]

@@ -5,9 +5,14 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::{GuestMemory, PageSet};
+use pollux_state::id::OpId;
 use pollux_wire::{fault::in_words, id::NodeId, limits::PAGE_BYTES};
 
-use super::{Compared, cost::Took, readers::Reader};
+use super::{
+    Compared,
+    cost::Took,
+    readers::{Reader, Traces},
+};
 
 /// An operation on a guest or a machine failed, for this reason.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -37,6 +42,13 @@ pub enum Heir {
     Secondary,
 }
 
+/// The memory with which a standby began, if that was left of an earlier machine of its VM on this node (safety rule 26).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Remnant {
+    /// The pair in which it was last, and the pages that were written on this node since the last epoch of that. `None`: unknown.
+    pub of: Option<(OpId, PageSet)>,
+}
+
 /// The state of one guest, as far as a secondary or a target needs it.
 #[async_trait]
 pub trait GuestState: Send + Sync + 'static {
@@ -52,6 +64,22 @@ pub trait GuestState: Send + Sync + 'static {
     /// Write-protects the pages again, then adds those written since the reader's last scan (or since it began) to
     /// `dirty`.
     async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError>;
+
+    /// The traces of its last pairs.
+    fn traces(&self) -> Traces {
+        Traces::default()
+    }
+
+    /// For an owner: the epochs of `pair` begin, by this reader. That stays as its trace.
+    fn begins_epochs(&self, _pair: OpId, _reader: &Reader) {}
+
+    /// For a copy: the memory with which it began, unless that was empty.
+    fn remnant(&self) -> Option<Remnant> {
+        None
+    }
+
+    /// For a copy: its memory has every epoch of this pair that it has acknowledged, and will until the next call. `None`: of no pair.
+    fn vouch(&self, _pair: Option<OpId>) {}
 
     /// The device state of a paused guest, without its memory.
     async fn save(&self) -> Result<Bytes, GuestError>;
@@ -147,6 +175,11 @@ pub trait GuestState: Send + Sync + 'static {
     /// The reason why it would not load, for people.
     fn check_state(&self, _state: &[u8]) -> Result<(), GuestError> {
         Ok(())
+    }
+
+    /// True if these bytes are a whole device state, of whatever machine.
+    fn is_state(&self, _state: &[u8]) -> bool {
+        true
     }
 
     /// Tells the kernel that this epoch is about to be sent; see [`GuestState::release`].

@@ -107,6 +107,8 @@ async fn with_state(
         | ToTarget::BeginEpochs
         | ToTarget::Alive
         | ToTarget::Regrouped
+        | ToTarget::Digests { .. }
+        | ToTarget::Refit(_)
         | ToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
     };
     let alone = states.clone().acquire_owned().await.map_err(|error| error.to_string())?;

@@ -42,7 +42,7 @@ use tracing::Instrument;
 pub use budget::Budget;
 pub use comparing::Compared;
 pub use cost::{Cost, Costs, Took};
-pub use guest::{ConsoleLog, GuestError, GuestState, Heir, Memory};
+pub use guest::{ConsoleLog, GuestError, GuestState, Heir, Memory, Remnant};
 pub use primary::{Base, Primary, Stand, Successor};
 pub use sink::{Kept, STREAMS_MAX, Sink, refuse};
 pub use source::{STREAMS, Source};

@@ -8,7 +8,7 @@
 //! If a driver in the guest was setting up a device at that halt, its device state does not travel: the epoch is merged into the next one
 //! (safety rule 24).
 //!
-//! A pair that follows another needs no first copy ([`regroup`]).
+//! A pair that follows another needs no first copy ([`regroup`]), and a node that has a remnant of the guest only a part of one ([`resync`]).
 //!
 //! A single task does all of this. It starts and ends with one pair, and reports its end to the VM's core. A halted
 //! guest is always resumed, even if the session ends in between: whether its output may leave is up to the gate.
@@ -17,7 +17,9 @@ mod aside;
 mod brake;
 mod copy;
 mod epoch;
+mod refit;
 mod regroup;
+mod resync;
 mod successor;
 
 use std::{
@@ -141,6 +143,11 @@ struct Session {
     /// All pages that were sent, and those of the round in progress.
     tally: Mutex<Rounds>,
     regrouping: Regrouping,
+    remnant: resync::Told,
+    /// Locked while the secondary gets another standby, or the guest stands for a new pair.
+    changing: tokio::sync::Mutex<()>,
+    /// Changes when the secondary has that standby.
+    refitted: watch::Sender<()>,
 }
 
 /// The pages of a first copy, for people.
@@ -211,8 +218,7 @@ impl Primary {
 
     /// Compares the whole copy with the guest; [`GuestState::compared`] gets the progress.
     pub fn compare(&self) {
-        let session = &self.session;
-        session.guest.compared(session.comparing.begin(session.greeting.pages));
+        self.session.compare();
     }
 
     /// Asks the secondary to take over the guest. If it does not, the guest continues here.
@@ -262,6 +268,7 @@ impl Session {
         events: mpsc::Sender<Event>,
     ) -> Self {
         let cancel = CancellationToken::new();
+        let greeting = Greeting { traces: Some(guest.traces().iter().map(|(pair, _)| pair).collect()), ..greeting };
         Self {
             services,
             // Taken before anybody can release output for it.
@@ -289,7 +296,25 @@ impl Session {
             budget: Budget::new(None),
             tally: Mutex::default(),
             regrouping: Regrouping::default(),
+            remnant: watch::Sender::new(None),
+            changing: tokio::sync::Mutex::default(),
+            refitted: watch::Sender::new(()),
         }
+    }
+
+    fn compare(&self) {
+        self.guest.compared(self.comparing.begin(self.greeting.pages));
+    }
+
+    /// True if the secondary has shown that it can load the guest with the devices that it has now.
+    fn is_tried(&self) -> bool {
+        matches!(*self.tried.borrow(), Some(None))
+    }
+
+    /// Waits until it has.
+    async fn has_been_tried(&self) {
+        // The sender lives as long as this.
+        let _ = self.tried.subscribe().wait_for(|tried| matches!(tried, Some(None))).await;
     }
 
     /// Sends a last message, and ends.
@@ -352,8 +377,12 @@ impl Session {
     /// Makes the first copy, and holds the guest's output from then on.
     async fn begin(self: &Arc<Self>) -> Result<Copied, String> {
         let copied = self.unless_lost(self.copy()).await?;
-        tracing::trace!(pair = %self.greeting.op, "its output waits from here on");
+        tracing::info!(pair = %self.greeting.op, pages = self.copied_pages(), "its first copy was sent, and its output waits");
         self.guest.hold_output(self.number, self.to.node, 0).await.map_err(|error| error.to_string())?;
+        self.guest.begins_epochs(self.greeting.op, &copied.reader);
+        if copied.is_unproven {
+            self.compare();
+        }
         fault_points::at(Place::BeginEpochs).await;
         self.say(&ToTarget::BeginEpochs).await?;
         self.keep_alive();
@@ -389,7 +418,7 @@ impl Session {
             };
             let stand = self.unless_lost(due).await?;
             self.guest.before_halt().await;
-            if let Some(stand) = stand {
+            if let Some((stand, _alone)) = stand {
                 self.last_epoch(stand, epoch, &reader, &mut dirty, &mut there).await?;
                 // That halt says nothing of the next ones.
                 (then, run.since, run.worked) = (Instant::now(), Instant::now(), self.guest.worked());
@@ -546,6 +575,12 @@ impl Session {
                 Ok(Some(ToSource::Landed { frames })) => drop(self.landed.send_replace(frames)),
                 Ok(Some(ToSource::Acknowledged { epoch })) => drop(self.acknowledged.send_replace(epoch)),
                 Ok(Some(ToSource::Tried { refused })) => drop(self.tried.send_replace(Some(refused))),
+                Ok(Some(ToSource::Trying)) => drop(self.tried.send_replace(None)),
+                Ok(Some(ToSource::Refitted)) => self.refitted.send_replace(()),
+                Ok(Some(ToSource::Remnant { of, written })) => {
+                    self.hears_of_remnant(of, written).map_err(Event::SessionLost)?;
+                }
+                Ok(Some(ToSource::Differ { pages })) => self.hears_of_digests(pages),
                 Ok(Some(ToSource::HasLast)) => self.regrouping.has_last(),
                 Ok(Some(ToSource::Compared { pages, differ })) => self.heard_of(pages, differ),
                 Ok(Some(ToSource::Refused { reason })) => {

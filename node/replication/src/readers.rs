@@ -2,24 +2,48 @@
 //!
 //! A scan clears the kernel's marks, so whoever scans adds what it found to the set of every other reader. The epochs of lockstep, a copy to
 //! another node and a forecast can then run beside each other.
+//!
+//! The reader of a pair outlives that as its [trace](Traces): it knows the pages that the other node may lack, should that return with its
+//! remnant (safety rule 26).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pollux_memory::PageSet;
+use pollux_state::id::OpId;
 
-/// Pages that others have found since this reader's last scan; `None`: there are none.
-type Unseen = Mutex<Option<PageSet>>;
+/// Number of pairs whose traces are kept: the last one that had a whole copy, and the attempts since.
+const TRACES_MAX: usize = 3;
+
+/// The pages of one reader; `None`: there are none.
+#[derive(Debug, Default)]
+struct Marks {
+    /// Those that others have found since its last scan.
+    unseen: Option<PageSet>,
+    /// Those that it has taken, and not confirmed.
+    lent: Option<PageSet>,
+}
 
 /// The readers of one guest.
 #[derive(Debug, Default)]
-pub struct Readers(Vec<Weak<Unseen>>);
+pub struct Readers(Vec<Weak<Mutex<Marks>>>);
 
 /// Learns of every page that is written from its beginning on, until it is dropped.
 #[derive(Debug, Clone)]
-pub struct Reader(Arc<Unseen>);
+pub struct Reader(Arc<Mutex<Marks>>);
 
-fn locked(unseen: &Unseen) -> MutexGuard<'_, Option<PageSet>> {
-    unseen.lock().unwrap_or_else(PoisonError::into_inner)
+/// For each of a machine's last pairs, the reader with the pages in which its memory may differ from the other node's.
+#[derive(Debug, Clone, Default)]
+pub struct Traces(Vec<(OpId, Reader)>);
+
+fn locked(marks: &Mutex<Marks>) -> MutexGuard<'_, Marks> {
+    marks.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn add(set: &mut Option<PageSet>, pages: PageSet) {
+    match set {
+        Some(set) => set.union_with(&pages),
+        None => *set = Some(pages),
+    }
 }
 
 impl Readers {
@@ -36,28 +60,63 @@ impl Readers {
         let living: Vec<_> = self.0.iter().filter_map(Weak::upgrade).collect();
         let Some((last, others)) = living.split_last() else { return };
         for reader in others {
-            locked(reader).get_or_insert_with(|| PageSet::empty(found.pages())).union_with(&found);
+            locked(reader).unseen.get_or_insert_with(|| PageSet::empty(found.pages())).union_with(&found);
         }
         // One reader is the rule, and needs no copy.
-        match &mut *locked(last) {
-            Some(unseen) => unseen.union_with(&found),
-            none => *none = Some(found),
-        }
+        add(&mut locked(last).unseen, found);
     }
 }
 
 impl Reader {
-    /// Moves the pages that were shared since the last call into `dirty`.
+    /// Adds the pages that were shared since the last call to `dirty`.
     pub fn take(&self, dirty: &mut PageSet) {
-        if let Some(unseen) = locked(&self.0).take() {
+        let mut marks = locked(&self.0);
+        if let Some(unseen) = marks.unseen.take() {
             dirty.union_with(&unseen);
+            add(&mut marks.lent, unseen);
         }
+    }
+
+    /// The other node has all pages that were taken.
+    pub fn confirm(&self) {
+        locked(&self.0).lent = None;
+    }
+
+    /// These pages count as written, too.
+    pub fn mark(&self, pages: PageSet) {
+        add(&mut locked(&self.0).unseen, pages);
+    }
+
+    /// Adds the pages that were shared and not confirmed to `unsure`.
+    pub fn unconfirmed(&self, unsure: &mut PageSet) {
+        let marks = locked(&self.0);
+        marks.unseen.iter().chain(&marks.lent).for_each(|pages| unsure.union_with(pages));
+    }
+}
+
+impl Traces {
+    /// The machine's memory is that of the other node of `pair`, except for the pages of this reader.
+    pub fn begin(&mut self, pair: OpId, reader: &Reader) {
+        // What the next secondary confirms, the last one does not have.
+        self.0.retain(|(_, other)| !Arc::ptr_eq(&other.0, &reader.0));
+        self.0.push((pair, reader.clone()));
+        self.0.drain(..self.0.len().saturating_sub(TRACES_MAX));
+    }
+
+    /// The last pair protects the guest: nobody is waited for any more.
+    pub fn keep_last(&mut self) {
+        self.0.drain(..self.0.len().saturating_sub(1));
+    }
+
+    /// The pairs and their readers, the last one last.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (OpId, &Reader)> {
+        self.0.iter().map(|(pair, reader)| (*pair, reader))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -95,6 +154,79 @@ mod tests {
         ) {
             prop_assert!(all_see_all(&steps, false));
         }
+    }
+
+    /// The fate of an epoch.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum Fate {
+        Merged,
+        /// This many of its pages were applied.
+        Cut(usize),
+        Acknowledged,
+    }
+
+    /// Each epoch writes pages. True if the trace has every page in which the two memories differ in the end.
+    fn traces_all(epochs: &[(Vec<u64>, Fate)], confirms_when_sent: bool) -> bool {
+        let (mut readers, mut dirty) = (Readers::default(), PageSet::empty(PAGES));
+        let (reader, mut here, mut there) = (readers.begin(), BTreeMap::new(), BTreeMap::new());
+        let mut is_lost = false;
+        for (number, (written, fate)) in epochs.iter().enumerate() {
+            let mut found = PageSet::empty(PAGES);
+            for page in written {
+                found.insert(*page);
+                here.insert(*page, number);
+            }
+            readers.share(found);
+            if is_lost {
+                continue;
+            }
+            reader.take(&mut dirty);
+            let applied = match fate {
+                Fate::Merged => continue,
+                Fate::Cut(pages) => *pages,
+                Fate::Acknowledged => usize::MAX,
+            };
+            there.extend(dirty.iter().take(applied).map(|page| (page, here[&page])));
+            dirty.clear();
+            is_lost = *fate != Fate::Acknowledged;
+            if !is_lost || confirms_when_sent {
+                reader.confirm();
+            }
+        }
+        let mut unsure = PageSet::empty(PAGES);
+        reader.unconfirmed(&mut unsure);
+        (0..PAGES).all(|page| here.get(&page) == there.get(&page) || unsure.contains(page))
+    }
+
+    fn fates() -> impl Strategy<Value = Fate> {
+        prop_oneof![2 => Just(Fate::Merged), 1 => (0..6_usize).prop_map(Fate::Cut), 8 => Just(Fate::Acknowledged)]
+    }
+
+    proptest! {
+        #[test]
+        fn a_trace_has_every_page_that_the_other_node_lacks(
+            epochs in prop::collection::vec((prop::collection::vec(0..PAGES, 0..6), fates()), 0..30)
+        ) {
+            prop_assert!(traces_all(&epochs, false));
+        }
+    }
+
+    #[test]
+    fn a_trace_that_forgets_pages_when_they_are_sent_misses_those_of_half_an_epoch() {
+        let epochs = [(vec![7, 9], Fate::Cut(1))];
+        assert!(traces_all(&epochs, false));
+        assert!(!traces_all(&epochs, true));
+    }
+
+    #[test]
+    fn a_reader_that_goes_on_with_the_next_pair_is_no_trace_of_the_last() {
+        let (mut readers, mut traces) = (Readers::default(), Traces::default());
+        let (first, kept) = (readers.begin(), readers.begin());
+        [(1, &first), (2, &kept), (3, &kept)].into_iter().for_each(|(op, reader)| traces.begin(OpId([op; 16]), reader));
+        let pairs = |traces: &Traces| traces.iter().map(|(pair, _)| pair.0[0]).collect::<Vec<_>>();
+        assert_eq!(pairs(&traces), [1, 3]);
+        traces.keep_last();
+        assert_eq!(pairs(&traces), [3]);
     }
 
     #[test]

@@ -184,6 +184,7 @@ async fn send(
         index: 0,
         pages: populated.pages(),
         streams: STREAMS,
+        traces: None,
     };
     let header = record::encode(&ProbeGreeting { pages: populated.pages() }, Limit::Control);
     let header = Bytes::from(header.map_err(|error| error.to_string())?);

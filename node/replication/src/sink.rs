@@ -6,6 +6,7 @@
 //! the next pair goes on with its copy.
 
 mod copy;
+mod remnant;
 
 use std::{
     sync::{
@@ -179,6 +180,12 @@ impl Sink {
         self.gathering.op == op
     }
 
+    /// True if its copy is kept up to date by epochs, or may be later.
+    #[must_use]
+    pub fn is_of_pair(&self) -> bool {
+        self.gathering.copy.is_some()
+    }
+
     /// Admits or refuses the source's control stream.
     pub fn control(&mut self, peer: Peer, greeting: Greeting, send: SendStream, recv: RecvStream) {
         let expected = &self.gathering;
@@ -256,6 +263,8 @@ impl Sink {
     pub fn end(self, reason: &str) {
         tracing::debug!(reason, "the target's session has ended");
         self.gathering.cancel.cancel();
+        // Its memory may be the next standby's.
+        self.gathering.staging.get().into_iter().for_each(|staging| staging.shut());
     }
 
     /// Serves the streams that have arrived, once there is memory for their pages.
@@ -286,7 +295,7 @@ impl Sink {
             let gathering = self.gathering.clone();
             self.gathering.services.spawn(async move {
                 let mut send = send;
-                let conversation = gathering.converse(&mut send, recv);
+                let conversation = gathering.converse(&greeting, &mut send, recv);
                 if let Some(Err(why)) = gathering.cancel.run_until_cancelled(conversation).await {
                     if gathering.copy.is_some() {
                         // A living owner can show it to people. Otherwise the log is the only other source.
@@ -367,9 +376,10 @@ impl Gathering {
 
     /// Tells the source that the standby is ready, once its network would let it be heard, then handles the source's
     /// messages.
-    async fn converse(&self, send: &mut SendStream, recv: RecvStream) -> Result<(), String> {
+    async fn converse(&self, greeting: &Greeting, send: &mut SendStream, recv: RecvStream) -> Result<(), String> {
         if !self.is_kept {
             self.standby()?.until_reachable().await;
+            self.offer_remnant(send, greeting.traces.as_deref()).await?;
         }
         send_message(send, &ToSource::Ready).await?;
         let mut hearing = Hearing::begin(&self.services, self.heard.clone(), recv);
@@ -430,6 +440,11 @@ impl Gathering {
                 ToTarget::Last { epoch, frames, report, .. } => {
                     self.unless_silent(by_epochs, &hearing.last(), self.have(frames)).await?;
                     self.take_last(send, epoch, state, report).await?;
+                }
+                ToTarget::Digests { first, digests } => self.compare_digests(send, first, digests).await?,
+                ToTarget::Refit(refit) => {
+                    trial = None;
+                    self.refit(refit).await?;
                 }
                 ToTarget::Regrouped => {
                     self.pages.cancel();

@@ -240,7 +240,11 @@ impl Session {
                     ToSource::Acknowledged { .. }
                     | ToSource::Compared { .. }
                     | ToSource::Tried { .. }
-                    | ToSource::HasLast,
+                    | ToSource::HasLast
+                    | ToSource::Remnant { .. }
+                    | ToSource::Differ { .. }
+                    | ToSource::Trying
+                    | ToSource::Refitted,
                 )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,

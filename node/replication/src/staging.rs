@@ -6,7 +6,7 @@
 use std::{
     mem,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
 };
 
 use pollux_wire::limits::PAGE_BYTES;
@@ -22,6 +22,8 @@ pub(crate) struct Staging {
     memory: Arc<dyn Memory>,
     /// `None`: pages are written directly.
     staged: Mutex<Option<Epoch>>,
+    /// True once the memory may belong to another session. Locked for reading while that is written.
+    is_shut: RwLock<bool>,
 }
 
 /// Changes of memory, in the order in which they arrived.
@@ -46,7 +48,7 @@ impl Epoch {
 
 impl Staging {
     pub(crate) fn new(memory: Arc<dyn Memory>) -> Self {
-        Self { memory, staged: Mutex::new(None) }
+        Self { memory, staged: Mutex::new(None), is_shut: RwLock::new(false) }
     }
 
     fn staged(&self) -> MutexGuard<'_, Option<Epoch>> {
@@ -65,11 +67,23 @@ impl Staging {
 
     /// Applies an epoch to the memory.
     pub(crate) fn apply(&self, epoch: Epoch) -> Result<(), GuestError> {
-        epoch.changes.into_iter().try_for_each(|change| match change {
-            Change::Write(page, content) => self.memory.write(page, &content),
-            Change::Amend(page, difference) => self.memory.amend(page, &difference),
-            Change::Zero(pages) => self.memory.zero(pages),
+        self.unless_shut(|memory| {
+            epoch.changes.into_iter().try_for_each(|change| match change {
+                Change::Write(page, content) => memory.write(page, &content),
+                Change::Amend(page, difference) => memory.amend(page, &difference),
+                Change::Zero(pages) => memory.zero(pages),
+            })
         })
+    }
+
+    /// When this returns, nothing is written to the memory any more.
+    pub(crate) fn shut(&self) {
+        *self.is_shut.write().unwrap_or_else(PoisonError::into_inner) = true;
+    }
+
+    fn unless_shut(&self, write: impl FnOnce(&dyn Memory) -> Result<(), GuestError>) -> Result<(), GuestError> {
+        let is_shut = self.is_shut.read().unwrap_or_else(PoisonError::into_inner);
+        if *is_shut { Err(GuestError("the session has ended".into())) } else { write(&*self.memory) }
     }
 
     fn change(&self, bytes: usize, change: impl FnOnce() -> Change) -> Result<bool, GuestError> {
@@ -93,19 +107,23 @@ impl Memory for Staging {
         self.memory.read(page, into);
     }
 
+    fn next_data(&self, page: u64) -> u64 {
+        self.memory.next_data(page)
+    }
+
     fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestError> {
         let staged = self.change(content.len(), || Change::Write(page, content.to_vec()))?;
-        if staged { Ok(()) } else { self.memory.write(page, content) }
+        if staged { Ok(()) } else { self.unless_shut(|memory| memory.write(page, content)) }
     }
 
     fn amend(&self, page: u64, difference: &[u8]) -> Result<(), GuestError> {
         let staged = self.change(difference.len(), || Change::Amend(page, difference.to_vec()))?;
-        if staged { Ok(()) } else { self.memory.amend(page, difference) }
+        if staged { Ok(()) } else { self.unless_shut(|memory| memory.amend(page, difference)) }
     }
 
     fn zero(&self, pages: Range<u64>) -> Result<(), GuestError> {
         let staged = self.change(0, || Change::Zero(pages.clone()))?;
-        if staged { Ok(()) } else { self.memory.zero(pages) }
+        if staged { Ok(()) } else { self.unless_shut(|memory| memory.zero(pages)) }
     }
 }
 
@@ -159,5 +177,10 @@ mod tests {
         assert_eq!(now(), [1, 2, 0, 0, 0, 0, 0, 0], "in order, and nothing of the next");
         staging.apply(staging.take()).unwrap();
         assert_eq!(now(), [3, 2, 0, 0, 0, 0, 0, 0], "by the difference to what was there");
+
+        staging.write(7, &[4; PAGE_BYTES]).unwrap();
+        staging.shut();
+        assert!(staging.apply(staging.take()).is_err());
+        assert_eq!(now()[7], 0, "the next session may have the memory");
     }
 }

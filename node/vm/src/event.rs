@@ -8,7 +8,7 @@ use pollux_state::{
     operation::MoveReport,
 };
 
-use crate::{Millis, view::View};
+use crate::{Millis, message::Refit, view::View};
 
 /// Identifies a request of the core and its answer. Unique in the life of a core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -120,6 +120,8 @@ pub enum Event {
     /// After [`Effect::HandOver`]: it failed.
     HandOverFailed(String),
 
+    /// Secondary: the owner asks for a standby with other devices.
+    RefitWanted(Refit),
     /// After [`Effect::GoAlone`]: held output has left, or waits for a later secondary.
     Parted,
     /// After [`Effect::Pair`]: the secondary has a complete epoch, and later output is held. After [`Effect::PairOn`]: output is
@@ -380,6 +382,8 @@ pub enum Effect {
         /// The generation.
         generation: Generation,
     },
+    /// Secondary: replace the standby by one with the same memory and these devices. Answer: `MachineReady` or `MachineFailed`.
+    Refit(Refit),
     /// Former owner, whose guest stands, and which has no place in the new pair: tell the other nodes that nothing has failed.
     StepOut,
     /// Secondary of a new pair: keep the copy, and admit the owner's connection instead of the last one.

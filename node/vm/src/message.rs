@@ -2,10 +2,12 @@
 //! (`pollux_wire::page`). Safety never depends on a message, only speed and the report do: the log decides.
 
 use alloc::{string::String, vec::Vec};
+use core::ops::Range;
 
 use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
     operation::MoveReport,
+    vm::Device,
 };
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +28,9 @@ pub struct Greeting {
     pub pages: u64,
     /// Number of page streams that follow, 1 to 16.
     pub streams: u16,
+    /// Lockstep: the earlier pairs since which the source knows its guest's writes. `None`: it needs a memory that is empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traces: Option<Vec<OpId>>,
 }
 
 /// The header of each page stream.
@@ -134,6 +139,24 @@ pub enum ToTarget {
     },
     /// Lockstep: the log has a new pair. This session ends, and its owner is not lost.
     Regrouped,
+    /// Lockstep, after [`ToSource::Remnant`] and before any page: digests of consecutive pages. Answer: [`ToSource::Differ`].
+    Digests {
+        /// The number of the first page.
+        first: u64,
+        /// XXH3 of each page, in 64 bits, seeded by the pair.
+        digests: Vec<u64>,
+    },
+    /// Lockstep: the secondary needs a standby with other devices. Epochs go on meanwhile. Answer: [`ToSource::Refitted`].
+    Refit(Refit),
+}
+
+/// The devices of a standby.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refit {
+    /// Those that the log has at this position,
+    pub index: u64,
+    /// except for one that the guest has let go of. `None`: the guest is about to get one.
+    pub without: Option<Device>,
 }
 
 /// Checksums of consecutive pages.
@@ -182,4 +205,20 @@ pub enum ToSource {
     },
     /// Lockstep: the successor can take its place.
     HasLast,
+    /// Lockstep, before `Ready`: the standby's memory is not empty, but a remnant of the guest. May be repeated with more pages.
+    Remnant {
+        /// One of [`Greeting::traces`], if the remnant is of that pair.
+        of: Option<OpId>,
+        /// Then: the pages that were written on this node since the last epoch of that pair.
+        written: Vec<Range<u64>>,
+    },
+    /// Lockstep: digests were compared.
+    Differ {
+        /// The numbers of the pages that differ.
+        pages: Vec<u64>,
+    },
+    /// Lockstep: the epoch that is acknowledged next has a new device, and gets a trial. [`ToSource::Tried`] follows.
+    Trying,
+    /// Lockstep: the new standby has passed its trial.
+    Refitted,
 }

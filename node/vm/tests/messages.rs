@@ -21,8 +21,16 @@ fn means<T: DeserializeOwned + PartialEq + std::fmt::Debug>(then: &Value, now: &
 #[test]
 fn the_greetings_mean_what_they_did() {
     let from = Owner { node: NodeId(2), incarnation: Incarnation(5) };
-    let greeting =
-        Greeting { vm: VmId(7), op: OP, generation: Generation(4), from, index: 300, pages: 131_072, streams: 4 };
+    let greeting = Greeting {
+        vm: VmId(7),
+        op: OP,
+        generation: Generation(4),
+        from,
+        index: 300,
+        pages: 131_072,
+        streams: 4,
+        traces: None,
+    };
     let owner = json!({ "node": 2, "incarnation": 5 });
     let op = [9; 16];
     means(

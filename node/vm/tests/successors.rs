@@ -8,7 +8,7 @@ use pollux_state::{
     id::{Generation, OpId, Owner},
     vm::{Pair, Part, Successor},
 };
-use pollux_vm::{Activity, Effect, Effects, Event};
+use pollux_vm::{Activity, Effect, Effects, Event, message::Refit};
 
 const MOVE: OpId = OpId([8; 16]);
 const NEXT: OpId = OpId([7; 16]);
@@ -105,4 +105,23 @@ fn a_successor_that_has_lost_its_copy_boots_nothing_while_its_secondary_may_take
     assert!(desk.hear(Event::Gone).is_empty());
     assert!(desk.wait(LIMITS.take_over_ms - 1).is_empty());
     assert!(matches!(proposed(&desk.wait(1)), Some(Command::Vm(VmCommand::Release { .. }))));
+}
+
+#[test]
+fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
+    let (mut desk, refit) = (holding(), Refit { index: 90, without: None });
+    desk.wait(10 * LIMITS.connect_ms);
+    assert_eq!(desk.hear(Event::RefitWanted(refit.clone())), [Effect::Refit(refit)]);
+    let lost = owner_lost(&desk);
+    assert!(desk.hear(lost).is_empty() && desk.wait(LIMITS.pair_fence_ms).is_empty(), "its copy stays");
+    assert_eq!(desk.hear(Event::MachineReady), [Effect::CloseCopy, Effect::Load]);
+    assert!(takes_over(&desk.hear(Event::Loaded)));
+}
+
+#[test]
+fn a_standby_that_is_being_loaded_is_not_replaced() {
+    let mut desk = holding();
+    let lost = owner_lost(&desk);
+    assert_eq!(desk.hear(lost), [Effect::CloseCopy, Effect::Load]);
+    assert!(desk.hear(Event::RefitWanted(Refit { index: 90, without: None })).is_empty());
 }

@@ -18,6 +18,7 @@ mod outside;
 mod report;
 mod restart;
 mod restart_daemon;
+mod resync;
 mod server;
 mod stage;
 mod steady;
@@ -57,6 +58,8 @@ enum Bench {
     Machine(Machine),
     /// Kills the host under a VM in lockstep again and again, and tells what takes the time until it is heard of again.
     Failover(Failover),
+    /// Takes a node from a large VM in lockstep for a moment, and tells how soon after its return the VM is protected.
+    Resync(Resync),
     /// Kills the host under a VM that is to be started elsewhere again and again, and tells what takes the time until it is.
     Restart(Restart),
     /// Restarts the daemon under a VM again and again, and tells how long its clients were without an answer.
@@ -113,6 +116,14 @@ struct Machine {
 struct Failover {
     #[command(flatten)]
     wish: failover::Wish,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct Resync {
+    #[command(flatten)]
+    wish: resync::Wish,
     #[command(flatten)]
     common: Common,
 }
@@ -190,6 +201,10 @@ fn run(bench: Bench) -> Result<ExitCode> {
         Bench::Failover(Failover { wish, common }) => in_workspace(common, move |workspace, _| {
             let figures = failover::run(workspace, &wish)?;
             Ok(Told { rows: json(&figures)?, table: failover::table(&figures), verdicts: Vec::new() })
+        }),
+        Bench::Resync(Resync { wish, common }) => in_workspace(common, move |workspace, _| {
+            let figures = resync::run(workspace, &wish)?;
+            Ok(Told { rows: json(&figures)?, table: resync::table(&figures), verdicts: Vec::new() })
         }),
         Bench::Restart(Restart { wish, common }) => in_workspace(common, move |workspace, _| {
             let figures = restart::run(workspace, &wish)?;

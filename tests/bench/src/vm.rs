@@ -13,8 +13,8 @@ use crate::{
 pub(crate) const NAME: &str = "bench";
 pub(crate) const DISK: &str = "data";
 const POOL: &str = "bench";
-/// The guest's memory: it does little.
-const MEMORY: &str = "256";
+/// The memory of a guest that does little, in MiB.
+pub(crate) const MEMORY_MIB: u32 = 256;
 
 /// Makes a pool on each of these nodes.
 pub(crate) fn make_pools<'a>(stage: &Stage, nodes: impl IntoIterator<Item = &'a Host>) -> Result<()> {
@@ -33,10 +33,11 @@ pub(crate) fn place(node: &str) -> String {
 }
 
 /// Starts the VM, whose volume exists.
-pub(crate) fn start(stage: &Stage) -> Result<()> {
+pub(crate) fn start(stage: &Stage, memory_mib: u32) -> Result<()> {
+    let memory = memory_mib.to_string();
     let (kernel, initrd) = (stage.programs.kernel.to_string_lossy(), stage.programs.initrd.to_string_lossy());
     let (append, nic) = (Stage::append(), format!("br0,mac={MAC}"));
-    let mut words = vec!["vm", "create", NAME, "--node", stage.source.name(), "--memory", MEMORY, "--nic", &nic];
+    let mut words = vec!["vm", "create", NAME, "--node", stage.source.name(), "--memory", &memory, "--nic", &nic];
     words.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", DISK]);
     words.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
     stage.pollux(&words).map(drop)

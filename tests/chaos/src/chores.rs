@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     facts::{Facts, POOLS, Snapshot, words},
-    guests::{Guest, Protection},
+    guests::Guest,
     views::Vm,
 };
 
@@ -28,10 +28,6 @@ impl Facts {
         let own = guest.volume();
         let more_disk = vm.disks.iter().find(|disk| disk.volume != own);
         let more_nic = vm.nics.get(1);
-        // In lockstep, devices cannot go.
-        if vm.protection == Protection::Lockstep.word() && (more_disk.is_some() || more_nic.is_some()) {
-            return Some(words(&["vm", "protect", guest.name, "none"]));
-        }
         if let Some(disk) = more_disk {
             return Some(words(&["volume", "detach", &disk.volume]));
         }
@@ -103,10 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn devices_leave_a_vm_in_lockstep_after_its_protection_and_that_comes_back() {
+    fn devices_leave_a_vm_and_its_protection_comes_back() {
         let mut facts = well();
         facts.vms[0].disks.push(Disk { volume: EXTRA.into() });
-        assert_eq!(lines(&facts), ["vm protect c-lockstep none"]);
         facts.vms[0].protection = "none".into();
         assert_eq!(lines(&facts), ["volume detach extra"]);
         facts.vms[0].disks.pop();

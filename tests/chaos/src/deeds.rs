@@ -24,8 +24,10 @@ pub struct Deed {
 pub struct Meanwhile {
     /// An operator had it boot anew.
     pub restarts: bool,
-    /// It may have been on any node, and without a second one.
+    /// It may have been on any node. One that had a second node keeps that.
     pub moves: bool,
+    /// A replica of its volume was moving.
+    pub stores: bool,
     /// Its protection may have been any, and its second node without its disks.
     pub reprotects: bool,
 }
@@ -43,9 +45,10 @@ impl Meanwhile {
             match deed.kind {
                 // However long the guest takes to switch itself off.
                 Kind::Restart => meanwhile.restarts |= its,
-                Kind::Migrate => meanwhile.moves |= its && now,
+                Kind::Migrate | Kind::Failover => meanwhile.moves |= its && now,
                 Kind::Drain => meanwhile.moves |= now,
-                Kind::Protect | Kind::MoveVolume | Kind::RemoveReplica => meanwhile.reprotects |= its && now,
+                Kind::MoveVolume => meanwhile.stores |= its && now,
+                Kind::Protect | Kind::RemoveReplica => meanwhile.reprotects |= its && now,
                 Kind::Snapshot | Kind::Attach | Kind::Nic | Kind::Grow | Kind::AddReplica => {}
             }
         }

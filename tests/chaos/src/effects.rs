@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn what_the_operator_does_may_explain_a_boot() {
         assert_eq!(boots(KILL, |case| case.meanwhile.reprotects = true), [true; 3]);
-        assert_eq!(boots(Fault::Kill { node: 2, away: AWAY }, |case| case.meanwhile.moves = true), [true; 3]);
-        assert_eq!(boots(CUT, |case| case.meanwhile.moves = true), [true, true, false]);
+        assert_eq!(boots(Fault::Kill { node: 2, away: AWAY }, |case| case.meanwhile.moves = true), [false, true, true]);
+        assert_eq!(boots(CUT, |case| case.meanwhile.moves = true), [false, true, false]);
         assert_eq!(boots(Fault::Restart { node: 2 }, |case| case.meanwhile.restarts = true), [true; 3]);
     }
 
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_was_moving_has_the_limits_of_a_restart() {
-        let effect = case(Protection::Lockstep, |case| case.meanwhile.moves = true).effect(&KILL, 0, 0);
-        assert_eq!((effect.protection, effect.excuse.as_deref()), (Protection::Restart, Some("it was moving")));
-        let silent = |case: &mut Case| {
-            case.meanwhile.moves = true;
-            case.seen.silence.longest_gap_ms = 3_000.0;
+    fn a_guest_that_moves_is_judged_by_the_second_node_that_it_had() {
+        let held = |paired| {
+            let moving = |case: &mut Case| (case.was.paired, case.meanwhile.moves) = (paired, true);
+            let effect = case(Protection::Lockstep, moving).effect(&KILL, 0, 0);
+            (effect.protection, effect.excuse)
         };
-        assert_eq!(found(Protection::Lockstep, silent), Vec::<(Rule, String)>::new());
+        assert_eq!(held(true), (Protection::Lockstep, None));
+        assert_eq!(held(false), (Protection::Restart, Some("it was moving".into())));
     }
 
     #[test]

@@ -40,11 +40,13 @@ pub enum Kind {
     Drain,
     /// A VM is restarted.
     Restart,
+    /// The VM in lockstep changes places with its second node.
+    Failover,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Migrate,
         Self::Snapshot,
         Self::Attach,
@@ -56,6 +58,7 @@ impl Kind {
         Self::Protect,
         Self::Drain,
         Self::Restart,
+        Self::Failover,
     ];
 
     /// In one or two words.
@@ -73,6 +76,7 @@ impl Kind {
             Self::Protect => "protect",
             Self::Drain => "drain, undrain",
             Self::Restart => "vm restart",
+            Self::Failover => "failover",
         }
     }
 }
@@ -168,6 +172,7 @@ impl Job {
                 restart.extend((self.pick(0, 2) == 0).then(|| "--force".to_owned()));
                 vec![restart]
             }
+            Kind::Failover => vec![words(&["vm", "failover", name])],
         }
     }
 

@@ -50,7 +50,7 @@ pub fn limit(words: &[String]) -> Duration {
 /// The command waits for work that takes as long as it takes.
 fn is_followed(words: &[String]) -> bool {
     let verb: Vec<&str> = words.iter().take(2).map(String::as_str).collect();
-    matches!(verb[..], ["vm", "migrate"] | ["volume", "move" | "verify"] | ["node", "drain"])
+    matches!(verb[..], ["vm", "migrate" | "failover"] | ["volume", "move" | "verify"] | ["node", "drain"])
 }
 
 /// The command's outcome, and its complaint. The exit codes are those of docs/cli.md.

@@ -105,7 +105,10 @@ impl<R: Rng> Scenario<R> {
     }
 
     fn job(&mut self, kind: Kind) -> Job {
-        let guest = self.random.gen_range(0..GUESTS.len());
+        let any = self.random.gen_range(0..GUESTS.len());
+        // Most can go wrong in lockstep.
+        let in_lockstep = GUESTS.iter().position(|guest| guest.protection == Protection::Lockstep);
+        let guest = in_lockstep.filter(|_| kind == Kind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
         Job { kind, guest, after: self.soon(), dice: self.random.r#gen() }
     }
 }

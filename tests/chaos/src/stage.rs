@@ -89,7 +89,7 @@ impl Stage {
                 stage.order(via, &words(&["pool", "add", pool, &path.to_string_lossy()]))?;
             }
         }
-        stage.order(0, &create_volume(EXTRA, EXTRA_SIZE, &[1, 2]))?;
+        stage.order(0, &create_volume(EXTRA, EXTRA_SIZE, &[1, 2, 3]))?;
         for (number, guest) in guests.iter().enumerate() {
             ensure!(!interrupt.is_set(), "the run was interrupted");
             let watcher = stage.begin(setting, number, guest, began, interrupt);

@@ -5,7 +5,7 @@ use pollux_state::chaos::FaultKind;
 use crate::{
     deeds::Meanwhile,
     guests::{Guest, Protection},
-    views::Vm,
+    views::{Secondary, Vm},
 };
 
 /// That of one guest.
@@ -35,32 +35,34 @@ impl Standing {
             "restart" => Protection::Restart,
             _ => Protection::None,
         };
-        let ready = vm.secondary.as_ref().is_some_and(|second| second.protects && !second.leaves);
-        let at_rest = vm.phase == "running" && vm.operation.is_none();
-        Self { node: vm.node.clone().unwrap_or_default(), protection, paired: ready && at_rest }
+        // One that has to go, and has no successor, may do so at any moment.
+        let stays = |second: &Secondary| second.protects && (!second.leaves || second.successor.is_some());
+        Self { node: vm.node.clone().unwrap_or_default(), protection, paired: vm.secondary.as_ref().is_some_and(stays) }
     }
 
     /// The protection that it had all the time, and the reason why that was less than wanted.
     #[must_use]
     pub fn held(&self, meanwhile: Meanwhile) -> (Protection, Option<&'static str>) {
-        let Meanwhile { restarts, moves, reprotects } = meanwhile;
+        let Meanwhile { restarts, moves, stores, reprotects } = meanwhile;
+        let reprotects = reprotects || stores;
         match self.protection {
             _ if restarts => (Protection::None, Some("an operator restarted it")),
+            Protection::Lockstep if self.goes_on(meanwhile) => (Protection::Lockstep, None),
             Protection::Lockstep if moves => (Protection::Restart, Some("it was moving")),
             Protection::Lockstep if reprotects => (Protection::None, Some("its protection was changing")),
-            Protection::Lockstep if !self.paired => (Protection::Restart, Some("it was not protected yet")),
+            Protection::Lockstep => (Protection::Restart, Some("it was not protected yet")),
             Protection::Restart if reprotects => (Protection::None, Some("its protection was changing")),
-            Protection::Lockstep | Protection::Restart | Protection::None => (self.protection, None),
+            Protection::Restart | Protection::None => (self.protection, None),
         }
     }
 
     /// True if it may boot anew because of a fault of this kind, or of an operator. `is_hit`: the fault was done to it or its node.
     #[must_use]
     pub fn may_boot(&self, kind: FaultKind, is_hit: bool, meanwhile: Meanwhile) -> bool {
-        let Meanwhile { restarts, moves, reprotects } = meanwhile;
+        let Meanwhile { restarts, moves, stores, reprotects } = meanwhile;
         let was_there = is_hit || moves;
         // Only these are started elsewhere while their host may live.
-        let is_started_elsewhere = self.protection != Protection::None || reprotects;
+        let is_started_elsewhere = self.protection != Protection::None || reprotects || stores;
         let boots = match kind {
             FaultKind::Kill | FaultKind::Reset => was_there,
             // The fault was done to the VM itself.
@@ -81,14 +83,14 @@ impl Standing {
     /// True if its second node goes on with it.
     #[must_use]
     pub fn goes_on(&self, meanwhile: Meanwhile) -> bool {
-        self.paired && !meanwhile.moves && !meanwhile.reprotects
+        self.paired && !meanwhile.reprotects
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{example::well, guests::GUESTS, views::Secondary};
+    use crate::{example::well, guests::GUESTS};
 
     #[test]
     fn only_a_second_node_with_all_of_a_guest_stands_by() {
@@ -100,7 +102,8 @@ mod tests {
         assert!(paired(|_| ()));
         assert!(!paired(|vm| vm.secondary = None));
         assert!(!paired(|vm| vm.secondary = Some(Secondary::default())));
-        assert!(!paired(|vm| vm.operation = Some("a move".into())));
+        assert!(paired(|vm| vm.operation = Some("a move".into())));
+        assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|second| second.leaves = true)));
         let all = Standing::all(&GUESTS, &well().vms);
         assert_eq!((all[1].node.as_str(), all[1].protection, all[1].paired), ("n2", Protection::Restart, false));
     }

@@ -78,6 +78,9 @@ pub struct Secondary {
     pub protects: bool,
     /// It is being replaced.
     pub leaves: bool,
+    /// The node that is being copied to for that.
+    #[serde(default)]
+    pub successor: Option<String>,
     /// Its costs.
     #[serde(default)]
     pub cost: Option<Cost>,

@@ -33,6 +33,7 @@ mod reach;
 mod real_host;
 mod recovery;
 mod released;
+mod remnants;
 mod removed;
 mod restarts;
 mod scrubs;

@@ -3,7 +3,13 @@
 use std::{net::Ipv4Addr, time::Duration};
 
 use pollux_lab::CLIENT_ADDRESS;
-use pollux_system_tests::{World, cli::exit, client::Client, waiting::until};
+use pollux_system_tests::{
+    World,
+    cli::exit,
+    client::Client,
+    faults::{Hold, Place},
+    waiting::until,
+};
 use serde_json::Value;
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
@@ -131,20 +137,76 @@ fn a_vm_without_ports_gets_them_at_its_next_start() {
     has_soon(&guest, "eth0 eth1");
 }
 
-#[test]
-fn lockstep_takes_along_what_came_before_it() {
-    let world = World::start(3);
+/// A guest in lockstep on n1 and n2, with the volume data; logs is nobody's. Returns its boot, too.
+fn in_lockstep(world: &World) -> (Client, String) {
     world.have_pools();
     ["data", "logs"].iter().for_each(|name| world.make_volume(name, "16M", &["n1", "n2"]));
     let guest = world.create("web", "n1", ADDRESS, &["--volume", "data"]);
     let boot = guest.boot();
+    world.protects("n3");
+    (guest, boot)
+}
+
+#[test]
+fn devices_come_and_go_in_lockstep_and_the_guest_is_never_alone() {
+    let world = World::start(3);
+    let (guest, boot) = in_lockstep(&world);
+    let unprotected = || world.pollux("n3", &["vm", "show", "web"]).json::<Value>()["unprotected"]["total_ms"].clone();
+    let (before, watch) = (unprotected(), world.watch(&guest));
+    watch.is_under_way();
+    world.make_volume("far", "16M", &["n1", "n3"]);
+    let refused = world.pollux("n3", &["volume", "attach", "far", "--vm", "web"]);
+    refused.refused(exit::CONFLICT, &["pollux volume replica add far n2:POOL"]);
+    a_device_that_cannot_come_changes_nothing(&world, &guest);
+
     let _ = world.pollux("n3", &["volume", "attach", "logs", "--vm", "web"]).code(exit::OK);
-    has_soon(&guest, "vda vdb eth0");
-    let (owner, _) = world.protects("n3");
-    let refused = world.pollux("n3", &["volume", "detach", "logs"]);
-    refused.refused(exit::CONFLICT, &["it is in lockstep", "pollux vm protect web none"]);
+    let vm: Value = world.pollux("n3", &["vm", "nic", "add", "web", "br0"]).json();
+    // While the first state with the card may still be tried.
+    let _ = world.pollux("n3", &["vm", "failover", "web"]).code(exit::OK);
+    has_soon(&guest, "vda vdb eth0 eth1");
     run(&guest, "printf twin | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
-    world.kill(&owner);
-    let _ = world.runs_elsewhere("n3", &owner);
-    assert_eq!((run(&guest, "head -c 4 /dev/vdb").as_str(), guest.boot()), ("twin", boot));
+    let second = vm["nics"][1]["mac"].as_str().expect("an address");
+    let _ = world.pollux("n3", &["vm", "nic", "remove", "web", second]).code(exit::OK);
+    let _ = world.pollux("n3", &["volume", "detach", "data"]).code(exit::OK);
+    let _ = world.pollux("n3", &["vm", "nic", "add", "web", "br0"]).code(exit::OK);
+    has_soon(&guest, "vdb eth0 eth1");
+    let answers = || run(&guest, &format!("ip link set eth1 up && arping -f -c 20 -I eth1 {CLIENT_ADDRESS}"));
+    answers();
+    assert_eq!(unprotected(), before);
+
+    world.kill("n2");
+    world.runs_on("n1");
+    assert_eq!((has(&guest).as_str(), run(&guest, "head -c 4 /dev/vdb").as_str()), ("vdb eth0 eth1", "twin"));
+    answers();
+    watch.finish().nothing_lost(&boot);
+}
+
+#[test]
+fn a_guest_outlives_its_owner_while_a_disk_comes_or_goes() {
+    let world = World::start(3);
+    let (guest, boot) = in_lockstep(&world);
+    let (attach, detach) = (&["volume", "attach", "logs", "--vm", "web"][..], &["volume", "detach", "logs"][..]);
+    // The secondary has no standby; then it has one that lacks a disk of the log.
+    for (words, place) in [(attach, Place::StepDown), (detach, Place::Refitted)] {
+        eprintln!("=== {words:?} at {place:?}");
+        let (owner, second) = world.protects("n3");
+        let hold = Hold::make(&world, if place == Place::StepDown { &second } else { &owner }, place);
+        let mut asked = world.command("n3", words).spawn().expect("it can be asked for");
+        hold.is_reached_soon();
+        world.kill(&owner);
+        drop(hold);
+        world.runs_on(&second);
+        let _ = asked.kill();
+        asked.wait().expect("it ends");
+        assert_eq!((guest.boot(), has(&guest).as_str()), (boot.clone(), "vda eth0"));
+        world.start_again(&owner);
+        world.in_sync("n3", "data", &["n1", "n2"]);
+        world.in_sync("n3", "logs", &["n1", "n2"]);
+
+        // The log has the disk, and the guest does not.
+        world.protects("n3");
+        let _ = world.pollux("n3", detach).code(exit::OK);
+        let _ = world.pollux("n3", attach).code(exit::OK);
+        has_soon(&guest, "vda vdb eth0");
+    }
 }

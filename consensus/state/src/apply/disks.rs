@@ -3,7 +3,7 @@
 
 use alloc::{format, vec::Vec};
 
-use super::{About, Step, holds::complete, plugs::without, snapshots::writable};
+use super::{About, Step, holds::complete, snapshots::writable};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, VmId, VolumeId},
@@ -55,7 +55,7 @@ impl Step<'_> {
         let text = format!("VM {} has volume {} no more", vm.spec.name, volume.name);
 
         let vm = self.vm_mut(vm_id)?;
-        vm.spec = without(&vm.spec, &Device::Disk(id));
+        vm.spec = vm.spec.without(&Device::Disk(id));
         let volume = self.volume_mut(id)?;
         volume.user = None;
         let generation = volume.pass_on();

@@ -1,6 +1,7 @@
 //! Devices that come and go while a VM runs. The log has a device whenever the guest may have it: it learns of a new
 //! one before the owner plugs it in, and of one that goes after the guest has let go of it. A guest without a device
-//! that the log has gets that at its next start.
+//! that the log has gets that at its next start. In lockstep the owner has the secondary's standby follow (safety rule 27); a copy that
+//! protects nothing yet begins anew.
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
 
@@ -8,6 +9,7 @@ use super::{About, Step};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, Owner, VmId},
+    level::PLUGS_IN_LOCKSTEP_SINCE,
     vm::{Device, Disk, Phase, Protection, Vm, VmSpec},
 };
 
@@ -36,6 +38,16 @@ impl Step<'_> {
         }
         let with = with(&vm.spec, device);
         with.validate()?;
+        if let Some(secondary) = vm.rights().1
+            && let Some(volume) = self.state.lacks_in_sync_on(&with, secondary.node)
+        {
+            let (volume, there) = (&volume.name, self.node_name(secondary.node));
+            let why = format!(
+                "its second node {there} has no replica of volume {volume} that is in sync; `pollux volume replica add {volume} {there}:POOL` \
+                 makes one"
+            );
+            return Err(Refusal::wrong_phase(vm, why));
+        }
         match vm.protection {
             Protection::None => {}
             Protection::Lockstep => self.state.can_be_protected(&with)?,
@@ -71,15 +83,14 @@ impl Step<'_> {
             }
             Device::Nic(_) => {}
         }
-        let without = without(&vm.spec, device);
+        let without = vm.spec.without(device);
         without.validate()?;
-        let next = vm.next.as_deref().map(|next| self::without(next, device));
+        let next = vm.next.as_deref().map(|next| next.without(device));
         let text = format!("VM {} has {} no more", vm.spec.name, self.called(device));
         self.exchange_devices(id, device, without, next, text)
     }
 
-    /// The VM, if it is stopped, or if the proposer runs it, devices can come and go, and nobody has a copy of the guest:
-    /// that would have other devices.
+    /// The VM, if it is stopped, or if the proposer runs it and devices can come and go.
     fn in_one_place(&self, id: VmId, expect: Generation, incarnation: Incarnation) -> Result<&Vm, Refusal> {
         let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
         let claimed = Owner { node: by, incarnation };
@@ -95,7 +106,7 @@ impl Step<'_> {
                 return Err(Refusal::wrong_phase(vm, "it is moving; wait until it has arrived"));
             }
         }
-        if vm.pair.is_some() {
+        if vm.pair.is_some() && self.state.level < PLUGS_IN_LOCKSTEP_SINCE {
             let why = format!(
                 "it is in lockstep, and the copy on its second node would have other devices; run `pollux vm protect {name} none`, try \
                  again, and protect it again"
@@ -124,6 +135,7 @@ impl Step<'_> {
         next: Option<VmSpec>,
         text: String,
     ) -> Result<Outcome, Refusal> {
+        self.end_first_copies(id)?;
         self.exchange(id, &spec.disks);
         let vm = self.vm_mut(id)?;
         vm.next = next.filter(|next| *next != spec).map(Box::new);
@@ -134,6 +146,21 @@ impl Step<'_> {
         };
         self.event(About { vm: Some(id), volume, ..About::default() }, text);
         Ok(outcome)
+    }
+
+    /// Ends the copies whose standbys have the devices until now, and which protect nothing.
+    fn end_first_copies(&mut self, id: VmId) -> Result<(), Refusal> {
+        let vm = self.vm(id)?;
+        let why = "its devices have changed";
+        if let Some(successor) = vm.waiting_successor() {
+            self.end_succession(id, successor, why);
+        } else if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
+            let text = format!("VM {} is to be copied for lockstep anew: {why}", vm.spec.name);
+            self.pair_up(id, None)?;
+            let (node, op) = (Some(pair.secondary.node), Some(pair.op));
+            self.event(About { node, vm: Some(id), op, ..About::default() }, text);
+        }
+        Ok(())
     }
 
     fn called(&self, device: &Device) -> String {
@@ -178,11 +205,15 @@ fn keep_port<D: Ord + Copy>(next: &mut BTreeMap<D, u8>, now: &BTreeMap<D, u8>, d
     }
 }
 
-pub(super) fn without(spec: &VmSpec, device: &Device) -> VmSpec {
-    let mut spec = spec.clone();
-    match device {
-        Device::Disk(volume) => spec.disks.retain(|disk| disk.volume != *volume),
-        Device::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
+impl VmSpec {
+    /// The same without a device. The others keep their ports.
+    #[must_use]
+    pub fn without(&self, device: &Device) -> Self {
+        let mut spec = self.clone();
+        match device {
+            Device::Disk(volume) => spec.disks.retain(|disk| disk.volume != *volume),
+            Device::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
+        }
+        spec.seated()
     }
-    spec.seated()
 }

@@ -187,9 +187,19 @@ impl Step<'_> {
         Ok(Outcome::Owned(generation))
     }
 
-    /// Only the owner can end the pair: if that is dead, the secondary has the only copy of the guest.
+    /// A first copy ends at once. Only the owner can end a pair that protects: if that is dead, the secondary has the only copy of the guest.
     pub(super) fn dismiss_secondary(&mut self, id: VmId, expect: Generation) -> Result<Outcome, Refusal> {
         let vm = self.vm_at(id, expect)?;
+        if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
+            let (name, second) = (&vm.spec.name, self.node_name(pair.secondary.node));
+            let text = format!("{second} stops copying VM {name}: another node has most of it already");
+            self.pair_up(id, None)?;
+            self.event(
+                About { node: Some(pair.secondary.node), vm: Some(id), op: Some(pair.op), ..About::default() },
+                text,
+            );
+            return Ok(Outcome::Done);
+        }
         let has_to_go = self.state.why_replace(vm).is_some_and(Replace::is_forced) && vm.successor.is_none();
         let Some(pair) = vm.pair.clone().filter(|_| has_to_go) else {
             return Err(Refusal::wrong_phase(vm, "its second node may stay, or has a successor"));
@@ -233,7 +243,7 @@ impl Step<'_> {
         Some((operation.id, vm.id, why))
     }
 
-    fn end_succession(&mut self, id: VmId, successor: Successor, why: &str) {
+    pub(super) fn end_succession(&mut self, id: VmId, successor: Successor, why: &str) {
         let Some(vm) = self.state.vms.get_mut(&id) else { return };
         vm.successor = None;
         let name = vm.spec.name.clone();

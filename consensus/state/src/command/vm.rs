@@ -223,7 +223,8 @@ pub enum VmCommand {
         /// The reason.
         reason: String,
     },
-    /// The secondary has to go, and the leader finds no successor for it: the owner is to end the pair.
+    /// The secondary has to go, and the leader finds no successor for it: the owner is to end the pair. One that does not protect yet
+    /// goes at once, for a node that has a remnant of the guest.
     DismissSecondary {
         /// The VM.
         vm: VmId,

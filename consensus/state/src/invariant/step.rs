@@ -189,7 +189,10 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), Violation> 
     };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
         && match old.phase {
-            Phase::Running { owner } => owner.node == proposal.by && old.pair.is_none(),
+            Phase::Running { owner } => {
+                let is_followed = new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.protects);
+                owner.node == proposal.by && is_followed
+            }
             Phase::Stopped { .. } => old.desired != Desired::Running,
             Phase::Moving { .. } | Phase::Arriving { .. } => false,
         };
@@ -385,6 +388,11 @@ fn check_pair(old: &Vm, new: &Vm, Between { after, proposal, .. }: Between<'_>) 
         (Some(was), None, Command::Vm(VmCommand::EndPair { op, .. })) => {
             was.op == *op && (by_owner || by == was.secondary.node)
         }
+        (
+            Some(was),
+            None,
+            Command::Vm(VmCommand::DismissSecondary { .. } | VmCommand::Plug { .. } | VmCommand::Unplug { .. }),
+        ) => !was.protects,
         // The pair ends with the right to run the VM.
         (Some(_), None, _) if old.phase.owner() != new.phase.owner() => true,
         (Some(_), None, _) => without_disks,

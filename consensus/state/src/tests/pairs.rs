@@ -283,3 +283,16 @@ fn a_user_chooses_the_second_node_and_the_pair_with_another_one_leaves() {
     world.accept(N3, beside(N3));
     assert_eq!(world.web().unwanted_pair, world.web().pair.as_ref().map(|pair| pair.op));
 }
+
+#[test]
+fn the_leader_ends_a_first_copy_unless_it_has_come_to_protect() {
+    let dismiss = || Command::from(VmCommand::DismissSecondary { vm: WEB, expect: Generation(1) });
+    let mut world = wanted();
+    let op = begin(&mut world, 1, N2);
+    world.accept(N3, dismiss());
+    world.refuse(N1, paired(op, 1));
+    begin(&mut world, 1, N3);
+
+    let (mut world, _) = protected();
+    world.refuse(N3, dismiss());
+}

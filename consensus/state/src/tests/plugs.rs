@@ -2,12 +2,15 @@
 
 use alloc::{boxed::Box, string::ToString, vec::Vec};
 
-use super::world::*;
+use super::{
+    pairs::{begin_pair, beside_older_nodes},
+    world::*,
+};
 use crate::{
     Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    id::{Generation, Incarnation, MacAddr, ReplicaId, VolumeId},
+    id::{Generation, Incarnation, MacAddr, OpId, ReplicaId, VolumeId},
     level::{LEVEL, NOTHING_LEFT_BEHIND_SINCE},
-    vm::{Change, Desired, Device, Disk, Nic, Protection, StopCause, VmSpec},
+    vm::{Change, Desired, Device, Disk, Nic, Protection, StopCause, Terms, VmSpec},
     volume::Volume,
 };
 
@@ -224,4 +227,39 @@ fn of_a_stopped_vm_the_disks_are_seen_in_their_order() {
         VolumeCommand::AttachVolume { vm: WEB, volume: EXTRA, expect: extra(&world).generation, boot: true }.into(),
     );
     assert_eq!(ports(&world).0, [(1, 1), (2, 0)]);
+}
+
+/// Web is to be in lockstep, and n2 has begun to copy it. Returns the pair.
+fn being_copied(world: &mut World) -> OpId {
+    world.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: Terms::default() }.into());
+    world.accept(N3, begin_pair(1, N2));
+    world.web().pair.as_ref().expect("a pair").op
+}
+
+#[test]
+fn a_first_copy_begins_anew_when_a_device_comes() {
+    let mut world = world();
+    let op = being_copied(&mut world);
+    world.accept(N1, plug(Device::Nic(card(9))));
+    assert_eq!(world.web().pair, None, "its standby lacks the card");
+    world.refuse(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
+}
+
+#[test]
+fn devices_come_and_go_in_lockstep_by_an_owner_that_knows_the_pair() {
+    let mut world = world();
+    let op = being_copied(&mut world);
+    world.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
+    let (vm, expect, incarnation, nic) = (WEB, Generation(2), FIRST_LIFE, Device::Nic(card(9)));
+    let comes = |device| Command::from(VmCommand::Plug { vm, expect, incarnation, device });
+    world.accept(N1, comes(nic.clone()));
+    world.refuse(N1, unplug(nic.clone()));
+    world.accept(N1, VmCommand::Unplug { vm, expect, incarnation, device: nic.clone() }.into());
+    assert!(world.web().has_heir());
+
+    let refusal = world.refuse(N1, comes(Device::Disk(EXTRA)));
+    assert!(refusal.to_string().contains("volume replica add"), "{refusal}");
+    beside_older_nodes(&mut world);
+    let refusal = world.refuse(N1, comes(nic));
+    assert!(refusal.to_string().contains("it is in lockstep"), "{refusal}");
 }

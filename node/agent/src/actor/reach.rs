@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pollux_link::{Peer, RecvStream, SendStream};
 use pollux_replication::ConsoleLog;
-use pollux_state::{UnixMs, id::Generation};
+use pollux_state::{UnixMs, id::Generation, vm::Device};
 use pollux_vm::{
     Activity, Event, Leave,
     event::Progress,
@@ -35,6 +35,8 @@ pub(crate) enum Mail {
     FailOver { hard: bool, answer: oneshot::Sender<Result<(), String>> },
     /// A user asks for a comparison of the secondary's copy.
     Compare { answer: oneshot::Sender<Result<(), String>> },
+    /// The secondary is to have a standby with the log's devices, except for this one. Answered when it has.
+    Refit { without: Option<Device>, answer: oneshot::Sender<Result<(), String>> },
 }
 
 /// A stream that the source of a move, or the owner of a pair, has opened.

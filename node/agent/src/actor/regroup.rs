@@ -72,8 +72,10 @@ impl Actor {
             Some(sink) => sink.keep().await,
             None => None,
         };
-        self.admit_kept(op, from, generation, kept);
         let standby = self.guest.borrow().clone();
+        // Its next epochs may come from another node.
+        standby.iter().for_each(|standby| standby.vouch(None));
+        self.admit_kept(op, from, generation, kept);
         if let (Some(sink), Some(standby)) = (&mut self.sink, standby) {
             sink.guest_is_ready(standby);
         }

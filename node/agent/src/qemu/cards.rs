@@ -3,7 +3,7 @@
 //!
 //! Made with the machine, or plugged in later; their gates are closed then. They end with the machine.
 
-use std::time::Duration;
+use std::{sync::Mutex as StdMutex, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use pollux_hooks::protections::{self, Protection};
@@ -20,7 +20,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Maker, failed};
+use super::{Maker, drives::locked, failed};
 
 /// A network card's address and its port.
 pub(super) type NicPort = (MacAddr, PortHandle);
@@ -31,11 +31,22 @@ pub(super) struct Cards {
     vm: String,
     /// Locked for writing while cards come and go.
     ports: RwLock<Vec<NicPort>>,
+    /// Changes only while `ports` is locked for reading.
+    told: StdMutex<Told>,
+}
+
+/// The orders to all cards so far, for one that comes later.
+#[derive(Clone, Copy, Default)]
+struct Told {
+    /// The time for which a renewal of the fence lasts, if it has changed.
+    fence: Option<Duration>,
+    /// The number of the secondary for which frames are held, and the current epoch.
+    held: Option<(u64, u64)>,
 }
 
 impl Cards {
     pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
-        Self { vm: vm.to_owned(), ports: RwLock::new(ports) }
+        Self { vm: vm.to_owned(), ports: RwLock::new(ports), told: StdMutex::default() }
     }
 
     /// Applies an operation to the fence of every network card; `false`: one has expired, or its kernel refuses. While
@@ -69,7 +80,9 @@ impl Cards {
 
     /// The right to run the guest continues under `generation`; from here on each renewal of the fence lasts for `time`.
     pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        locked(&self.told).fence = Some(time);
+        for (_, port) in &*ports {
             match port.advance(generation).await {
                 Ok(()) | Err(GateError::Ended(_)) => {}
                 Err(error) => return Err(failed("a network card's gate")(error)),
@@ -108,15 +121,19 @@ impl Cards {
         if protections::is_off(Protection::HeldOutput) {
             return;
         }
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        locked(&self.told).held = Some((number, 1));
+        for (_, port) in &*ports {
             // A port that has ended sends nothing; the guest continues without that card.
-            let _ = port.hold(number).await;
+            let _ = port.hold(number, 1).await;
         }
     }
 
     /// Ends an epoch of a halted guest: its frames until now belong to that.
     pub(super) async fn seal(&self) {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        locked(&self.told).held.iter_mut().for_each(|(_, epoch)| *epoch += 1);
+        for (_, port) in &*ports {
             let _ = port.seal().await;
         }
     }
@@ -132,7 +149,9 @@ impl Cards {
 
     /// Lets out all frames that are held for secondaries up to the `number`th.
     pub(super) async fn let_go(&self, number: u64) {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        locked(&self.told).held.take_if(|(held_for, _)| *held_for <= number);
+        for (_, port) in &*ports {
             port.let_go(number).await;
         }
     }
@@ -195,9 +214,18 @@ impl Cards {
         self.ports.read().await.iter().any(|(its, _)| *its == mac)
     }
 
-    /// Adds a card with a closed gate. Whoever closes all gates closes this one, too.
-    pub(super) async fn add(&self, port: NicPort) {
-        self.ports.write().await.push(port);
+    /// Adds a card with a closed gate. Whoever closes all gates closes this one, too, and its frames are held as those of the others are.
+    pub(super) async fn add(&self, (mac, port): NicPort) {
+        let mut ports = self.ports.write().await;
+        let Told { fence, held } = *locked(&self.told);
+        if let Some(time) = fence {
+            port.fence_for(fence_time(time));
+        }
+        if let Some((number, epoch)) = held {
+            // A port that has ended sends nothing.
+            let _ = port.hold(number, epoch).await;
+        }
+        ports.push((mac, port));
     }
 
     /// Opens the gate of a card that was added while the guest runs under `generation`.

@@ -30,7 +30,7 @@ use pollux_wire::{limits::Limit, record};
 use serde::Serialize;
 use tokio::{
     net,
-    sync::{Mutex, mpsc, oneshot},
+    sync::{Mutex, Notify, mpsc, oneshot},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -65,6 +65,8 @@ pub(super) struct Drives {
     firmware: Option<FlashHandle>,
     /// The generation under which the volumes are in use. Locked while they are being brought into use.
     under: Mutex<Option<Generation>>,
+    /// Notified when the secondary has another epoch, or is gone.
+    covered: Notify,
     served: TaskTracker,
     stop: CancellationToken,
 }
@@ -96,6 +98,8 @@ struct Attached {
     drive: DriveHandle,
     /// The volume in use.
     used: Option<VolumeHandle>,
+    /// The guest does not have its disk any more.
+    is_let_go: bool,
     /// Tells the drive that QEMU connects anew.
     again: mpsc::Sender<net::UnixStream>,
     /// Ends the drive.
@@ -129,6 +133,7 @@ impl Drives {
             state: StdMutex::default(),
             firmware: None,
             under: Mutex::new(None),
+            covered: Notify::new(),
             served: TaskTracker::new(),
             stop: CancellationToken::new(),
         }
@@ -180,7 +185,12 @@ impl Drives {
         let (again, more) = mpsc::channel(1);
         let (stop, over) = (self.stop.child_token(), CancellationToken::new());
         let served = Served { ours, more, stop: stop.clone(), over: over.clone(), vm, volume: volume.to_string() };
-        Ok((Attached { volume, at: None, drive: handle, used: None, again, stop, over }, drive, served, socket))
+        Ok((
+            Attached { volume, at: None, drive: handle, used: None, is_let_go: false, again, stop, over },
+            drive,
+            served,
+            socket,
+        ))
     }
 
     /// Prepares everything that a machine needs before its QEMU starts.
@@ -315,22 +325,13 @@ impl Drives {
         self.served.spawn(served.disk(drive));
         let used = self.open_one(generation, &attached, None).await?;
         let attached = Attached { at: Some(at), used: Some(used), ..attached };
-        if !self.comes(&attached) {
-            attached.stop.cancel();
-            attached.over.cancelled().await;
-            return Err(GuestError("it is in lockstep by now".into()));
-        }
+        self.state().drives.push(attached);
         Ok(Some(DiskFd { at, serial: volume.to_string(), socket }))
     }
 
-    /// Adds a disk. `false`: the guest is in lockstep, and the epochs cover only the disks that it had when that began.
-    fn comes(&self, attached: &Attached) -> bool {
-        let mut state = self.state();
-        let alone = state.paired.is_none();
-        if alone {
-            state.drives.push(attached.clone());
-        }
-        alone
+    /// The guest has let go of the disk of a volume: later epochs do not name that.
+    pub(super) fn is_let_go(&self, volume: VolumeId) {
+        self.state().drives.iter_mut().filter(|it| it.volume == volume).for_each(|attached| attached.is_let_go = true);
     }
 
     /// QEMU has let go of the drive of a volume: waits until everything is written, and forgets it.
@@ -724,34 +725,35 @@ mod tests {
         assert!(drives.hand_over(Bytes::new()).await.is_err(), "the machine has ended");
     }
 
-    #[tokio::test]
-    async fn no_disk_comes_to_a_guest_whose_lockstep_begins_meanwhile() {
-        let (drives, node, _there) = one_disk();
-        let begins = async {
-            while node.opened.load(Ordering::Relaxed) == 0 {
-                tokio::task::yield_now().await;
-            }
-            drives.pair_up(1, NodeId(2), 0).await.unwrap();
-        };
-        let (added, ()) = tokio::join!(drives.add(Generation(5), (VolumeId(2), 1)), begins);
-        assert!(added.is_err(), "its writes would belong to no epoch");
-        assert_eq!(drives.all().len(), 1);
-        drives.end().await;
+    /// The volumes that an epoch names.
+    async fn named(drives: &Drives, epoch: u64) -> Vec<VolumeId> {
+        let state = drives.end_epoch(epoch, Bytes::new()).await.unwrap();
+        let said: Vec<Handover> = record::decode(unpack(&state).unwrap().0, Limit::State).unwrap();
+        said.into_iter().filter_map(|handover| handover.volume).collect()
     }
 
     #[tokio::test]
-    async fn each_disk_hears_of_its_own_epochs_also_when_the_guest_has_let_go_of_another() {
+    async fn a_disk_belongs_to_the_epochs_from_its_coming_until_the_guest_has_let_go_of_it() {
         let (drives, _node, _there) = one_disk();
         drives.open(Generation(5)).await.unwrap();
-        let leaving = Attached { volume: VolumeId(2), ..drives.all().remove(0) };
-        drives.state().drives.insert(0, leaving);
+        let comes = drives.state().drives.remove(0);
         drives.pair_up(1, NodeId(2), 0).await.unwrap();
-        drives.state().drives.remove(0);
+        assert_eq!(named(&drives, 1).await, []);
 
-        assert!(drives.end_epoch(1, Bytes::new()).await.is_err(), "the copy has one disk more");
-        let mut status = drives.used().remove(0).status();
-        let told = status.wait_for(|status| status.undoing == [REPLICA]);
-        assert!(tokio::time::timeout(Duration::from_secs(10), told).await.is_ok(), "the other one can still go back");
+        drives.state().drives.push(comes);
+        {
+            let mut covered = std::pin::pin!(drives.until_covered());
+            assert!(futures::poll!(&mut covered).is_pending());
+            drives.is_safe(1);
+            assert_eq!(named(&drives, 2).await, [VolumeId(1)]);
+            assert!(futures::poll!(&mut covered).is_pending(), "the secondary could not undo its writes");
+            drives.is_safe(2);
+            covered.await;
+        }
+
+        drives.is_let_go(VolumeId(1));
+        assert_eq!(named(&drives, 3).await, []);
+        tokio::join!(biased; drives.until_covered(), drives.part(1));
         drives.end().await;
     }
 

@@ -4,6 +4,7 @@ mod cut;
 mod events;
 mod plugging;
 mod state;
+mod traces;
 
 use std::{
     net::IpAddr,
@@ -20,7 +21,7 @@ use pollux_cgroup::{Group, Precedence};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
 use pollux_qemu::{GuestAgent, Machine, Processors, QmpError, Status};
-use pollux_replication::{Compared, Cost, Costs, GuestError, GuestState};
+use pollux_replication::{Compared, Cost, Costs, GuestError, GuestState, readers::Traces};
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
     vm::{Device, VmSpec},
@@ -78,9 +79,11 @@ pub(super) struct QemuGuest {
     /// The guest agent, and its answers.
     inside: Inside,
     trial: Trial,
-    /// True if its memory belongs to the next incarnation of this daemon, or to the next machine.
+    /// True if its memory belongs to the next incarnation of this daemon or to the next machine, or is a remnant.
     pub(super) left: AtomicBool,
-    /// Its device state for that, until it runs again.
+    /// True until a guest is loaded into it: QEMU has not written its memory.
+    is_standby: AtomicBool,
+    /// Its device state for the next incarnation, until it runs again.
     saved: StdMutex<Option<Bytes>>,
     pub(super) over: CancellationToken,
 }
@@ -100,6 +103,7 @@ struct Lockstep {
     waited: Option<Duration>,
     /// The progress of comparing its secondary's copy.
     compared: watch::Sender<Option<Compared>>,
+    traces: Traces,
 }
 
 /// The key of a question for the kernel's fence: any two that are open within its time differ.
@@ -120,9 +124,11 @@ impl QemuGuest {
         let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()));
         let precedence = match order.from {
             Origin::Nothing => None,
-            Origin::Standby | Origin::Left | Origin::Own => Precedence::give(group.as_deref(), machine.child().pid())
-                .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
-                .ok(),
+            Origin::Standby | Origin::Remnant | Origin::Left | Origin::Own => {
+                Precedence::give(group.as_deref(), machine.child().pid())
+                    .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
+                    .ok()
+            }
         };
         let run = Run::default();
         let inside = Inside::new(agent.map(|agent| agent.between_halts(run.halting())));
@@ -143,6 +149,7 @@ impl QemuGuest {
             setups: StdMutex::default(),
             inside,
             left: AtomicBool::new(false),
+            is_standby: AtomicBool::new(order.from != Origin::Nothing),
             saved: StdMutex::default(),
             over: CancellationToken::new(),
         })
@@ -365,11 +372,13 @@ impl Guest for QemuGuest {
 
     async fn load(&self, state: Bytes) -> Result<(), GuestError> {
         let state = self.drives.receive(state)?;
+        self.before_loading().await;
         self.machine.load_state(state).await.map_err(|error| GuestError(in_words(&error)))
     }
 
     async fn leave(&self, generation: Generation) -> Result<(), GuestError> {
         let kept = self.maker.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
+        self.maker.forget_remnant(self.vm);
         self.drives.before_leaving();
         let saved = locked(&self.saved).clone();
         let state = match saved {
@@ -393,18 +402,28 @@ impl Guest for QemuGuest {
     }
 
     async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        let written = self.written_pages().await;
+        let written = if self.is_standby.load(Ordering::Acquire) { Ok(0) } else { self.written_pages().await };
         // The sink of the next pair has the memory.
         self.left.store(true, Ordering::Release);
         self.end().await;
         match written? {
-            0 => self.maker.launch(order, self.memory.clone(), None).await,
+            0 => {
+                self.maker.take_remnant(&order);
+                self.maker.launch(order, self.memory.clone(), None).await
+            }
             pages => Err(GuestError(format!("{pages} pages of its memory changed after its last epoch"))),
         }
     }
 
     async fn end(&self) {
+        let is_first = !self.over.is_cancelled();
         self.over.cancel();
+        if is_first && !self.left.load(Ordering::Acquire) {
+            self.close_gate().await;
+            if let Err(error) = self.leave_trace().await {
+                tracing::debug!(vm = self.machine.name(), %error, "its remnant will be compared as a whole");
+            }
+        }
         self.shut_down().await;
         // Its vCPUs may have groups of their own within that of the VM, which is removed next.
         if let Err(error) = self.machine.throttle(0).await {
@@ -413,6 +432,9 @@ impl Guest for QemuGuest {
         end_group(self.group.clone()).await;
         self.drives.end().await;
         self.cards.end(&self.maker.census.gone).await;
+        if self.maker.remnants.get().is_some_and(|remnants| remnants.release(self.vm)) {
+            self.left.store(true, Ordering::Release);
+        }
         if self.left.load(Ordering::Acquire) {
             return;
         }

@@ -19,7 +19,7 @@ use pollux_state::{
 };
 use pollux_wire::fault::in_words;
 
-use super::{QemuHost, blocking, kept_guests::KeptGuests};
+use super::{QemuHost, blocking, kept_guests::KeptGuests, remnants::Remnants};
 use crate::{
     host::Disks,
     platform::{LeftGuests, Platform},
@@ -136,7 +136,25 @@ impl Platform for QemuHost {
         blocking(move || looking.look(left_at, written)).await.map_err(io::Error::other)?;
         // Set once, when the daemon starts.
         let _ = self.maker.kept_guests.set(kept);
+        let (groups, tasks) = (groups.clone(), self.maker.tasks.clone());
+        let remnants = blocking(move || Ok(Remnants::open(groups, tasks))).await.map_err(io::Error::other)?;
+        let _ = self.maker.remnants.set(remnants);
         Ok(())
+    }
+
+    fn has_remnant(&self, vm: VmId) -> bool {
+        self.maker.remnants.get().is_some_and(|remnants| remnants.has(vm))
+    }
+
+    fn sweep_remnants(&self, wanted: &dyn Fn(VmId) -> bool) {
+        self.maker.remnants.get().into_iter().for_each(|remnants| remnants.sweep(wanted));
+    }
+
+    async fn end_remnants(&self) {
+        if let Some(remnants) = self.maker.remnants.get().cloned() {
+            // It cannot fail.
+            let _ = tokio::task::spawn_blocking(move || remnants.end()).await;
+        }
     }
 
     fn can_leave_guests(&self) -> bool {

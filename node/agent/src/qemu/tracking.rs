@@ -33,18 +33,26 @@ impl Tracked {
         Self { tracker, readers: Readers::default() }
     }
 
-    /// Begins to track, unless that has begun, and adds a reader.
-    pub(super) fn begin(&mut self, memory: &GuestMemory) -> Result<Reader, GuestError> {
+    /// Begins to track. `false`: that has begun before, or is impossible.
+    pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestError> {
         match std::mem::replace(&mut self.tracker, Tracker::Refused("tracking could not be begun".into())) {
             Tracker::Unused(Tracking { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(failed("tracking"))?;
                 self.tracker = Tracker::Attached(attached);
+                Ok(true)
             }
             other @ (Tracker::Attached(_) | Tracker::Refused(_)) => {
                 self.tracker = other;
-                // Writes until now are covered by the list of existing pages; only later ones count for this reader.
-                self.scan(memory.pages())?;
+                Ok(false)
             }
+        }
+    }
+
+    /// Begins to track, unless that has begun, and adds a reader.
+    pub(super) fn begin(&mut self, memory: &GuestMemory) -> Result<Reader, GuestError> {
+        if !self.attach(memory)? {
+            // Writes until now are covered by the list of existing pages; only later ones count for this reader.
+            self.scan(memory.pages())?;
         }
         Ok(self.readers.begin())
     }

@@ -17,7 +17,7 @@ use pollux_vm::message::ToTarget;
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::time::{Instant, timeout};
 
-use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX};
+use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX, resync::Lacking};
 use crate::{
     control::send_message,
     flow::Link,
@@ -66,13 +66,15 @@ pub(super) struct Copied {
     pub(super) link: Link,
     /// Released when the first epoch begins.
     pub(super) brake: Option<Brake>,
+    /// See [`Lacking::is_unproven`].
+    pub(super) is_unproven: bool,
     /// The time of the last scan.
     scanned: Instant,
 }
 
 impl Copied {
     pub(super) fn of(reader: Reader, pending: PageSet) -> Self {
-        Self { reader, pending, link: Link::default(), brake: None, scanned: Instant::now() }
+        Self { reader, pending, link: Link::default(), brake: None, is_unproven: false, scanned: Instant::now() }
     }
 }
 
@@ -91,12 +93,12 @@ impl Session {
     /// the guest.
     pub(super) async fn copy(self: &Arc<Self>) -> Result<Copied, String> {
         let reader = self.guest.track().await.map_err(tracked)?;
-        let pending = self.guest.populated().await.map_err(|error| error.to_string())?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
         self.is_near().await?;
-        let mut copied = Copied::of(reader, pending);
+        let Lacking { pages, is_unproven } = self.lacking(&reader).await?;
+        let mut copied = Copied { is_unproven, ..Copied::of(reader, pages) };
         self.approach(&mut copied, false).await?;
         self.have_it_tried(&mut copied).await?;
         self.approach(&mut copied, true).await?;

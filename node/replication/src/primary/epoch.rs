@@ -158,7 +158,7 @@ impl Session {
         let stand = if self.guest.output_is_full() { Duration::MAX } else { link.stand(ran, pages) };
         let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.place, Whereabouts::Leaving(_)));
         // A lost secondary will never receive it, and the guest must not stay paused for that.
-        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, dirty)));
+        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, (reader, dirty))));
         let sent = if stand.is_zero() { None } else { timeout(stand, &mut sending).await.ok() };
         let held_back = begun.elapsed();
         let (halted, wire_bytes) = match sent {
@@ -182,8 +182,9 @@ impl Session {
         there: &mut Sent,
     ) -> Result<Option<Bytes>, String> {
         let snapshot = self.snapshot(epoch, reader, dirty, &mut there.copies).await?;
-        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, there, dirty)).await?;
-        Ok((sent.is_some() && there.late == 0 && !self.lost.is_cancelled()).then(|| there.state.clone()))
+        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, there, (reader, dirty))).await?;
+        let is_last = sent.is_some() && there.late == 0 && self.is_tried() && !self.lost.is_cancelled();
+        Ok(is_last.then(|| there.state.clone()))
     }
 
     /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
@@ -193,7 +194,7 @@ impl Session {
         epoch: u64,
         Snapshot { pages: Pages { mut set, place, slice, .. }, said, state }: Snapshot,
         there: &mut Sent,
-        dirty: &mut PageSet,
+        (reader, dirty): (&Reader, &mut PageSet),
     ) -> Result<Option<u64>, String> {
         let counts = self.guest.can_go_on_from(&state);
         let packed = Packed::of(&state, &there.state);
@@ -234,6 +235,7 @@ impl Session {
         fault_points::at(Place::EpochSent).await;
         self.is_acknowledged(self.acknowledged.subscribe(), number).await?;
         tracing::trace!(epoch, "acknowledged");
+        reader.confirm();
         fault_points::at(Place::EpochAcknowledged).await;
         if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
             there.late = 0;

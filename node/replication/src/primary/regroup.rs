@@ -24,7 +24,7 @@ use pollux_state::{
 };
 use pollux_vm::{Event, message::ToTarget};
 use tokio::{
-    sync::watch,
+    sync::{MutexGuard, watch},
     time::{Instant, timeout},
 };
 
@@ -137,14 +137,16 @@ impl Primary {
 }
 
 impl Session {
-    /// Waits until the guest is to stand, and the secondary has shown that it can load it.
-    pub(super) async fn wanted_stand(&self) -> Stand {
-        let (mut wanted, mut tried) = (self.regrouping.wanted.subscribe(), self.tried.subscribe());
+    /// Waits until the guest is to stand, and the secondary has shown that it can load it. Its standby stays as it is from then on.
+    pub(super) async fn wanted_stand(&self) -> (Stand, MutexGuard<'_, ()>) {
+        let mut wanted = self.regrouping.wanted.subscribe();
         loop {
-            // The senders live as long as this.
-            let _ = tried.wait_for(|tried| matches!(tried, Some(None))).await;
-            if let Some(stand) = wanted.wait_for(Option::is_some).await.ok().and_then(|stand| stand.clone()) {
-                return stand;
+            self.has_been_tried().await;
+            // The sender lives as long as this.
+            let _ = wanted.wait_for(Option::is_some).await;
+            let alone = self.changing.lock().await;
+            if let Some(stand) = wanted.borrow().clone() {
+                return (stand, alone);
             }
         }
     }
@@ -267,6 +269,7 @@ impl Session {
                 Some(reader) => reader,
                 None => self.guest.track().await.map_err(tracked)?,
             };
+            self.guest.begins_epochs(self.greeting.op, &reader);
             self.guest.hold_output(self.number, self.to.node, base.epoch).await.map_err(as_reason)?;
             Ok::<_, String>(reader)
         };

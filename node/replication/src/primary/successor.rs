@@ -110,6 +110,11 @@ impl Session {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Number of pages that its first copy has sent so far.
+    pub(super) fn copied_pages(&self) -> u64 {
+        self.rounds().all().1.pages
+    }
+
     /// The tally for the next round of a first copy.
     pub(super) fn next_round(&self) -> Arc<Tally> {
         let mut rounds = self.rounds();

@@ -2,6 +2,7 @@
 //!
 //! A copy that was kept of an earlier pair protects the guest at once, and its states now come from another QEMU. So the first one is tried
 //! beside the epochs (safety rule 8). The trial needs the memory as it was; later epochs are acknowledged and set aside until it has ended.
+//! The same goes for a standby with other devices, and for the first state with a new one (rule 27).
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -10,8 +11,8 @@ use pollux_hooks::fault_points::{self, Place};
 use pollux_link::SendStream;
 use pollux_state::operation::MoveReport;
 use pollux_vm::{
-    Millis,
-    message::{Slice, ToSource},
+    Event, Millis,
+    message::{Refit, Slice, ToSource},
 };
 use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
@@ -68,6 +69,12 @@ pub(super) struct Copy {
     is_untried: bool,
     /// The pages of the epochs since the one that is being tried.
     aside: Option<Vec<Epoch>>,
+    /// The owner waits for the trial of a new standby.
+    is_refitted: bool,
+    /// That standby has a device that no state has had yet.
+    awaits_device: bool,
+    /// The standby was told that its memory has every epoch that was acknowledged. `None`: it was told nothing.
+    vouched: Option<bool>,
     /// Console output that no standby has got yet.
     said: Vec<ConsoleLog>,
     last: Option<Last>,
@@ -121,14 +128,44 @@ impl Gathering {
     /// Accepts no further epoch, and puts all that were acknowledged into the standby.
     pub(super) async fn close(&self) -> Option<MutexGuard<'_, Copy>> {
         let mut copy = self.copy.as_ref()?.lock().await;
-        copy.closed = true;
+        if std::mem::replace(&mut copy.closed, true) {
+            // Its standby may have been loaded since.
+            return Some(copy);
+        }
         if let (Some(aside), Some(staging)) = (copy.aside.take(), self.staging.get())
             && let Err(why) = copy.apply(staging, aside)
         {
             tracing::error!(pair = %self.op, why, "the last epochs cannot be written to the memory");
         }
         self.show_console(&mut copy);
+        self.vouch(&mut copy);
         Some(copy)
+    }
+
+    /// Tells the standby whether its memory has every epoch that was acknowledged, unless it knows.
+    fn vouch(&self, copy: &mut Copy) {
+        let has_all = copy.is_whole() && copy.aside.is_none();
+        if let (true, Ok(standby)) = (copy.epoch > 0, self.standby())
+            && copy.vouched.replace(has_all) != Some(has_all)
+        {
+            standby.vouch(has_all.then_some(self.op));
+        }
+    }
+
+    /// Lets go of the standby, and of its trial: the core has another one made.
+    pub(super) async fn refit(&self, refit: Refit) -> Result<(), String> {
+        let (mut copy, staging) = self.copy().await?;
+        if copy.closed {
+            return Ok(());
+        }
+        let aside = copy.aside.take();
+        copy.apply(staging, aside.into_iter().flatten())?;
+        (copy.is_untried, copy.is_refitted, copy.awaits_device) = (true, true, refit.without.is_none());
+        copy.vouched = None;
+        self.guest.send_replace(None);
+        drop(copy);
+        self.tell(Event::RefitWanted(refit)).await;
+        Ok(())
     }
 
     fn show_console(&self, copy: &mut Copy) {
@@ -158,9 +195,14 @@ impl Gathering {
         } else {
             state
         };
-        if !copy.is_untried {
-            let checked = self.standby()?.check_state(&state);
-            checked.map_err(|error| format!("the device state of epoch {epoch} is invalid: {error}"))?;
+        if !copy.is_untried
+            && let Err(error) = self.standby()?.check_state(&state)
+        {
+            if !(std::mem::take(&mut copy.awaits_device) && self.standby()?.is_state(&state)) {
+                return Err(format!("the device state of epoch {epoch} is invalid: {error}"));
+            }
+            copy.is_untried = true;
+            send_message(send, &ToSource::Trying).await?;
         }
         tracing::trace!(epoch, "taken");
         fault_points::at(Place::EpochTaken).await;
@@ -185,6 +227,7 @@ impl Gathering {
             *trial = Some(self.services.tasks.spawn(async move { standby.try_epoch(state).await }));
             copy.aside = Some(Vec::new());
         }
+        self.vouch(&mut copy);
         drop(copy);
         let Some(slice) = slice else { return Ok(()) };
         // Nothing changes before the next epoch is announced, which comes after this. Of no pages, the slice is sent again.
@@ -216,6 +259,10 @@ impl Gathering {
             return Err(format!("the second node could not load the guest: {why}"));
         }
         copy.is_untried = false;
+        self.vouch(&mut copy);
+        if std::mem::take(&mut copy.is_refitted) {
+            send_message(send, &ToSource::Refitted).await?;
+        }
         send_message(send, &ToSource::Tried { refused: None }).await
     }
 

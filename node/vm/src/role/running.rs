@@ -200,6 +200,10 @@ impl Running {
         {
             return Turn::Stay(Role::Running(self));
         }
+        if self.ended.is_some() && protects && core.keeping && core.leaving && !core.hung {
+            // Its secondary has the last copy. This daemon ends, and the next one waits for that.
+            return core.discard(fx);
+        }
         if self.ended.is_some() && !protects && core.has_asked(pairing::is_word_of_a_copy) {
             // The log is deciding whether a secondary may continue with it.
             core.close_gate(fx);
@@ -367,6 +371,10 @@ impl Running {
                 core.gate_is_closed();
                 if core.has_asked(pairing::is_word_of_a_copy) {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.
+                    return true;
+                }
+                if self.pairing.ends_lost_pair(core, fx, self.generation) {
+                    // Its secondary may be taking over, after any read of the log.
                     return true;
                 }
                 if self.again.is_some_and(|at| core.now < at) || !core.sure(fx) {

@@ -22,6 +22,7 @@ use crate::{
     Activity, Millis,
     core::VmCore,
     event::{Effect, Effects, Event},
+    message::Refit,
     role::{Role, Running, Successor, Turn},
     view::Seen,
 };
@@ -30,11 +31,13 @@ use crate::{
 pub(crate) struct Secondary {
     op: OpId,
     since: Millis,
-    /// The copy came from an earlier pair, and protects the VM although nobody has connected for this one.
+    /// The copy came from an earlier pair or standby, and protects the VM although nobody may have connected, or made a standby.
     kept: bool,
     /// The time at which it first saw a move to this node.
     awaits: Option<Millis>,
     ready: bool,
+    /// The owner has asked for another standby.
+    refit: Option<Refit>,
     connected: bool,
     /// The owner is silent or hands the VM over: the reason, and the time of the last acknowledged epoch.
     suspicion: Option<(String, Millis)>,
@@ -62,6 +65,7 @@ impl Secondary {
             kept: false,
             awaits: None,
             ready: false,
+            refit: None,
             connected: false,
             suspicion: None,
             loading: false,
@@ -88,6 +92,7 @@ impl Secondary {
     pub(crate) fn take_in(&mut self, now: Millis, event: Event) {
         match event {
             Event::MachineReady => self.ready = true,
+            Event::RefitWanted(refit) => self.refit = Some(refit),
             Event::SourceConnected => self.connected = true,
             Event::MachineFailed(why) => self.failed = Some(format!("the secondary could not make a standby: {why}")),
             Event::MachineEnded(why) => self.failed = Some(format!("the secondary's standby ended: {why}")),
@@ -172,7 +177,14 @@ impl Secondary {
             }
             return Turn::Stay(Role::Secondary(self));
         }
-        let Some((why, since)) = self.suspicion.clone() else { return Turn::Stay(Role::Secondary(self)) };
+        let Some((why, since)) = self.suspicion.clone() else {
+            // Not once the owner is suspected: the standby that is there fits the last epoch, and may be loaded already.
+            if let Some(refit) = self.refit.take_if(|_| self.ready) {
+                (self.ready, self.kept) = (false, true);
+                fx.push(Effect::Refit(refit));
+            }
+            return Turn::Stay(Role::Secondary(self));
+        };
         if !self.loading && self.ready {
             self.loading = true;
             fx.push(Effect::CloseCopy);
@@ -194,6 +206,7 @@ impl Secondary {
         // A standby that was loaded takes no more epochs. It takes over from the new owner, unless that ends the pair first.
         if !self.loading {
             (self.since, self.kept, self.connected, self.suspicion) = (core.now, true, false, None);
+            self.refit = None;
             fx.push(Effect::AdmitPairOn { op: pair.op, from, generation: seen.generation });
         }
     }

@@ -16,12 +16,17 @@ pub(crate) struct Vm<'a> {
 impl<'a> Vm<'a> {
     /// Boots it on the stage's first node.
     pub(crate) fn start(stage: &'a Stage) -> Result<Self> {
+        Self::of(stage, vm::MEMORY_MIB)
+    }
+
+    /// The same with this much memory.
+    pub(crate) fn of(stage: &'a Stage, memory_mib: u32) -> Result<Self> {
         vm::make_pools(stage, stage.nodes())?;
         let places = stage.nodes().map(|node| place(node.name()));
         let mut words = vec!["volume", "create", DISK, "--size", "64M"];
         words.extend(places.iter().flat_map(|place| ["--pool", place]));
         stage.pollux(&words)?;
-        vm::start(stage)?;
+        vm::start(stage, memory_mib)?;
         stage.booted()?;
         Ok(Self { stage })
     }

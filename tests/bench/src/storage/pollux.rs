@@ -35,7 +35,7 @@ impl<'a> Vm<'a> {
         let from = place(stage.source.name());
         let words = ["volume", "import", DISK, "--format", "raw", "--pool", &from, "--from", &image.to_string_lossy()];
         stage.pollux(&words)?;
-        vm::start(stage)?;
+        vm::start(stage, vm::MEMORY_MIB)?;
         Ok(vm)
     }
 }

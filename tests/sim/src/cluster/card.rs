@@ -127,7 +127,7 @@ impl Card {
     pub(super) fn hold(&mut self, number: u64) {
         self.held_for = number;
         match &mut self.hold {
-            Some(hold) => hold.begin_anew(),
+            Some(hold) => hold.begin_anew(1),
             None => self.hold = Some(Hold::new()),
         }
     }

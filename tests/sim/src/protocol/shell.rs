@@ -171,6 +171,7 @@ impl World {
             Effect::CallOff => self.call_off(process, vm),
             Effect::PairOn { op, to, generation } => self.pair_on(process, vm, op, to, generation),
             Effect::StepDown { op, from, generation } => self.step_down(process, vm, (op, from, generation)),
+            Effect::Refit(_) => unreachable!("these guests have no devices"),
             Effect::StepOut => self.end_old_pair(process, vm),
             Effect::AdmitPairOn { op, from, generation } => self.admit_pair_on(process, vm, (op, from, generation)),
             Effect::StepUp => self.step_up(process, vm),

@@ -25,12 +25,16 @@ fn as_of(epoch: u64, replicas: Replicas) -> Vec<Handover> {
     replicas.into_iter().map(of).collect()
 }
 
+/// The volumes that the guest has, or is about to get.
+fn in_epochs(drives: &[Attached]) -> Vec<VolumeId> {
+    drives.iter().filter(|attached| !attached.is_let_go).map(|attached| attached.volume).collect()
+}
+
 impl Drives {
     /// Lockstep with the `number`th secondary begins: it has an in-sync replica of each volume, and the guest as of the epoch `after`,
     /// unless that is 0.
     pub(in super::super) async fn pair_up(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestError> {
         {
-            // Locked until lockstep has begun: no disk comes in between.
             let mut state = self.state();
             let named = state.named.take().filter(|(node, _)| after > 0 && *node == secondary).map(|(_, named)| named);
             let replicas = named.map_or_else(|| self.all_on(&state.drives, secondary), Ok)?;
@@ -106,12 +110,22 @@ impl Drives {
     }
 
     fn all_on(&self, drives: &[Attached], node: NodeId) -> Result<Replicas, GuestError> {
-        drives.iter().map(|Attached { volume, .. }| Ok((*volume, self.replicas_on(*volume, node)?))).collect()
+        in_epochs(drives).into_iter().map(|volume| Ok((volume, self.replicas_on(volume, node)?))).collect()
     }
 
-    /// True if the guest is in lockstep, or about to be.
-    pub(in super::super) fn is_paired(&self) -> bool {
-        self.state().paired.is_some()
+    /// Waits until the secondary has an epoch that ends after this call, or is gone.
+    pub(in super::super) async fn until_covered(&self) {
+        let Some((number, ended)) = self.state().paired.as_ref().map(|paired| (paired.number, paired.ended)) else {
+            return;
+        };
+        let lacks = |paired: &Paired| paired.safe <= if paired.number == number { ended } else { paired.after };
+        loop {
+            let changed = self.covered.notified();
+            if !self.state().paired.as_ref().is_some_and(lacks) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Result<Vec<ReplicaId>, GuestError> {
@@ -127,7 +141,9 @@ impl Drives {
     pub(in super::super) async fn end_epoch(&self, epoch: u64, state: Bytes) -> Result<Bytes, GuestError> {
         let paired = {
             let mut state = self.state();
+            let volumes = in_epochs(&state.drives);
             let paired = state.paired.as_mut().ok_or_else(not_in_lockstep)?;
+            paired.follow(&volumes);
             paired.choose(paired.after + epoch, |volume, node| self.replicas_on(volume, node))?;
             paired.clone()
         };
@@ -140,11 +156,13 @@ impl Drives {
         if let Some(paired) = &mut self.state().paired {
             paired.safe = paired.after + epoch;
         }
+        self.covered.notify_waiters();
     }
 
     /// The guest continues without its `number`th secondary, unless it has another one by now.
     pub(in super::super) async fn part(&self, number: u64) {
         let paired = self.state().paired.take_if(|paired| paired.number <= number);
+        self.covered.notify_waiters();
         if let Some(paired) = paired {
             // A volume that is no longer in use does not need to know.
             let _ = self.tell_epoch(&paired, None).await;
@@ -160,7 +178,6 @@ impl Drives {
             async move {
                 match used {
                     Some(used) => used.end_epoch(paired.all_of(*volume), epoch).await,
-                    // The guest has just let go of this disk.
                     None => Vec::new(),
                 }
             }

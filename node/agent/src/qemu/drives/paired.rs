@@ -38,6 +38,16 @@ impl Paired {
         Epoch { pair: self.number, ended: self.ended, safe: self.safe }
     }
 
+    /// The guest has these volumes from the next epoch on.
+    pub(super) fn follow(&mut self, volumes: &[VolumeId]) {
+        self.replicas.retain(|(volume, _)| volumes.contains(volume));
+        for volume in volumes {
+            if self.replicas.iter().all(|(known, _)| known != volume) {
+                self.replicas.push((*volume, Vec::new()));
+            }
+        }
+    }
+
     /// Chooses the replicas for an epoch that ends now.
     pub(super) fn choose(
         &mut self,

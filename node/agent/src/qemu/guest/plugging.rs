@@ -1,10 +1,11 @@
 //! Disks and network cards of a guest that come and go while it runs.
 //!
-//! The log has a device for as long as the machine may have it (`pollux_state`, `apply/plugs`).
+//! The log has a device for as long as the machine may have it (`pollux_state`, `apply/plugs`). In lockstep a volume belongs to the epochs
+//! before the guest gets its disk, and a device is kept until the secondary has an epoch without it (safety rule 27).
 
 use std::time::Duration;
 
-use pollux_qemu::QmpError;
+use pollux_qemu::{Plugged, QmpError};
 use pollux_replication::GuestError;
 use pollux_state::{
     id::{Generation, VolumeId},
@@ -18,6 +19,8 @@ use crate::host::PlugError;
 /// Maximum time for a guest to let go of a device. Linux needs a fraction of a second; a guest that is still booting, or
 /// has no driver for it, never does.
 const LET_GO_MAX: Duration = Duration::from_secs(8);
+/// Maximum time until the secondary has the next epoch, or the log has ended the pair.
+const EPOCH_MAX: Duration = Duration::from_secs(4);
 
 impl QemuGuest {
     /// Plugs in a device that the guest has by the log's decision, as part of `spec`. Does nothing if it is there.
@@ -44,11 +47,14 @@ impl QemuGuest {
         let drive = self.drives.add(generation, disk).await.map_err(PlugError::Without)?;
         let Some(drive) = drive else { return Ok(()) };
         let plugged = async {
+            self.until_covered().await.map_err(PlugError::Without)?;
             let _running = self.runs_on().await?;
             self.machine.plug_disk(drive).await.map_err(|error| known(error, "a disk"))
         };
         let plugged = plugged.await;
         if matches!(plugged, Err(PlugError::Without(_))) {
+            self.drives.is_let_go(disk.0);
+            self.until_covered().await.map_err(PlugError::Unknown)?;
             self.drives.remove(disk.0).await;
         }
         plugged
@@ -61,11 +67,6 @@ impl QemuGuest {
         let made = self.maker.card(self.vm, generation, (nic, at), self.offloads).await;
         let (port, card) = made.map_err(PlugError::Without)?;
         self.cards.add(port).await;
-        // Lockstep begins with that, and holds the frames of all cards there are afterwards.
-        if self.drives.is_paired() {
-            self.cards.remove(nic.mac, &self.maker.census.gone).await;
-            return Err(PlugError::Without(GuestError("it is in lockstep by now".into())));
-        }
         let plugged = async {
             let _running = self.runs_on().await?;
             self.machine.plug_nic(card).await.map_err(|error| known(error, "a network card"))?;
@@ -80,33 +81,45 @@ impl QemuGuest {
 
     /// Has the guest let go of a device. Does nothing if it has none.
     pub(super) async fn take_out(&self, spec: &VmSpec, device: &Device) -> Result<(), GuestError> {
-        let kept = || {
-            GuestError(format!(
-                "the guest has not let go of it within {} s, and may still do so later; perhaps it is still booting, or has no driver \
-                 for that",
-                LET_GO_MAX.as_secs()
-            ))
-        };
         match device {
             Device::Disk(volume) => {
                 let Some(at) = self.drives.place(*volume) else { return Ok(()) };
-                let gone = self.machine.unplug_disk(at, LET_GO_MAX).await.map_err(failed("a disk"))?;
-                if !gone {
-                    return Err(kept());
-                }
+                self.have_let_go(Plugged::Disk(at)).await?;
+                self.drives.is_let_go(*volume);
+                self.until_covered().await?;
+                self.machine.drop_disk(at).await.map_err(failed("a disk"))?;
                 self.drives.remove(*volume).await;
             }
             Device::Nic(nic) => {
                 let at = spec.nic_places().find(|(of, _)| of.mac == nic.mac).map(|(_, at)| at);
                 let Some(at) = at else { return Ok(()) };
-                let gone = self.machine.unplug_nic(at, LET_GO_MAX).await.map_err(failed("a network card"))?;
-                if !gone {
-                    return Err(kept());
-                }
+                self.have_let_go(Plugged::Nic(at)).await?;
+                self.until_covered().await?;
+                self.machine.drop_netdev(at).await;
                 self.cards.remove(nic.mac, &self.maker.census.gone).await;
             }
         }
         Ok(())
+    }
+
+    async fn have_let_go(&self, device: Plugged) -> Result<(), GuestError> {
+        // QEMU refuses while it saves the devices.
+        let running = self.run.without_halts().await;
+        self.machine.ask_to_let_go(device).await.map_err(failed("a device"))?;
+        drop(running);
+        if self.machine.has_let_go(device, LET_GO_MAX).await.map_err(failed("a device"))? {
+            return Ok(());
+        }
+        Err(GuestError(format!(
+            "the guest has not let go of it within {} s, and may still do so later; perhaps it is still booting, or has no driver for that",
+            LET_GO_MAX.as_secs()
+        )))
+    }
+
+    /// Waits until a secondary, if there is one, would go on with the devices as they are now.
+    async fn until_covered(&self) -> Result<(), GuestError> {
+        let late = |_| GuestError("its second node takes no epochs now; try again in a moment".into());
+        tokio::time::timeout(EPOCH_MAX, self.drives.until_covered()).await.map_err(late)
     }
 
     /// Waits until nobody halts the guest, and keeps others from doing so.

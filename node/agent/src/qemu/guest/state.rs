@@ -1,7 +1,10 @@
 //! A guest as replication uses it: its memory, device state and output, on their way to a secondary or to the target of a
 //! move.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,8 +14,15 @@ use pollux_hooks::{
     protections::{self, Protection},
 };
 use pollux_memory::PageSet;
-use pollux_replication::{Compared, ConsoleLog, Costs, GuestError, GuestState, Heir, Memory, Took, readers::Reader};
-use pollux_state::{id::NodeId, limits::PAIR_FENCE_MS};
+use pollux_qemu::Outline;
+use pollux_replication::{
+    Compared, ConsoleLog, Costs, GuestError, GuestState, Heir, Memory, Remnant, Took,
+    readers::{Reader, Traces},
+};
+use pollux_state::{
+    id::{NodeId, OpId},
+    limits::PAIR_FENCE_MS,
+};
 use pollux_vm::Ticket;
 use pollux_wire::fault::in_words;
 use tokio::time::Instant;
@@ -65,6 +75,28 @@ impl GuestState for QemuGuest {
         let scanned = self.written_pages().await;
         reader.take(dirty);
         scanned.map(drop)
+    }
+
+    fn traces(&self) -> Traces {
+        self.lockstep().traces.clone()
+    }
+
+    fn begins_epochs(&self, pair: OpId, reader: &Reader) {
+        self.lockstep().traces.begin(pair, reader);
+        if self.owns_memory() {
+            self.note_remnant(None);
+        }
+    }
+
+    fn remnant(&self) -> Option<Remnant> {
+        self.noted_remnant()
+    }
+
+    fn vouch(&self, pair: Option<OpId>) {
+        if self.is_standby.load(Ordering::Acquire) && self.owns_memory() {
+            self.note_remnant(pair.map(|pair| (pair, None)));
+            self.track_soon();
+        }
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {
@@ -185,6 +217,10 @@ impl GuestState for QemuGuest {
         self.trial.check(devices)
     }
 
+    fn is_state(&self, state: &[u8]) -> bool {
+        drives::unpack(state).is_some_and(|(_, devices)| Outline::of(devices).is_ok())
+    }
+
     async fn is_well(&self) -> bool {
         self.machine.status().await.is_ok()
     }
@@ -205,7 +241,9 @@ impl GuestState for QemuGuest {
         fault_points::at(Place::Releasing).await;
         let waited = self.cards.release(epoch).await;
         self.machine.console().release(epoch);
-        self.lockstep().waited = waited;
+        let mut lockstep = self.lockstep();
+        lockstep.waited = waited;
+        lockstep.traces.keep_last();
         true
     }
 

@@ -1,0 +1,48 @@
+//! A standby whose memory is a remnant of the guest: the owner is told of that, and has it compared (safety rule 26).
+
+use pollux_link::SendStream;
+use pollux_state::id::OpId;
+use pollux_vm::message::ToSource;
+
+use super::Gathering;
+use crate::{Remnant, comparing, control::send_message, guest::as_reason};
+
+/// Runs of pages in one message.
+const RUNS_MAX: usize = 8_192;
+
+impl Gathering {
+    /// Tells an owner that has these `traces` of the standby's remnant, if there is one. For an owner that cannot use it, empties it.
+    pub(super) async fn offer_remnant(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<(), String> {
+        let standby = self.standby()?;
+        let Some(Remnant { of }) = standby.remnant() else { return Ok(()) };
+        let of = of.filter(|(pair, _)| traces.is_some_and(|traces| traces.contains(pair)));
+        if of.is_none() {
+            // The pages that come are not those of its partner in that pair.
+            standby.vouch(None);
+        }
+        if traces.is_none() {
+            let memory = self.staged(&standby.memory());
+            let emptied = self.services.tasks.spawn_blocking(move || memory.zero(0..memory.pages())).await;
+            return emptied.map_err(|error| error.to_string())?.map_err(as_reason);
+        }
+        let (of, written) = of.unzip();
+        let runs: Vec<_> = written.iter().flat_map(|written| written.runs()).collect();
+        for runs in runs.chunks(RUNS_MAX).chain(runs.is_empty().then_some(&runs[..])) {
+            send_message(send, &ToSource::Remnant { of, written: runs.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells the owner which pages from `first` on have other digests here.
+    pub(super) async fn compare_digests(
+        &self,
+        send: &mut SendStream,
+        first: u64,
+        digests: Vec<u64>,
+    ) -> Result<(), String> {
+        let (memory, digest) = (self.standby()?.memory(), comparing::digest(self.op));
+        let differ = self.services.tasks.spawn_blocking(move || comparing::others(&*memory, first, &digests, digest));
+        let pages = differ.await.map_err(|error| error.to_string())??;
+        send_message(send, &ToSource::Differ { pages }).await
+    }
+}
