@@ -17,6 +17,8 @@ use super::qemu::QemuHost;
 
 /// Memory that a VM needs besides its guest's, in MiB: for QEMU, and for the daemon's own data.
 const OVERHEAD_MIB: u64 = 128;
+/// The keyword of obstacles about a bridge that is missing.
+pub const NETWORK: &str = "network";
 /// The keyword of obstacles about a bridge with a small MTU.
 pub const MTU: &str = "mtu";
 /// The keyword of obstacles about missing UEFI firmware.
@@ -102,16 +104,16 @@ pub(super) type Answers = Mutex<HashMap<(Option<SystemTime>, String, String), Ve
 fn bridges(spec: &VmSpec) -> Vec<Obstacle> {
     let known = match pollux_net::bridges() {
         Ok(known) => known,
-        Err(error) => return vec![Obstacle::new("network", format!("its bridges cannot be listed: {error}"))],
+        Err(error) => return vec![Obstacle::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
     };
     let obstacle = |nic: &Nic| {
         if !known.contains(&nic.bridge) {
-            return Some(Obstacle::new("network", format!("it has no bridge {}", nic.bridge)));
+            return Some(Obstacle::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
         }
         match (nic.told_mtu()?, pollux_net::carried(&nic.bridge)) {
             (_, Err(error)) => {
                 let text = format!("the ports of its bridge {} cannot be listed: {error}", nic.bridge);
-                Some(Obstacle::new("network", text))
+                Some(Obstacle::new(NETWORK, text))
             }
             (told, Ok(Some(carried))) if carried.mtu < told => Some(narrow(nic, &carried)),
             (_, Ok(_)) => None,

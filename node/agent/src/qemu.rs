@@ -157,16 +157,15 @@ impl Host for QemuHost {
         if order.from != Origin::Left {
             maker.forget(order.vm).await?;
         }
-        if order.from == Origin::Remnant
-            && let Some(memory) = maker.take_remnant(&order)
-        {
-            return maker.launch(order, memory, None).await;
-        }
-        maker.forget_remnant(order.vm);
+        let remnant = (order.from == Origin::Remnant).then(|| maker.take_remnant(&order)).flatten();
         if let (Some(remnants), Some(_)) = (maker.remnants.get(), fitness::memory(&order.spec, 0)) {
             // The host needs the room.
             remnants.sweep(|_| false);
         }
+        if let Some(memory) = remnant {
+            return maker.launch(order, memory, None).await;
+        }
+        maker.forget_remnant(order.vm);
         let order = Order { from: if order.from == Origin::Remnant { Origin::Standby } else { order.from }, ..order };
         let (memory, left) = maker.memory(&order).await?;
         maker.launch(order, memory, left).await
@@ -293,8 +292,8 @@ impl Maker {
         let role = if order.from == Origin::Nothing { Role::Fresh } else { Role::Incoming };
         let (machine, agent) = self.start(order, memory, role, nics, sockets, group).await?;
         if order.from == Origin::Standby {
-            // QEMU has written firmware and kernel there, as for a boot; the source sends only pages that were ever
-            // written.
+            // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others empty, and
+            // this does not rely on it.
             if let Err(error) = empty(memory).await {
                 machine.kill();
                 machine.child().exited().await;

@@ -4,19 +4,20 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pollux_agent::host::PlugError;
+use pollux_agent::{MTU, NETWORK, host::PlugError};
 use pollux_api::ApiError;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{NodeId, VmId},
     level::PORTS_SINCE,
-    vm::{Device, Vm},
+    vm::{Device, Nic, Vm, VmSpec},
 };
 
 use super::forward;
 use crate::{
     api::{Api, caught_up, propose, try_out},
     daemon::Daemon,
+    question::ask,
 };
 
 /// Time to learn from the log whether a VM moves, in milliseconds.
@@ -57,6 +58,9 @@ pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, comes
 
 async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting)?;
+    if let Device::Nic(nic) = &device {
+        both_can_have(daemon, id, nic).await?;
+    }
     let index = tell(daemon, id, device.clone(), true).await?;
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(gone)?;
@@ -78,6 +82,28 @@ async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError
     };
     Err(ApiError::unknown(format!("VM {name} has it, but its guest may not see it yet: {why}"))
         .todo(format!("the guest has it after its next start: `pollux vm restart {name}`")))
+}
+
+/// Refuses a card that one node of a pair cannot make: the secondary would have given up its standby before it knew.
+async fn both_can_have(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiError> {
+    let state = daemon.applied();
+    let vm = state.vms.get(&id).ok_or_else(gone)?;
+    let (Some(owner), Some(secondary)) = vm.rights() else { return Ok(()) };
+    let with = VmSpec { nics: vec![nic.clone()], ..vm.spec.clone() }.seated();
+    for node in [owner.node, secondary.node] {
+        let against = match forward::ask(daemon, node, ask::CanRun(with.clone())).await {
+            Some(obstacles) => {
+                obstacles.into_iter().find(|it| [NETWORK, MTU].contains(&it.about.as_str())).map(|it| it.what)
+            }
+            None => Some("it does not answer".to_owned()),
+        };
+        if let Some(why) = against {
+            let (name, node) = (&vm.spec.name, state.name_of(node).unwrap_or_default());
+            return Err(ApiError::conflict(format!("VM {name} did not get it, because of {node}: {why}"))
+                .todo("nothing was changed"));
+        }
+    }
+    Ok(())
 }
 
 async fn unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {

@@ -65,6 +65,8 @@ pub enum Place {
     ForgetTrace,
     /// Owner in lockstep: the secondary's standby has the devices that the guest is to have, and nothing else has been done.
     Refitted,
+    /// Owner in lockstep: leaves the secondary's standby as it is, once: see [`once`].
+    SkipRefit,
     /// The guest is paused for the next daemon, and nothing has been prepared for it.
     Leave,
     /// Everything is prepared for the next daemon, and this one has not been told.
@@ -130,6 +132,7 @@ mod held {
                 Self::SkipPage => "skip-page",
                 Self::ForgetTrace => "forget-trace",
                 Self::Refitted => "refitted",
+                Self::SkipRefit => "skip-refit",
                 Self::Leave => "leave",
                 Self::Left => "left",
                 Self::TakeUp => "take-up",

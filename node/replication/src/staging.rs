@@ -67,8 +67,8 @@ impl Staging {
 
     /// Applies an epoch to the memory.
     pub(crate) fn apply(&self, epoch: Epoch) -> Result<(), GuestError> {
-        self.unless_shut(|memory| {
-            epoch.changes.into_iter().try_for_each(|change| match change {
+        epoch.changes.into_iter().try_for_each(|change| {
+            self.unless_shut(|memory| match change {
                 Change::Write(page, content) => memory.write(page, &content),
                 Change::Amend(page, difference) => memory.amend(page, &difference),
                 Change::Zero(pages) => memory.zero(pages),

@@ -155,7 +155,7 @@ pub enum ToTarget {
 pub struct Refit {
     /// Those that the log has at this position,
     pub index: u64,
-    /// except for one that the guest has let go of. `None`: the guest is about to get one.
+    /// except for one that the guest has let go of.
     pub without: Option<Device>,
 }
 

@@ -210,3 +210,18 @@ fn a_guest_outlives_its_owner_while_a_disk_comes_or_goes() {
         has_soon(&guest, "vda vdb eth0");
     }
 }
+
+/// The control of safety rule 27.
+#[test]
+fn a_device_that_the_standby_lacks_ends_the_pair_and_not_the_guest() {
+    let world = World::start(3);
+    let (guest, boot) = in_lockstep(&world);
+    let _skips = Hold::make(&world, "n1", Place::SkipRefit);
+    let _ = world.pollux("n3", &["vm", "nic", "add", "web", "br0"]).code(exit::OK);
+    until("the trial to fail", SOON, || match world.pollux("n3", &["events"]).json::<Value>().to_string() {
+        events if events.contains("could not load the guest") => Ok(()),
+        events => Err(events),
+    });
+    world.protects("n3");
+    assert_eq!((has(&guest).as_str(), guest.boot()), ("vda eth0 eth1", boot));
+}

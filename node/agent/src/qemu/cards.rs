@@ -38,8 +38,8 @@ pub(super) struct Cards {
 /// The orders to all cards so far, for one that comes later.
 #[derive(Clone, Copy, Default)]
 struct Told {
-    /// The time for which a renewal of the fence lasts, if it has changed.
-    fence: Option<Duration>,
+    /// The generation, and the time for which a renewal of the fence lasts, if they have changed.
+    advanced: Option<(Generation, Duration)>,
     /// The number of the secondary for which frames are held, and the current epoch.
     held: Option<(u64, u64)>,
 }
@@ -52,9 +52,17 @@ impl Cards {
     /// Applies an operation to the fence of every network card; `false`: one has expired, or its kernel refuses. While
     /// the guest is being ended there are none.
     pub(super) fn each_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
-        let Ok(ports) = self.ports.try_read() else { return true };
+        self.ports.try_read().map_or(true, |ports| self.fences(&ports, what, done))
+    }
+
+    /// The same, after a card that comes or goes now.
+    pub(super) async fn every_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
+        self.fences(&self.ports.read().await, what, done)
+    }
+
+    fn fences(&self, ports: &[NicPort], what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
         let mut all = true;
-        for (mac, port) in &*ports {
+        for (mac, port) in ports {
             let Err(error) = done(port) else { continue };
             all = false;
             if matches!(error, FenceError::Expired { .. }) {
@@ -81,7 +89,7 @@ impl Cards {
     /// The right to run the guest continues under `generation`; from here on each renewal of the fence lasts for `time`.
     pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
         let ports = self.ports.read().await;
-        locked(&self.told).fence = Some(time);
+        locked(&self.told).advanced = Some((generation, time));
         for (_, port) in &*ports {
             match port.advance(generation).await {
                 Ok(()) | Err(GateError::Ended(_)) => {}
@@ -217,8 +225,8 @@ impl Cards {
     /// Adds a card with a closed gate. Whoever closes all gates closes this one, too, and its frames are held as those of the others are.
     pub(super) async fn add(&self, (mac, port): NicPort) {
         let mut ports = self.ports.write().await;
-        let Told { fence, held } = *locked(&self.told);
-        if let Some(time) = fence {
+        let Told { advanced, held } = *locked(&self.told);
+        if let Some((_, time)) = advanced {
             port.fence_for(fence_time(time));
         }
         if let Some((number, epoch)) = held {
@@ -230,8 +238,11 @@ impl Cards {
 
     /// Opens the gate of a card that was added while the guest runs under `generation`.
     pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestError> {
-        for (_, port) in self.ports.read().await.iter().filter(|(its, _)| *its == mac) {
-            port.open_gate(generation).await.map_err(failed("a network card's gate"))?;
+        let ports = self.ports.read().await;
+        // Its pair may have changed since.
+        let generation = locked(&self.told).advanced.map_or(generation, |(now, _)| now.max(generation));
+        for (_, port) in ports.iter().filter(|(its, _)| *its == mac) {
+            port.advance(generation).await.map_err(failed("a network card's gate"))?;
         }
         Ok(())
     }

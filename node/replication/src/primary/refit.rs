@@ -13,6 +13,9 @@ impl Primary {
     pub fn refit(&self, refit: Refit) -> impl Future<Output = Result<(), String>> + Send + use<> {
         let session = self.session.clone();
         async move {
+            if fault_points::once(Place::SkipRefit) {
+                return Ok(());
+            }
             let refitted = async {
                 let _alone = session.changing.lock().await;
                 session.has_been_tried().await;

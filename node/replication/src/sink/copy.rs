@@ -71,8 +71,6 @@ pub(super) struct Copy {
     aside: Option<Vec<Epoch>>,
     /// The owner waits for the trial of a new standby.
     is_refitted: bool,
-    /// That standby has a device that no state has had yet.
-    awaits_device: bool,
     /// The standby was told that its memory has every epoch that was acknowledged. `None`: it was told nothing.
     vouched: Option<bool>,
     /// Console output that no standby has got yet.
@@ -160,8 +158,7 @@ impl Gathering {
         }
         let aside = copy.aside.take();
         copy.apply(staging, aside.into_iter().flatten())?;
-        (copy.is_untried, copy.is_refitted, copy.awaits_device) = (true, true, refit.without.is_none());
-        copy.vouched = None;
+        (copy.is_untried, copy.is_refitted, copy.vouched) = (true, true, None);
         self.guest.send_replace(None);
         drop(copy);
         self.tell(Event::RefitWanted(refit)).await;
@@ -198,7 +195,7 @@ impl Gathering {
         if !copy.is_untried
             && let Err(error) = self.standby()?.check_state(&state)
         {
-            if !(std::mem::take(&mut copy.awaits_device) && self.standby()?.is_state(&state)) {
+            if !self.standby()?.is_state(&state) {
                 return Err(format!("the device state of epoch {epoch} is invalid: {error}"));
             }
             copy.is_untried = true;

@@ -5,7 +5,12 @@ use pollux_state::id::OpId;
 use pollux_vm::message::ToSource;
 
 use super::Gathering;
-use crate::{Remnant, comparing, control::send_message, guest::as_reason};
+use crate::{
+    Remnant,
+    comparing::{self, SLICE_PAGES},
+    control::send_message,
+    guest::as_reason,
+};
 
 /// Runs of pages in one message.
 const RUNS_MAX: usize = 8_192;
@@ -22,7 +27,12 @@ impl Gathering {
         }
         if traces.is_none() {
             let memory = self.staged(&standby.memory());
-            let emptied = self.services.tasks.spawn_blocking(move || memory.zero(0..memory.pages())).await;
+            // By slices: the end of the session waits for one.
+            let empty = move || {
+                let mut firsts = (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES);
+                firsts.try_for_each(|first| memory.zero(first..memory.pages().min(first + SLICE_PAGES)))
+            };
+            let emptied = self.services.tasks.spawn_blocking(empty).await;
             return emptied.map_err(|error| error.to_string())?.map_err(as_reason);
         }
         let (of, written) = of.unzip();

@@ -377,7 +377,7 @@ impl Running {
                     // Its secondary may be taking over, after any read of the log.
                     return true;
                 }
-                if self.again.is_some_and(|at| core.now < at) || !core.sure(fx) {
+                if core.leaving || self.again.is_some_and(|at| core.now < at) || !core.sure(fx) {
                     return true;
                 }
                 self.again = None;

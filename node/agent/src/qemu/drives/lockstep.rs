@@ -82,6 +82,8 @@ impl Drives {
     ) -> Result<Bytes, GuestError> {
         let (_, named) = self.name_replicas(secondary)?;
         let mut said = self.handovers().await?;
+        let has = in_epochs(&self.state().drives);
+        said.retain(|handover| handover.volume.is_none_or(|volume| has.contains(&volume)));
         for handover in &mut said {
             let its =
                 named.iter().find(|(volume, _)| Some(*volume) == handover.volume).filter(|_| handover.seal.is_some());

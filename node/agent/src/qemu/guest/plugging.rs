@@ -54,8 +54,10 @@ impl QemuGuest {
         let plugged = plugged.await;
         if matches!(plugged, Err(PlugError::Without(_))) {
             self.drives.is_let_go(disk.0);
-            self.until_covered().await.map_err(PlugError::Unknown)?;
+            let covered = self.until_covered().await;
             self.drives.remove(disk.0).await;
+            // The secondary may go on with an epoch that names the volume.
+            covered.map_err(PlugError::Unknown)?;
         }
         plugged
     }

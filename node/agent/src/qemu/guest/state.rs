@@ -234,7 +234,7 @@ impl GuestState for QemuGuest {
     }
 
     async fn release(&self, epoch: u64) -> bool {
-        if !self.cards.each_fence("let an epoch out", |port| port.unlock(epoch_key(epoch))) {
+        if !self.cards.every_fence("let an epoch out", |port| port.unlock(epoch_key(epoch))).await {
             return false;
         }
         self.drives.is_safe(epoch);
