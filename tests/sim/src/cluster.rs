@@ -46,6 +46,7 @@ mod milestone;
 mod node;
 mod operator;
 mod recorder;
+mod remnants;
 mod replicas;
 mod rest;
 pub mod run;

@@ -147,3 +147,8 @@ fn what_cannot_be_simulated_is_refused_by_name() {
     assert!(refused("do = \"pause\"\nwith-vms = true").contains("do not stand still"));
     assert!(refused("do = \"dance\"").contains("line 2"));
 }
+
+#[test]
+fn with_a_remnant_that_forgets_its_last_writes_a_rule_breaks() {
+    must_break(Control::StaleRemnant, &["rule 26"]);
+}

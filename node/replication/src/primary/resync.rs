@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::Session;
 use crate::{
-    comparing::{self, SLICE_PAGES},
+    comparing::{self, Compared, SLICE_PAGES},
     guest::{as_reason, tracked},
     readers::Reader,
 };
@@ -91,9 +91,10 @@ impl Session {
             let end = Instant::now() + PROOF;
             let differ = self.compare_digests(std::iter::from_fn(|| slices.next_if(|_| Instant::now() < end))).await?;
             self.guest.scan(reader, &mut pages).await.map_err(tracked)?;
-            let surprises = differ.iter().filter(|page| !pages.contains(*page)).count();
+            let surprises = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
             is_traced = surprises == 0;
             if !is_traced {
+                self.guest.compared(Compared { pages: 0, of: 0, differed: surprises });
                 tracing::error!(
                     pages = surprises,
                     "pages of a remnant differ that nobody has written; comparing all of it"
@@ -114,10 +115,9 @@ impl Session {
         let answers = |offer: &Option<Offer>| offer.as_ref().map_or(0, |offer| offer.answers);
         let mut asked = answers(&told.borrow());
         for first in slices {
-            let (memory, digest) = (self.guest.memory(), comparing::digest(self.greeting.op));
             let pages = SLICE_PAGES.min(self.greeting.pages - first);
-            let digests = self.services.tasks.spawn_blocking(move || comparing::sums(&*memory, first, pages, digest));
-            let digests = digests.await.map_err(|error| error.to_string())?;
+            let digests = comparing::sums(&*self.guest.memory(), first, pages, comparing::digest(self.greeting.op));
+            tokio::task::yield_now().await;
             // The sender lives as long as this.
             let _ = told.wait_for(|offer| answers(offer) + UNANSWERED_MAX > asked).await;
             self.say(&ToTarget::Digests { first, digests }).await?;

@@ -27,13 +27,11 @@ impl Gathering {
         }
         if traces.is_none() {
             let memory = self.staged(&standby.memory());
-            // By slices: the end of the session waits for one.
-            let empty = move || {
-                let mut firsts = (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES);
-                firsts.try_for_each(|first| memory.zero(first..memory.pages().min(first + SLICE_PAGES)))
-            };
-            let emptied = self.services.tasks.spawn_blocking(empty).await;
-            return emptied.map_err(|error| error.to_string())?.map_err(as_reason);
+            for first in (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES) {
+                memory.zero(first..memory.pages().min(first + SLICE_PAGES)).map_err(as_reason)?;
+                tokio::task::yield_now().await;
+            }
+            return Ok(());
         }
         let (of, written) = of.unzip();
         let runs: Vec<_> = written.iter().flat_map(|written| written.runs()).collect();
@@ -50,9 +48,8 @@ impl Gathering {
         first: u64,
         digests: Vec<u64>,
     ) -> Result<(), String> {
-        let (memory, digest) = (self.standby()?.memory(), comparing::digest(self.op));
-        let differ = self.services.tasks.spawn_blocking(move || comparing::others(&*memory, first, &digests, digest));
-        let pages = differ.await.map_err(|error| error.to_string())??;
+        let pages = comparing::others(&*self.standby()?.memory(), first, &digests, comparing::digest(self.op))?;
+        tokio::task::yield_now().await;
         send_message(send, &ToSource::Differ { pages }).await
     }
 }

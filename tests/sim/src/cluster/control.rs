@@ -32,6 +32,8 @@ pub enum Control {
     LeftGuestForgotten,
     /// A write is acknowledged while a replica that lacks it is still in the in-sync set.
     ReplicaLeftBehind,
+    /// The remnant of a former owner names its pair, and none of the pages written since.
+    StaleRemnant,
 }
 
 impl Control {
@@ -52,6 +54,7 @@ impl Control {
             | Self::OutputNotHeld
             | Self::ClonedHost
             | Self::LevelOverstated
+            | Self::StaleRemnant
             | Self::ReplicaLeftBehind => None,
         }
     }

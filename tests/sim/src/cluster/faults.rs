@@ -254,6 +254,7 @@ impl Faults {
         if power {
             place.boots.fetch_add(1, Ordering::Relaxed);
             place.left.forget_all();
+            self.recorder.remnants.forget_all(place.id);
         }
         // Before the daemon goes, so that nothing of it can still write. Of what was not synced some pages may survive a loss of power.
         let (some_survive, dice) = (self.dice.chance(500), &mut self.dice);

@@ -12,7 +12,7 @@ use pollux_link::{Class, Endpoint, To};
 use pollux_raft::Consensus;
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs, VmCommand,
-    id::NodeId,
+    id::{NodeId, VmId},
     node::Node,
     operation::MoveWishes,
     placement::Scheduler,
@@ -91,6 +91,11 @@ impl Daemon for Leading {
 
     async fn against_copy(&self, _: &ClusterState, _: &Vm, on: &Node, _: &Health) -> Option<String> {
         self.against(on.id).await
+    }
+
+    async fn remnant(&self, vm: VmId, on: NodeId) -> Option<bool> {
+        let answers = self.against(on).await.is_none();
+        self.place.recorder.remnants.get(on, vm).filter(|_| answers).map(|_| true)
     }
 
     async fn target_of(

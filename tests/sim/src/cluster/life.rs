@@ -13,7 +13,7 @@ use pollux_agent::{Clock, LEAVE_MS, Leases, Marks, Minter, Shared, Vms, WallCloc
 use pollux_daemon::{begin_incarnation, confirm, found};
 use pollux_link::{Binding, Endpoint, simulation};
 use pollux_raft::{Config, Consensus, Store};
-use pollux_state::{Proposal, id::Owner, level::LEVEL, node::Facts};
+use pollux_state::{Proposal, id::Owner, level::LEVEL, node::Facts, vm::Vm};
 use pollux_vm::Limits;
 use tokio::{
     sync::{mpsc, watch},
@@ -33,6 +33,8 @@ use super::{
 };
 use crate::Rng;
 
+/// Shortest and longest time between two changes of devices, in milliseconds.
+const REFIT_MS: (u64, u64) = (500, 6_000);
 /// Port on which every node listens, on its own address.
 pub(super) const PORT: u16 = 7_700;
 /// Longest wait for the outcome of a user's proposal.
@@ -172,6 +174,7 @@ async fn look_after(
         closing: CancellationToken::new(),
         keeping: CancellationToken::new(),
     });
+    tasks.spawn(refit(vms.clone(), place.clone(), consensus.clone(), Rng::new(dice.bits())));
     if let Some(daemon) = &mut *place.slot() {
         daemon.life = Some(Life { me, vms, machines });
     }
@@ -203,4 +206,17 @@ fn facts(level: u32) -> Facts {
         ..Facts::default()
     }
     .with_level(level)
+}
+
+/// Has the secondaries of this node's guests replace their standbys now and then, as for a device that comes (safety rule 27).
+async fn refit(vms: Vms, place: Arc<Place>, consensus: Consensus, mut dice: Rng) {
+    while !place.recorder.calm() {
+        tokio::time::sleep(Duration::from_millis(dice.between(REFIT_MS.0, REFIT_MS.1))).await;
+        let state = consensus.watch().borrow().state.clone();
+        let is_own = |vm: &&Vm| vm.has_heir() && vm.phase.owner().is_some_and(|owner| owner.node == place.id);
+        for vm in state.vms.values().filter(is_own).filter(|_| !place.recorder.calm()) {
+            // The pair may end meanwhile.
+            let _ = vms.refit(vm.id, None).await;
+        }
+    }
 }

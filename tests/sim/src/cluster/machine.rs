@@ -4,6 +4,7 @@
 //! end, whenever it is not paused or halted. Every order takes a little time, as it does with QEMU, and so can be overtaken.
 
 mod state;
+mod traces;
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,10 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_agent::host::{Guest, GuestEvent, Host, Left, Order, Origin, ResumeError, Typed};
-use pollux_replication::{ConsoleLog, GuestError, GuestState, readers::Readers};
+use pollux_replication::{
+    ConsoleLog, GuestError, GuestState, Remnant,
+    readers::{Readers, Traces},
+};
 use pollux_state::id::{Generation, Owner, VmId};
 use pollux_vm::Ticket;
 use tokio::{
@@ -122,6 +126,7 @@ impl Machines {
                 .map(|disk| Drive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
             going: Going::default(),
             readers: Mutex::default(),
+            traces: Mutex::default(),
             maker: self.clone(),
             secondaries: AtomicU64::new(0),
             parted: AtomicU64::new(0),
@@ -138,7 +143,14 @@ impl Machines {
 #[async_trait]
 impl Host for Machines {
     async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        self.make(order, None).await
+        let remnants = &self.place.recorder.remnants;
+        let remnant = remnants.get(self.me.node, order.vm).filter(|_| order.from == Origin::Remnant);
+        match remnant {
+            Some((_, Remnant { of: Some(_) })) => self.place.recorder.reach(Milestone::BeganWithTracedRemnant),
+            Some(_) => self.place.recorder.reach(Milestone::BeganWithUntracedRemnant),
+            None => remnants.forget(self.me.node, order.vm),
+        }
+        self.make(order, remnant.map(|(memory, _)| memory)).await
     }
 
     fn left(&self, vm: VmId) -> Option<Left> {
@@ -164,6 +176,7 @@ struct Machine {
     drive: Option<Drive>,
     going: Going,
     readers: Mutex<Readers>,
+    traces: Mutex<Traces>,
     /// Makes the machine after it.
     maker: Machines,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
@@ -317,6 +330,7 @@ impl Guest for Machine {
     }
 
     async fn load(&self, state: Bytes) -> Result<(), GuestError> {
+        self.before_loading().await;
         self.takes(LOAD_MS).await;
         if self.fails() {
             return Err(GuestError("the device state does not load".into()));
@@ -330,17 +344,21 @@ impl Guest for Machine {
             return Err(GuestError("its state cannot be written".into()));
         }
         let state = self.save().await?;
+        self.recorder.remnants.forget(self.me.node, self.vm);
+        *self.own_traces() = Traces::default();
         self.place.left.put(self.vm, LeftGuest { generation, memory: self.memory.clone(), state });
         Ok(())
     }
 
     async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
         self.die();
-        self.recorder.reach(Milestone::OwnerSteppedDown);
+        let is_standby = self.program().boot == 0;
+        self.recorder.reach(if is_standby { Milestone::StandbyWasReplaced } else { Milestone::OwnerSteppedDown });
         self.maker.make(order, Some(self.memory.clone())).await
     }
 
     async fn end(&self) {
+        self.leave_trace();
         self.die();
     }
 

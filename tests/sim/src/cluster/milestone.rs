@@ -41,4 +41,10 @@ pub enum Milestone {
     OwnerSteppedDown,
     /// A secondary that had kept its copy tried a state of its new pair.
     TriedBesideEpochs,
+    /// A standby began with a remnant that knew its pair.
+    BeganWithTracedRemnant,
+    /// One began with a remnant that did not.
+    BeganWithUntracedRemnant,
+    /// A secondary's standby was replaced, as for another device.
+    StandbyWasReplaced,
 }

@@ -27,6 +27,7 @@ use pollux_state::{
 
 use super::{
     Control, Milestone,
+    remnants::Remnants,
     replicas::{Replicas, Stamp},
     troubles::{Trouble, Troubles},
 };
@@ -64,6 +65,7 @@ pub(super) struct Recorder {
     /// The defect of this run, if there is one.
     pub(super) control: Option<Control>,
     pub(super) replicas: Replicas,
+    pub(super) remnants: Remnants,
     print: bool,
     calm: AtomicBool,
     inner: Mutex<Inner>,
@@ -95,7 +97,14 @@ struct Inner {
 
 impl Recorder {
     pub(super) fn new(print: bool, control: Option<Control>) -> Self {
-        Self { control, replicas: Replicas::default(), print, calm: AtomicBool::new(false), inner: Mutex::default() }
+        Self {
+            control,
+            replicas: Replicas::default(),
+            remnants: Remnants::default(),
+            print,
+            calm: AtomicBool::new(false),
+            inner: Mutex::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -5,8 +5,11 @@ use std::sync::{Arc, atomic::Ordering};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::PageSet;
-use pollux_replication::{ConsoleLog, GuestError, GuestState, Heir, Memory, readers::Reader};
-use pollux_state::id::NodeId;
+use pollux_replication::{
+    Compared, ConsoleLog, GuestError, GuestState, Heir, Memory, Remnant,
+    readers::{Reader, Traces},
+};
+use pollux_state::id::{NodeId, OpId};
 
 use super::{
     super::{Control, Milestone},
@@ -47,6 +50,33 @@ impl GuestState for Machine {
         let is_tracked = self.share_written();
         reader.take(dirty);
         if is_tracked { Ok(()) } else { Err(GuestError("nobody tracks this guest".into())) }
+    }
+
+    fn traces(&self) -> Traces {
+        self.own_traces().clone()
+    }
+
+    fn begins_epochs(&self, pair: OpId, reader: &Reader) {
+        self.own_traces().begin(pair, reader);
+        self.note_remnant(None);
+    }
+
+    fn remnant(&self) -> Option<Remnant> {
+        self.recorder.remnants.get(self.me.node, self.vm).map(|(_, remnant)| remnant)
+    }
+
+    fn vouch(&self, pair: Option<OpId>) {
+        if self.program().boot == 0 {
+            self.note_remnant(pair.map(|pair| (pair, PageSet::empty(self.memory.pages()))));
+        }
+    }
+
+    /// These guests are so small that all pages of a remnant are compared, and mended. Those of a large one would not be.
+    fn compared(&self, Compared { differed, .. }: Compared) {
+        if differed > 0 {
+            self.recorder
+                .violation(format!("{differed} pages of a remnant of {} differ that no trace has (rule 26)", self.vm));
+        }
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {
@@ -126,6 +156,7 @@ impl GuestState for Machine {
         let in_time = card.fence.unlock(EPOCHS + epoch);
         if in_time {
             card.let_out(epoch);
+            self.own_traces().keep_last();
         }
         in_time
     }
@@ -154,7 +185,7 @@ impl GuestState for Machine {
 
 impl Machine {
     /// Gives every reader what was written since the last scan; `false`: nobody tracks.
-    fn share_written(&self) -> bool {
+    pub(super) fn share_written(&self) -> bool {
         let (mut found, forgetful) =
             (PageSet::empty(self.memory.pages()), self.recorder.control == Some(Control::ForgetOnePage));
         let is_tracked = self.program().scan(&mut found, forgetful);
