@@ -41,9 +41,7 @@ fn a_guest_without_a_lease_waits_to_hear_whether_its_secondary_protects_it() {
     let fx = desk.confirm(&fx, 6);
     assert!(!resumes(&fx), "{fx:?}");
     let fx = desk.answer(&word, owned(6));
-    assert!(ends_pair(&fx) && !resumes(&fx), "its secondary has lost it, and may be taking over: {fx:?}");
-    let fx = desk.answer(&fx, owned(7));
-    assert!(fx.contains(&Effect::Resume { generation: Generation(7) }), "{fx:?}");
+    assert!(fx.contains(&Effect::Resume { generation: Generation(6) }), "{fx:?}");
 }
 
 #[test]

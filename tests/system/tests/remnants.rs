@@ -118,3 +118,19 @@ fn pages_that_an_owner_has_forgotten_are_found_before_the_copy_counts() {
     assert_eq!(guest.boot(), boot);
     guest.check_memory();
 }
+
+/// After a late epoch, as in a large one, the owner waits for its pages to land before it waits for an acknowledgement.
+#[test]
+fn an_owner_does_not_wait_for_a_cut_link_to_time_out() {
+    let world = World::start(3);
+    let _guest = at_work(&world);
+    let ended =
+        |node| said(&world, node, "the session with another node has ended").into_iter().next().ok_or_else(String::new);
+    let late = Hold::make(&world, "n1", Place::EpochAcknowledged);
+    late.is_reached_soon();
+    world.cut("n2");
+    until("the secondary to miss its owner", SETTLE, || ended("n2"));
+    drop(late);
+    let why = until("the owner to give up", SETTLE, || ended("n1"));
+    assert!(why.contains("has not acknowledged"), "{why}");
+}

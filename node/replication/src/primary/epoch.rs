@@ -200,10 +200,16 @@ impl Session {
         let packed = Packed::of(&state, &there.state);
         let mut wire_bytes = match place {
             // Also of an epoch that is merged: later copies of these pages must not overtake them.
-            Whereabouts::Leaving(task) => task.await.map_err(|error| error.to_string())??,
+            Whereabouts::Leaving(task) => self.unless_silent(task).await?.map_err(|error| error.to_string())??,
             Whereabouts::Aside(mut aside) if counts => {
                 aside.reduce(&mut set, &mut there.copies);
-                self.send(epoch, set.clone(), Arc::new(aside), Arc::new(Epochs(self.clone()))).await?
+                self.unless_silent(Box::pin(self.send(
+                    epoch,
+                    set.clone(),
+                    Arc::new(aside),
+                    Arc::new(Epochs(self.clone())),
+                )))
+                .await??
             }
             Whereabouts::Aside(_) | Whereabouts::Sent => 0,
         };
@@ -222,14 +228,14 @@ impl Session {
         if set.len() > ON_THE_WAY_PAGES || there.late > 0 {
             // The kernel counts the time from the next message on, and would not allow for these pages. On a thin link
             // it does not for fewer, either.
-            self.has_landed().await?;
+            self.unless_silent(Box::pin(self.has_landed())).await??;
         }
         // The epoch cannot be acknowledged without the next message. If the kernel was told about it before it knew how
         // short such an acknowledgement counts, its output is released with the next epoch.
         let protects = *self.protects.borrow();
         let noted = Instant::now();
         self.guest.note_epoch(epoch);
-        wire_bytes += self.say_state(number, &said, packed, slice).await?;
+        wire_bytes += self.unless_silent(Box::pin(self.say_state(number, &said, packed, slice))).await??;
         there.state = state;
         tracing::trace!(epoch, wire_bytes, "everything is on its way");
         fault_points::at(Place::EpochSent).await;
@@ -307,7 +313,8 @@ impl Session {
         if set.len() > ASIDE_PAGES_MAX {
             set.iter().for_each(|page| copies.forget(page));
             let begun = Instant::now();
-            self.unless_lost(self.send(0, set.clone(), memory, way)).await?;
+            self.unless_lost(async { self.unless_silent(Box::pin(self.send(0, set.clone(), memory, way))).await? })
+                .await?;
             return Ok(Pages { set, place: Whereabouts::Sent, slice, begun });
         }
         let mut aside = Aside::copy(&set, &*memory);
@@ -354,11 +361,18 @@ impl Session {
         mut acknowledged: watch::Receiver<u64>,
         epoch: u64,
     ) -> Result<(), String> {
+        // The sender lives as long as this.
+        let has = async { acknowledged.wait_for(|acknowledged| *acknowledged >= epoch).await.is_ok() };
+        self.unless_silent(has).await.map(drop)
+    }
+
+    /// Waits for a step of an epoch that needs the secondary. The guest's clients wait, too, so the link's own time limits are too long.
+    async fn unless_silent<T>(&self, step: impl Future<Output = T>) -> Result<T, String> {
+        let mut step = pin!(step);
         loop {
             let before = self.services.sent_bytes(&self.to);
-            let has = acknowledged.wait_for(|acknowledged| *acknowledged >= epoch);
-            if timeout(Duration::from_millis(SILENCE_MS_MAX), has).await.is_ok() {
-                return Ok(());
+            if let Ok(done) = timeout(Duration::from_millis(SILENCE_MS_MAX), &mut step).await {
+                return Ok(done);
             }
             // Data that has left the guest's node may still be in transit on a slow link.
             if self.services.sent_bytes(&self.to).saturating_sub(before) < BUSY_BYTES {

@@ -91,13 +91,6 @@ impl Pairing {
         }
     }
 
-    /// Proposes the end of a pair that protects, and whose session is lost. True until the log has no such pair.
-    pub(super) fn ends_lost_pair(&self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> bool {
-        let pair = core.owned(generation).and_then(Seen::protecting).map(|pair| pair.op);
-        let lost = pair.zip(self.session.as_ref().and_then(|session| session.lost.clone()));
-        lost.map(|(op, why)| core.end_pair(fx, op, generation, why)).is_some()
-    }
-
     /// Ends the session. The entry is committed before any output is released (safety rule 10).
     fn part(&mut self, fx: &mut Effects, generation: Generation) {
         self.succession = None;

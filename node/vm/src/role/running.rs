@@ -373,10 +373,6 @@ impl Running {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.
                     return true;
                 }
-                if self.pairing.ends_lost_pair(core, fx, self.generation) {
-                    // Its secondary may be taking over, after any read of the log.
-                    return true;
-                }
                 if core.leaving || self.again.is_some_and(|at| core.now < at) || !core.sure(fx) {
                     return true;
                 }

@@ -131,7 +131,8 @@ impl World {
     pub(super) fn check_resume(&mut self, process: Process, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
-        let returned = self.log.state.vms.get(&vm).and_then(|vm| vm.taken).is_some_and(|taken| taken.in_vain);
+        let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
+        let returned = taken.is_some_and(|taken| taken.in_vain);
         let Some(daemon) = self.daemon(process) else { return };
         let (life, leaving) = (daemon.life, daemon.leaving);
         let Some(part) = daemon.parts.get(&vm) else { return };
@@ -145,7 +146,10 @@ impl World {
         }
         let (standby, acted, loaded, boot) = (machine.standby, machine.acted, machine.loaded, machine.boot());
         let guest = machine.guest.clone();
-        if truth != Some((life, generation)) {
+        // No read excludes a takeover. The guest is then one that has run on since, with its output held (rule 10).
+        let was_its = taken.is_some_and(|taken| Some(taken.from) == life)
+            && truth.is_some_and(|(_, now)| now == generation.next());
+        if truth != Some((life, generation)) && !(was_its && machine.hold.is_some()) {
             self.violate(format!("{vm} is let act on {node} at {generation} while the log says {truth:?} (rule 2)"));
         }
         if shown.is_none_or(|shown| shown < doubt) {
