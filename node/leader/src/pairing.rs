@@ -11,7 +11,7 @@ use std::{
 
 use pollux_raft::Verdict;
 use pollux_state::{
-    ClusterState, Outcome, Replace, UnixMs, VmCommand,
+    ClusterState, Replace, UnixMs, VmCommand,
     id::{NodeId, OpId, VmId},
     node::Node,
     placement,
@@ -238,5 +238,5 @@ async fn propose(daemon: &dyn Daemon, vm: &Vm, command: VmCommand) -> bool {
     let proposed = daemon.consensus().propose(proposal, Duration::from_millis(ANSWER_MS_MAX)).await;
     let proposed =
         proposed.inspect_err(|error| tracing::debug!(vm = vm.spec.name, %error, "its pair stays as it is for now"));
-    proposed.is_ok_and(|applied| !matches!(applied.outcome, Outcome::Refused(_)))
+    proposed.is_ok_and(|applied| applied.outcome.done().is_ok())
 }

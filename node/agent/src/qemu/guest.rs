@@ -416,9 +416,9 @@ impl Guest for QemuGuest {
     }
 
     async fn end(&self) {
-        let is_first = !self.over.is_cancelled();
+        let owns_memory = self.owns_memory();
         self.over.cancel();
-        if is_first && !self.left.load(Ordering::Acquire) {
+        if owns_memory {
             self.close_gate().await;
             if let Err(error) = self.leave_trace().await {
                 tracing::debug!(vm = self.machine.name(), %error, "its remnant will be compared as a whole");

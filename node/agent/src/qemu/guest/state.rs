@@ -89,7 +89,7 @@ impl GuestState for QemuGuest {
     }
 
     fn remnant(&self) -> Option<Remnant> {
-        self.noted_remnant()
+        self.maker.remnants.get()?.of(self.vm)
     }
 
     fn vouch(&self, pair: Option<OpId>) {

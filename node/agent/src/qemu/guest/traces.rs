@@ -32,10 +32,6 @@ impl QemuGuest {
         !self.over.is_cancelled() && !self.left.load(Ordering::Acquire)
     }
 
-    pub(super) fn noted_remnant(&self) -> Option<Remnant> {
-        self.maker.remnants.get()?.of(self.vm)
-    }
-
     /// Begins to track a standby's writes: that takes long for much memory, and a takeover should not wait for it.
     pub(super) fn track_soon(&self) {
         let (tracker, memory) = (self.tracker.clone(), self.memory.clone());
@@ -49,7 +45,7 @@ impl QemuGuest {
     /// QEMU may write the memory of this standby from here on.
     pub(super) async fn before_loading(&self) {
         self.is_standby.store(false, Ordering::Release);
-        let Some(Remnant { of: Some((pair, written)) }) = self.noted_remnant() else { return };
+        let Some(Remnant { of: Some((pair, written)) }) = self.remnant() else { return };
         self.note_remnant(None);
         match self.track().await {
             Ok(reader) => {
