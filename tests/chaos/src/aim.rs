@@ -9,7 +9,7 @@ use crate::{
     facts::Facts,
     fault::Fault,
     file::{Entry, Target},
-    guests::GUESTS,
+    guests::{GUESTS, Guest, Protection},
     job::{Job, Kind},
     scenario::Round,
     victims::{Parts, Victim},
@@ -17,6 +17,10 @@ use crate::{
 
 /// In a lab with more nodes most of them run nothing.
 const SMALL: usize = 9;
+/// One in so many rounds that were left to chance is the death of the host of the VM in lockstep.
+const DEATH_EVERY: u32 = 4;
+/// Least and most time for which that host stays dead: it returns while another copy is being made, or just after that.
+const DEAD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
 /// Commands that a scenario may have an operator carry out, by their first words.
 const COMMANDS: [(&str, Kind); 13] = [
@@ -69,16 +73,24 @@ pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, String>
     })
 }
 
-/// A round that was left to chance. In a large lab every other fault is for a node that runs a guest, each guest in turn.
+/// A round that was left to chance. By chance alone, the host of the VM in lockstep would die once in forty rounds, so some are made for that. In
+/// a large lab every other fault is for a node that runs a guest, each guest in turn.
 #[must_use]
 pub fn seek(round: Round, facts: &Facts) -> Round {
-    let turn = usize::try_from(round.number / 2).unwrap_or_default() % GUESTS.len();
-    let home = facts.vm(&GUESTS[turn]).and_then(|vm| number(vm.node.as_deref()?).ok());
-    let Some(home) = home.filter(|_| facts.nodes().len() > SMALL && round.number.is_multiple_of(2)) else {
-        return round;
+    let home = |guest: &Guest| facts.vm(guest).and_then(|vm| number(vm.node.as_deref()?).ok());
+    let fault = if round.number % DEATH_EVERY == DEATH_EVERY - 1 {
+        let in_lockstep = GUESTS.iter().find(|guest| guest.protection == Protection::Lockstep);
+        in_lockstep.and_then(home).map(|node| Fault::Kill { node, away: round.fault.lasts().clamp(DEAD.0, DEAD.1) })
+    } else if facts.nodes().len() > SMALL && round.number.is_multiple_of(2) {
+        let turn = usize::try_from(round.number / 2).unwrap_or_default() % GUESTS.len();
+        home(&GUESTS[turn]).map(|node| round.fault.at(node))
+    } else {
+        None
     };
-    let fault = round.fault.at(home);
-    Round { text: fault.text(), fault, ..round }
+    match fault {
+        Some(fault) => Round { text: fault.text(), fault, ..round },
+        None => round,
+    }
 }
 
 /// The kind of an operator's command.
@@ -168,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_large_lab_faults_find_the_guests() {
+    fn faults_find_the_guests() {
         let away = Duration::from_secs(4);
         let sought = |nodes: u8, number| {
             let facts = Facts { vms: well().vms, ..Facts::expected(nodes, guests(true)) };
@@ -176,12 +188,12 @@ mod tests {
             let (text, after) = (fault.text(), Duration::ZERO);
             seek(Round { number, fault, text, after, jobs: Vec::new(), command: None }, &facts).text
         };
-        // c-restart1 is on n2, and c-restart2 on n3.
+        // c-lockstep is on n1, c-restart1 on n2, and c-restart2 on n3.
         assert_eq!(
             [1, 2, 3, 4].map(|number| sought(30, number)),
-            ["kill n9 4s", "kill n2 4s", "kill n9 4s", "kill n3 4s"]
+            ["kill n9 4s", "kill n2 4s", "kill n1 4s", "kill n3 4s"]
         );
-        assert_eq!(sought(9, 2), "kill n9 4s");
+        assert_eq!([2, 7].map(|number| sought(9, number)), ["kill n9 4s", "kill n1 4s"]);
     }
 
     #[test]

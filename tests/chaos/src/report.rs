@@ -2,6 +2,8 @@
 
 use std::{fmt::Write as _, time::Duration};
 
+use pollux_state::chaos::FaultKind;
+
 use crate::{
     figures::span,
     guests::Protection,
@@ -73,12 +75,28 @@ pub fn summary(record: &Record, tally: &Tally) -> String {
         let longest_ms = of_it.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).max();
         let _ = writeln!(text, "{:<16}{:>16}", protection.word(), longest_ms.map_or_else(|| "-".to_owned(), span));
     }
+    text.extend(deaths(record));
     let judgement = judge(record);
     for finding in judgement.findings.iter().take(FINDINGS_SHOWN) {
         let _ = write!(text, "\n- {}\n  to do: {}", finding.what, finding.todo);
     }
     let _ = write!(text, "\n{}  {}", judgement.verdict.word(), judgement.reason(record));
     text
+}
+
+/// The cost of what lockstep is for, if that happened: the death of a VM's host or process while it had a second node.
+fn deaths(record: &Record) -> Option<String> {
+    let is_death = |round: &&Round| [FaultKind::Kill.name(), FaultKind::KillVm.name()].contains(&round.kind.as_str());
+    let rounds = record.rounds.iter().filter(|round| round.missed.is_none()).filter(is_death);
+    let is_paired = |effect: &&Effect| effect.hit && effect.protection == Protection::Lockstep;
+    let paired: Vec<&Effect> = rounds.flat_map(|round| &round.effects).filter(is_paired).collect();
+    let mut silent_ms: Vec<u64> = paired.iter().filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
+    silent_ms.sort_unstable();
+    let (median, most) = (span(*silent_ms.get(silent_ms.len() / 2)?), span(*silent_ms.last()?));
+    let (deaths, boots) = (paired.len(), paired.iter().filter(|effect| effect.boots > 0).count());
+    Some(format!(
+        "\ndeaths under a VM with a second node: {deaths}; new boots: {boots}; silence: median {median}, at most {most}\n"
+    ))
 }
 
 /// The commands of an operator.
@@ -138,6 +156,7 @@ mod tests {
         assert!(text.contains("kill                   8       0\n"), "{text}");
         assert!(text.contains("migrate                0       1       0       0\n"), "{text}");
         assert!(text.contains("restart                     94 s\n"), "{text}");
+        assert!(text.contains("with a second node: 1; new boots: 0; silence: median 1.3 s, at most 1.3 s\n"), "{text}");
         assert!(text.lines().last().is_some_and(|last| last.starts_with("FAIL  db was silent for 94 s")), "{text}");
     }
 }
