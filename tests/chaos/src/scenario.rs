@@ -24,7 +24,7 @@ const OWN: [FaultKind; 6] =
     [FaultKind::Slow, FaultKind::Lose, FaultKind::Full, FaultKind::IoError, FaultKind::IoSlow, FaultKind::Clock];
 const OWN_S_MAX: u64 = 20;
 /// The operator's jobs begin within so many milliseconds, and so does the fault: sometimes one is first, sometimes the other.
-const BEGIN_MS_MAX: u64 = 6_000;
+const BEGIN_MS_MAX: u64 = 3_000;
 
 /// One fault, with what goes on meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,8 +96,12 @@ impl<R: Rng> Scenario<R> {
         }
     }
 
+    /// A length of up to `most` seconds. Short ones are likelier: the cluster's time limits end within the first five, and a fault that ends
+    /// near one of them is the hard case.
     fn seconds(&mut self, most: u64) -> Duration {
-        Duration::from_secs(self.random.gen_range(1..=most))
+        let lengths: Vec<u64> = (1..=most).collect();
+        let length = lengths.choose_weighted(&mut self.random, |seconds| most * most / seconds);
+        Duration::from_secs(length.copied().unwrap_or(most))
     }
 
     fn soon(&mut self) -> Duration {
@@ -159,6 +163,13 @@ mod tests {
         assert_eq!(faults, of_log.chain(["freeze", "log-error", "log-full", "log-slow"]).collect());
         let jobs: BTreeSet<Kind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
         assert_eq!(jobs.len(), Kind::ALL.len());
+    }
+
+    #[test]
+    fn most_faults_are_short_and_some_are_long() {
+        let lengths: Vec<u64> = rounds(1).iter().map(|round| round.fault.lasts().as_secs()).collect();
+        let within = |range: std::ops::RangeInclusive<u64>| lengths.iter().filter(|it| range.contains(it)).count();
+        assert!(within(1..=5) > within(6..=CUT_S_MAX) && within(15..=CUT_S_MAX) > 10, "{lengths:?}");
     }
 
     #[test]

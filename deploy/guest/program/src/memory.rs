@@ -16,8 +16,11 @@ const PAGE_WORDS: usize = PAGE_BYTES / 8;
 /// The buffer grows and shrinks by pieces of this size, so that growing never copies it.
 const PIECE_BYTES: usize = 1 << 20;
 const PIECE_PAGES: usize = PIECE_BYTES / PAGE_BYTES;
-/// Time between two wake-ups of the dirtying thread.
+/// Least and most time between two wake-ups of the dirtying thread. Between those it wakes for so many pages: under emulation, waking costs
+/// more than writing them.
 const TICK: Duration = Duration::from_millis(10);
+const TICK_MAX: Duration = Duration::from_millis(50);
+const TICK_PAGES: u32 = 12;
 /// Work that may pile up while the thread cannot run; what is beyond is forgone, not caught up with in a burst.
 const BACKLOG_MAX: Duration = Duration::from_millis(100);
 /// Memory left to the rest of the guest.
@@ -94,9 +97,9 @@ impl DirtyMemory {
 
     fn dirty_until_stopped(&self) {
         let mut owed_nanos: u128 = 0;
-        let mut before = Instant::now();
+        let (mut before, mut tick) = (Instant::now(), TICK);
         loop {
-            std::thread::sleep(TICK);
+            std::thread::sleep(tick);
             let now = Instant::now();
             owed_nanos = (owed_nanos + (now - before).as_nanos()).min(BACKLOG_MAX.as_nanos());
             before = now;
@@ -106,6 +109,8 @@ impl DirtyMemory {
                 return;
             }
             let nanos_per_page = 1_000_000_000_u128.div_ceil(state.pages_per_second as u128);
+            let per_page = Duration::from_nanos(u64::try_from(nanos_per_page).unwrap_or(u64::MAX));
+            tick = (per_page * TICK_PAGES).clamp(TICK, TICK_MAX);
             while owed_nanos >= nanos_per_page {
                 owed_nanos -= nanos_per_page;
                 state.touch_next();
