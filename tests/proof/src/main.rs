@@ -10,7 +10,6 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
-use futures::future::join_all;
 use pollux_chaos::verdict::Verdict;
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
@@ -23,9 +22,6 @@ use pollux_proof::{
     turns::{Only, Turns},
 };
 use pollux_state::level::LEVEL;
-
-/// Most labs side by side.
-const LABS_MAX: u64 = 32;
 
 /// Runs simulations and labs in turn, on new seeds, and adds each finished slice to the evidence. Then it writes docs/proof.md.
 ///
@@ -44,17 +40,14 @@ struct Cli {
     /// Nodes of each lab.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
-    /// Labs that run side by side, each with a seed of its own. Much of a lab's time is waiting.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=LABS_MAX))]
-    labs: u64,
     /// Directory for the pools of a lab meanwhile.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     at: PathBuf,
     /// Write docs/proof.md, and run nothing.
-    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "labs", "at"])]
+    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "at"])]
     write: bool,
     /// A broken rule that is mended, as docs/proof.md names it; nothing is run.
-    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "labs", "at", "write"])]
+    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "at", "write"])]
     mended: Option<String>,
     /// The test that keeps its scenario.
     #[arg(long, value_name = "NAME", requires = "mended")]
@@ -110,46 +103,33 @@ async fn prove(cli: &Cli, root: PathBuf, files: &Files) -> Result<Verdict> {
     let programs = programs.parent().context("this program is nowhere")?.to_owned();
     let (commit, machine) = (place::commit(&root)?, place::machine()?);
     let bench = Bench { root, programs, pools: cli.at.clone(), commit, machine };
-    // Each program that runs is told of a signal.
-    let listeners = (0..cli.labs).map(|_| Signals::listen());
-    let mut listeners = listeners.collect::<Result<Vec<_>, _>>().context("cannot hear signals")?;
+    let mut signals = Signals::listen().context("cannot hear signals")?;
     let mut turns = Turns { only: cli.only, nodes: cli.nodes, turn: 0, without: Vec::new() };
-    let (began, mut worst, mut is_ended) = (Instant::now(), Verdict::Pass, false);
-    while !is_ended && let Some((work, time)) = turns.next(cli.time.saturating_sub(began.elapsed())) {
-        let first = evidence::new_seed(&evidence::read(&files.evidence)?, work);
-        let at_once = if work.is_real() { listeners.len() } else { 1 };
-        let seeds = (first..).zip(&mut listeners).take(at_once);
-        let ends = join_all(seeds.map(|(seed, signals)| bench.run(work, seed, time, signals))).await;
-        is_ended = listeners.iter().any(|signals| signals.came);
-        let mut failure = None;
-        for end in ends {
-            let slice = match end {
-                Ok(End::Evidence(slice)) => slice,
-                Ok(End::Crashed(slice)) => {
-                    turns.without.push(work);
-                    slice
-                }
-                Ok(End::Nothing(why)) => {
-                    eprintln!("deploy/prove: {work}: {why}; the rest goes on without it");
-                    worst = worst.max(Verdict::Inconclusive);
-                    turns.without.push(work);
-                    continue;
-                }
-                Ok(End::Interrupted) => continue,
-                // What the others have found is kept.
-                Err(error) => {
-                    failure = Some(error);
-                    continue;
-                }
-            };
-            tell(&slice);
-            // A lab that somebody ended early has proved too little, and that is no news.
-            if !is_ended || slice.verdict == Verdict::Fail {
-                worst = worst.max(slice.verdict);
+    let (began, mut worst) = (Instant::now(), Verdict::Pass);
+    while !signals.came
+        && let Some((work, time)) = turns.next(cli.time.saturating_sub(began.elapsed()))
+    {
+        let seed = evidence::new_seed(&evidence::read(&files.evidence)?, work);
+        let slice = match bench.run(work, seed, time, &mut signals).await? {
+            End::Evidence(slice) => slice,
+            End::Crashed(slice) => {
+                turns.without.push(work);
+                slice
             }
-            files.add(&Entry::Slice(slice))?;
+            End::Nothing(why) => {
+                eprintln!("deploy/prove: {work}: {why}; the rest goes on without it");
+                worst = worst.max(Verdict::Inconclusive);
+                turns.without.push(work);
+                continue;
+            }
+            End::Interrupted => break,
+        };
+        tell(&slice);
+        // A lab that somebody ended early has proved too little, and that is no news.
+        if !signals.came || slice.verdict == Verdict::Fail {
+            worst = worst.max(slice.verdict);
         }
-        failure.map_or(Ok(()), Err)?;
+        files.add(&Entry::Slice(slice))?;
     }
     files.write_page()?;
     Ok(worst)
