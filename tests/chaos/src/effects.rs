@@ -80,8 +80,10 @@ impl Case {
     fn lost(&self) -> Vec<String> {
         let mut lost = self.seen.workload.wrong.clone();
         let ledger = &self.seen.ledger;
-        // Answers and connections of an earlier boot are gone with its memory. The ledger may know of another one before the workload does.
-        if self.seen.workload.boots.is_empty() && ledger.boot_ids.len() <= 1 {
+        // Answers and connections of an earlier boot are gone with its memory. Others may know of the next one before the workload does,
+        // which a round that is interrupted does not wait for; and the ledger names only the boots that it has connected to in this round.
+        let boots = ledger.boot_ids.union(&self.seen.silence.boot_ids).count();
+        if self.seen.workload.boots.is_empty() && boots <= 1 {
             lost.extend(forgotten(ledger));
         }
         lost
@@ -140,6 +142,19 @@ mod tests {
         assert_eq!(boots(Fault::KillVm { guest: 0, copy: false }, |_| ()), [false, true, true]);
         assert_eq!(boots(Fault::KillVm { guest: 1, copy: false }, |_| ()), [false; 3]);
         assert_eq!(boots(Fault::KillVm { guest: 0, copy: true }, |_| ()), [false; 3], "only its copy is gone");
+    }
+
+    #[test]
+    fn a_boot_that_the_workload_has_not_met_yet_has_forgotten_nothing() {
+        let lost = |answered: &[&str]| {
+            let rebooted = case(Protection::Restart, |case| {
+                (case.seen.ledger.lost_acks, case.seen.ledger.boot_ids) = (387, ["b2".to_owned()].into());
+                case.seen.silence.boot_ids = answered.iter().map(|boot| (*boot).to_owned()).collect();
+            });
+            rebooted.effect(&KILL, 1, 0).lost
+        };
+        assert!(lost(&["b1", "b2"]).is_empty());
+        assert_eq!(lost(&["b2"]), ["387 acknowledged answers are forgotten"]);
     }
 
     #[test]
