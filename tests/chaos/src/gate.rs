@@ -10,7 +10,7 @@ use crate::{facts::Facts, interrupt::Interrupt, journal::Journal, operator, stag
 /// names a problem. On two busy processors without hardware virtualisation a guest alone boots for a minute.
 pub const WELL: Duration = Duration::from_secs(600);
 /// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Waits for that, and returns the cluster as it is then; `None`: somebody wants an end.
 ///

@@ -1,7 +1,7 @@
 //! One round: the operator begins, the fault comes, the cluster becomes well again, and all of it is recorded.
 
 use std::{
-    thread,
+    thread::{self, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,7 @@ use crate::{
     interrupt::Interrupt,
     job::Kind,
     journal::Journal,
+    nodes::Nodes,
     operator::{self, Worked},
     outcome::Outcome,
     record::{self, Again},
@@ -141,47 +142,61 @@ fn everything_at_once(
         let jobs: Vec<_> = jobs.into_iter().map(work).collect();
         interrupt.sleep(round.after);
         let strike = strike(stage, &round.fault, before, journal, interrupt);
-        let worked = jobs.into_iter().map(|job| job.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        (strike, worked.collect())
+        (strike, jobs.into_iter().map(joined).collect())
+    })
+}
+
+fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Does `work` for all `items` at once: most of it is waiting.
+fn each<I: Send, T: Send>(items: impl Iterator<Item = I>, work: impl Fn(I) -> T + Sync) -> Vec<T> {
+    let work = &work;
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.map(|item| scope.spawn(move || work(item))).collect();
+        threads.into_iter().map(joined).collect()
     })
 }
 
 /// Each guest reads its disk and its memory.
 fn examine(stage: &Stage, interrupt: &Interrupt) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for ((guest, watcher), size) in stage.guests.iter().zip(&stage.watchers).zip(stage.sizes) {
-        let found = watcher.examine(size, interrupt);
-        if interrupt.is_set() {
-            // It need not have had the time to answer.
-            break;
-        }
-        wrong.extend(found.into_iter().map(|what| format!("{}: {what}", guest.name)));
-    }
-    wrong
+    let guests = stage.guests.iter().zip(&stage.watchers).zip(stage.sizes);
+    let wrong = each(guests, |((guest, watcher), size)| {
+        let found = watcher.examine(size, interrupt).into_iter();
+        // After an interrupt it need not have had the time to answer.
+        found.filter(|_| !interrupt.is_set()).map(|what| format!("{}: {what}", guest.name)).collect::<Vec<_>>()
+    });
+    wrong.concat()
 }
 
 /// All replicas of each volume are equal.
 fn compare(stage: &Stage, facts: &Facts, journal: &Journal, interrupt: &Interrupt, recorded: &mut record::Round) {
     let is_ours = |name: &&str| *name == EXTRA || stage.guests.iter().any(|guest| guest.volume() == **name);
-    for volume in facts.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours) {
-        let verify = words(&["volume", "verify", volume]);
-        let mut tries = 0;
-        while !interrupt.is_set() {
-            match operator::command(&stage.nodes, 0, &verify, journal) {
-                Ok((Outcome::Done, _)) => break,
-                // Also that they differ.
-                Err(why) => {
-                    recorded.broken.push(why);
-                    break;
-                }
-                Ok((outcome, _)) if tries + 1 == COMPARISONS => {
-                    let what = format!("the replicas of volume {volume} were not compared: {}", outcome.name());
-                    recorded.open.push(what);
-                    break;
-                }
-                Ok(_) => tries += 1,
+    let (nodes, volumes) = (&stage.nodes, facts.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours));
+    for (volume, verified) in each(volumes, |volume| (volume, verify(nodes, volume, journal, interrupt))) {
+        match verified {
+            Ok(None) => {}
+            Ok(Some(outcome)) => {
+                recorded.open.push(format!("the replicas of volume {volume} were not compared: {}", outcome.name()));
             }
-            interrupt.sleep(COMPARE_AGAIN);
+            Err(why) => recorded.broken.push(why),
         }
     }
+}
+
+/// Compares the replicas of a volume. Returns the outcome of the last try if none was done.
+///
+/// # Errors
+/// They differ, or the command broke another promise.
+fn verify(nodes: &Nodes, volume: &str, journal: &Journal, interrupt: &Interrupt) -> Result<Option<Outcome>, String> {
+    let mut tries = 1..COMPARISONS;
+    while !interrupt.is_set() {
+        match operator::command(nodes, 0, &words(&["volume", "verify", volume]), journal)? {
+            (Outcome::Done, _) => break,
+            (outcome, _) if tries.next().is_none() => return Ok(Some(outcome)),
+            _ => interrupt.sleep(COMPARE_AGAIN),
+        }
+    }
+    Ok(None)
 }
