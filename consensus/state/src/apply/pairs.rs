@@ -22,7 +22,7 @@
 //!                        '------> GiveBack ---> Continue by the previous owner, + 1   it never ran there
 //! ```
 
-use alloc::{format, vec::Vec};
+use alloc::{format, string::String, vec::Vec};
 
 use super::{About, Step};
 use crate::{
@@ -324,14 +324,22 @@ impl Step<'_> {
         };
         let lacking: Vec<_> = self.state.vms.values().filter_map(lacking).collect();
         for (id, pair, name, volume) in lacking {
-            if self.pair_up(id, None).is_err() {
-                continue;
-            }
             let what = if pair.protects { "goes on without protection" } else { "could not be protected" };
             let node = pair.secondary.node;
             let text = format!("VM {name} {what}: volume {volume} is no longer in sync on {}", self.node_name(node));
-            self.event(About { node: Some(node), vm: Some(id), op: Some(pair.op), ..About::default() }, text);
+            // The VM was found a moment ago.
+            let _ = self.drop_pair(id, &pair, text);
         }
+    }
+
+    /// Ends a VM's `pair` although neither of its nodes has asked for that, and tells why in an event.
+    pub(super) fn drop_pair(&mut self, id: VmId, pair: &Pair, text: String) -> Result<(), Refusal> {
+        self.pair_up(id, None)?;
+        self.event(
+            About { node: Some(pair.secondary.node), vm: Some(id), op: Some(pair.op), ..About::default() },
+            text,
+        );
+        Ok(())
     }
 
     /// Sets, changes or removes a VM's pair. A waiting move keeps following the VM, since it is still the same guest.

@@ -156,9 +156,7 @@ impl Step<'_> {
             self.end_succession(id, successor, why);
         } else if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
             let text = format!("VM {} is to be copied for lockstep anew: {why}", vm.spec.name);
-            self.pair_up(id, None)?;
-            let (node, op) = (Some(pair.secondary.node), Some(pair.op));
-            self.event(About { node, vm: Some(id), op, ..About::default() }, text);
+            self.drop_pair(id, &pair, text)?;
         }
         Ok(())
     }

@@ -193,11 +193,7 @@ impl Step<'_> {
         if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
             let (name, second) = (&vm.spec.name, self.node_name(pair.secondary.node));
             let text = format!("{second} stops copying VM {name}: another node has most of it already");
-            self.pair_up(id, None)?;
-            self.event(
-                About { node: Some(pair.secondary.node), vm: Some(id), op: Some(pair.op), ..About::default() },
-                text,
-            );
+            self.drop_pair(id, &pair, text)?;
             return Ok(Outcome::Done);
         }
         let has_to_go = self.state.why_replace(vm).is_some_and(Replace::is_forced) && vm.successor.is_none();
