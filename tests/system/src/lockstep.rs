@@ -19,6 +19,29 @@ impl World {
         (vm.on().to_owned(), secondary.expect("the command has waited for it").node.clone())
     }
 
+    /// Has the copy of `web` compared with its guest.
+    ///
+    /// # Panics
+    /// If it has none, or a page differs.
+    #[track_caller]
+    pub fn copy_is_right(&self, via: &str) {
+        let compared: serde_json::Value = self.pollux(via, &["vm", "verify", "web"]).json();
+        assert_eq!(compared["secondary"]["comparison"]["differed_bytes"], 0, "{compared}");
+    }
+
+    /// Waits until `web` runs and is protected by the second node `by`, without asking for that. Returns its owner.
+    ///
+    /// # Panics
+    /// If it does not come to that.
+    #[track_caller]
+    pub fn is_protected_by(&self, via: &str, by: &str) -> String {
+        until(&format!("{by} to protect web"), SETTLE, || {
+            let vm: Vm = self.pollux(via, &["vm", "show", "web"]).try_json()?;
+            let protects = vm.secondary.as_ref().is_some_and(|second| second.protects && second.node == by);
+            if protects && vm.runtime == "running" { Ok(vm.on().to_owned()) } else { Err(format!("{vm:?}")) }
+        })
+    }
+
     /// The node of three that is neither of these.
     ///
     /// # Panics

@@ -166,7 +166,10 @@ impl World {
     pub fn create(&self, name: &str, node: &str, address: Ipv4Addr, more: &[&str]) -> Client {
         let append = format!("{KERNEL_OPTIONS} pollux.ip={address}/24 pollux.hostname={name}");
         let (kernel, initrd) = (self.image.kernel.to_string_lossy(), self.image.initrd.to_string_lossy());
-        let mut words = vec!["vm", "create", name, "--node", node, "--memory", MEMORY, "--nic", "br0"];
+        let mut words = vec!["vm", "create", name, "--node", node, "--nic", "br0"];
+        if !more.contains(&"--memory") {
+            words.extend(["--memory", MEMORY]);
+        }
         words.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
         words.extend(more);
         let _: Vm = self.pollux(node, &words).json();

@@ -6,7 +6,6 @@ use pollux_system_tests::{
     faults::{Hold, Place},
     waiting::{SETTLE, until},
 };
-use serde_json::Value;
 
 const GOES_ON: &str = "goes on from its remnant";
 const COPIED: &str = "its first copy was sent";
@@ -49,8 +48,7 @@ fn after(world: &World, fault: impl FnOnce(&str, &str)) -> (String, String) {
         let protects = vm.secondary.as_ref().is_some_and(|second| second.protects);
         if protects && pairs() != before { Ok(vm.on().to_owned()) } else { Err(format!("{vm:?}")) }
     });
-    let compared: Value = world.pollux("n3", &["vm", "verify", "web"]).json();
-    assert_eq!(compared["secondary"]["comparison"]["differed_bytes"], 0, "{compared}");
+    world.copy_is_right("n3");
     let words = said(world, &owner, GOES_ON).pop().unwrap_or_default();
     eprintln!("{words}; {} pages", copied(world, &owner));
     (owner, words)
@@ -96,6 +94,34 @@ fn a_node_that_returns_soon_gets_only_what_has_changed() {
     assert_eq!(guest.boot(), boot);
     guest.check_memory();
     watch.finish().nothing_lost(&boot);
+}
+
+#[test]
+fn the_first_copy_of_a_large_guest_is_given_up_for_the_node_that_returns() {
+    let world = World::start(3);
+    let guest = world.create("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--memory", "1G"]);
+    let boot = guest.boot();
+    let (owner, second) = world.protects("n1");
+    let third = world.third(&owner, &second);
+
+    let copying = Hold::make(&world, &owner, Place::Trial);
+    world.kill(&second);
+    copying.is_reached_soon();
+    let copied_to = || world.vm(&owner, "web").secondary.map(|it| it.node);
+    assert_eq!(copied_to(), Some(third));
+    world.start_again(&second);
+    until("the copy to go to the node that has returned", SETTLE, || match copied_to() {
+        Some(node) if node == second => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    drop(copying);
+
+    world.is_protected_by(&owner, &second);
+    assert!(said(&world, &owner, GOES_ON).pop().is_some_and(|words| words.contains("is_traced=true")));
+    world.copy_is_right(&owner);
+    world.kill(&owner);
+    world.runs_on(&second);
+    assert_eq!(guest.boot(), boot);
 }
 
 /// The control of the traces, and the test of the comparison.
