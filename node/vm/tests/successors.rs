@@ -5,7 +5,7 @@ mod desk;
 use desk::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
-    id::{Generation, OpId, Owner},
+    id::{Generation, NodeId, OpId, Owner},
     vm::{Pair, Part, Successor},
 };
 use pollux_vm::{Activity, Effect, Effects, Event, message::Refit};
@@ -25,7 +25,11 @@ fn next_pair(secondary: Owner) -> Option<Pair> {
 fn standing() -> (Desk, Effects) {
     let mut desk = protected();
     desk.seen.successor = swap(ME, OTHER);
-    assert_eq!(desk.told(), [Effect::Stand { op: MOVE, owner: OTHER.node, secondary: ME.node }], "nothing is copied");
+    desk.wait(2 * LIMITS.sure_ms);
+    let asked = desk.told();
+    assert!(matches!(asked[..], [Effect::Confirm { .. }]), "{asked:?}");
+    let stand = Effect::Stand { op: MOVE, owner: OTHER.node, secondary: ME.node };
+    assert_eq!(desk.confirm(&asked, 3), [stand], "nothing is copied");
     let fx = desk.hear(Event::Standing { op: MOVE });
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Regroup { op: MOVE, .. }))), "{fx:?}");
     (desk, fx)
@@ -49,6 +53,39 @@ fn a_guest_that_stands_for_a_new_pair_goes_on_only_by_the_log() {
     desk.seen.successor = None;
     assert!(desk.told().contains(&Effect::CallOff));
     assert_eq!((desk.core.doing(), desk.core.gate()), (Activity::Running, Some(Generation(6))));
+}
+
+/// A third node has a whole copy of the guest, and the log was asked whether it is there.
+fn copied() -> (Desk, Effects) {
+    let mut desk = protected();
+    desk.wait(2 * LIMITS.sure_ms);
+    desk.seen.successor = swap(ME, Owner { node: NodeId(9), ..OTHER });
+    assert!(matches!(desk.told()[..], [Effect::Prepare { .. }]));
+    let asked = desk.hear(Event::Prepared { op: MOVE });
+    assert!(matches!(asked[..], [Effect::Confirm { .. }]), "{asked:?}");
+    (desk, asked)
+}
+
+fn calls_off(fx: &Effects) -> bool {
+    matches!(proposed(fx), Some(Command::Vm(VmCommand::CallOff { op: MOVE, .. })))
+}
+
+#[test]
+fn without_a_quorum_no_guest_stands_for_a_new_pair() {
+    let (mut desk, asked) = copied();
+    assert!(matches!(desk.confirm(&asked, 3)[..], [Effect::Stand { .. }]));
+
+    let (mut desk, _) = copied();
+    let fx = desk.wait(600_000);
+    assert!(calls_off(&fx) && fx.len() == 1, "{fx:?}");
+}
+
+#[test]
+fn a_daemon_that_ends_proposes_no_new_pair() {
+    let (mut desk, asked) = copied();
+    desk.confirm(&asked, 3);
+    assert!(calls_off(&desk.hear(Event::Keep)));
+    assert!(proposed(&desk.hear(Event::Standing { op: MOVE })).is_none());
 }
 
 #[test]
@@ -94,6 +131,18 @@ fn a_successor_that_had_begun_to_take_over_runs_the_guest_only_when_the_pair_has
     let (mut desk, fx) = succeeding(desk);
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::EndPair { op: NEXT, .. }))) && !resumes(&fx), "{fx:?}");
     assert!(desk.answer(&fx, owned(8)).contains(&Effect::Resume { generation: Generation(8) }));
+}
+
+#[test]
+fn a_successor_that_has_lost_its_secondary_runs_the_guest_when_the_pair_has_ended_and_tries_again() {
+    let (mut desk, first) = succeeding(holding());
+    desk.confirm(&first, 3);
+    let asked = desk.hear(lost());
+    assert!(matches!(proposed(&asked), Some(Command::Vm(VmCommand::EndPair { op: NEXT, .. }))));
+    assert!(desk.hear(Event::PairCopied).is_empty() && desk.hear(Event::Loaded).is_empty());
+    assert!(desk.answer(&asked, owned(8)).contains(&Effect::Resume { generation: Generation(8) }));
+    let fx = desk.hear(Event::NotResumed("its volume does not answer".into()));
+    assert!(!fx.contains(&Effect::Discard) && desk.core.doing() == Activity::Resuming, "{fx:?}");
 }
 
 #[test]

@@ -116,8 +116,7 @@ impl Running {
 
     /// The successor that this node was has become the owner. It is tried until `patience` only if nobody can take over.
     pub(super) fn in_lockstep(self, pairing: Pairing, patience: Millis, as_of_epoch: bool) -> Self {
-        let patience = pairing.is_alone().then_some(patience);
-        Self { pairing, patience, as_of_epoch, succeeded: true, ..self }
+        Self { pairing, patience: Some(patience), as_of_epoch, succeeded: true, ..self }
     }
 
     /// Paused here; it is resumed once the log confirms that it may run.
@@ -267,7 +266,8 @@ impl Running {
             core.spoiled = Some((*op, format!("the target could not let the guest run: {why}")));
             return Some(core.discard(fx));
         }
-        if !self.acted && self.patience.is_some_and(|until| core.now < until) {
+        let has_heir = self.succeeded && seen.protecting().is_some();
+        if !self.acted && !has_heir && self.patience.is_some_and(|until| core.now < until) {
             (self.halt, self.again) = (Some(Halt::Paused), Some(core.now + core.limits.restart_ms));
         } else {
             self.ended.get_or_insert(why);

@@ -1,8 +1,8 @@
 //! The owner's part in a change of its pair (safety rule 25).
 //!
 //! ```text
-//!   Copying --Prepared--> Halting --Standing--> Regroup proposed --the log has a new pair--> see `Pairing`
-//!      '--------------------'-------------------------'--the log has no such successor--> the guest goes on
+//!   Copying --Prepared, the log answers--> Halting --Standing--> Regroup proposed --the log has a new pair--> see `Pairing`
+//!      '-------------------------------------'-------------------------'--the log has no such successor--> the guest goes on
 //! ```
 //! The secondary itself needs no copy. Once the guest stands only the log lets it go on: with the old secondary's
 //! acknowledgements its output could leave while another one has the right to take over.
@@ -16,11 +16,14 @@ use pollux_state::{
 };
 
 use crate::{
-    Activity,
+    Activity, Millis,
     core::VmCore,
     event::{Effect, Effects, Event, Progress},
     view::Seen,
 };
+
+/// Time for which a whole copy waits for a quorum, in milliseconds. All that the guest writes meanwhile is sent while it stands.
+const COPY_WAITS_MS: u64 = 3_000;
 
 #[derive(Debug)]
 pub(super) struct Succession {
@@ -28,6 +31,8 @@ pub(super) struct Succession {
     stage: Stage,
     /// For people; not yet shown.
     progress: Option<Progress>,
+    /// The time since which its copy is whole.
+    whole_since: Option<Millis>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -48,7 +53,7 @@ impl Succession {
             let bandwidth = seen.wishes.and_then(|wishes| wishes.bandwidth);
             fx.push(Effect::Prepare { op, to, generation: seen.generation, bandwidth });
         }
-        Self { successor, stage, progress: None }
+        Self { successor, stage, progress: None, whole_since: None }
     }
 
     pub(super) fn op(&self) -> OpId {
@@ -86,8 +91,19 @@ impl Succession {
     pub(super) fn follow(&mut self, core: &mut VmCore, fx: &mut Effects, secondary: Owner, expect: Generation) {
         let op = self.successor.op;
         fx.extend(self.progress.take().map(Effect::Progress));
+        if (core.leaving || core.keeping) && !self.is_proposed() {
+            // The daemons of its other nodes may end, too, and only an owner can leave a guest to the next one.
+            self.stage = Stage::Failed("the daemon of its node ends".into());
+        }
+        if self.stage == Stage::Copied
+            && self.successor.to != secondary
+            && core.now - *self.whole_since.get_or_insert(core.now) > COPY_WAITS_MS
+        {
+            self.stage = Stage::Failed("the cluster had no quorum when its copy was whole; try again".into());
+        }
         match &self.stage {
-            Stage::Copied => {
+            // Without a quorum the guest would stand until there is one (safety rule 6).
+            Stage::Copied if core.sure(fx) => {
                 let (owner, secondary) = self.successor.regroups(core.me, secondary);
                 fx.push(Effect::Stand { op, owner: owner.node, secondary: secondary.node });
                 self.stage = Stage::Halting;
@@ -100,7 +116,7 @@ impl Succession {
                 }
             }
             Stage::Failed(why) => core.call_off(fx, op, expect, why.clone()),
-            Stage::Copying | Stage::Halting | Stage::Proposed => {}
+            Stage::Copying | Stage::Copied | Stage::Halting | Stage::Proposed => {}
         }
     }
 }

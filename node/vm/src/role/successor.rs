@@ -60,7 +60,8 @@ impl Successor {
     pub(crate) fn take_in(&mut self, event: Event) {
         match event {
             Event::AllReceived { report, at } => self.received = Some((report, at)),
-            Event::PairCopied => self.holds = true,
+            // After a loss the end of the pair is proposed, and the guest waits for that.
+            Event::PairCopied => self.holds |= self.lost.is_none(),
             Event::SessionLost(why) | Event::PeerRefused(why) => self.lost = Some(why),
             Event::Loaded => self.stage = Stage::Loaded,
             Event::LoadFailed(why) => self.failed = Some(format!("the target could not load the device state: {why}")),
