@@ -214,7 +214,11 @@ impl Session {
         let own = if *secondary == me { Some(state_for(Heir::Secondary).await?) } else { None };
         let heir = if *owner == me { Heir::Secondary } else { Heir::Owner };
         let (state, report) = match successor {
-            Some(successor) => tokio::try_join!(state_for(heir), successor.send_rest())?,
+            Some(successor) => {
+                // A hand-over of volumes is never left half done: it would go on after they were taken back.
+                let (state, report) = tokio::join!(state_for(heir), successor.send_rest());
+                (state?, report?)
+            }
             None => (state_for(heir).await?, MoveReport::default()),
         };
         if successor.is_some() {

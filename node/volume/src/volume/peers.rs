@@ -294,6 +294,8 @@ impl Volume {
     }
 
     pub(super) fn take_back(&mut self, done: oneshot::Sender<()>) {
+        // One that nobody waits for any more.
+        self.handing_over = None;
         let sound: Vec<ReplicaId> = self.peers.all.keys().copied().filter(|id| self.mirror.is_sound(*id)).collect();
         let open = |id: ReplicaId| {
             let opening = self.peers.connector.open(id);
