@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pollux_agent::{MTU, NETWORK, host::PlugError};
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorKind};
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{NodeId, VmId},
@@ -150,7 +150,9 @@ async fn take_back(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, Api
         let vm = state.vms.get(&id).ok_or_else(gone)?;
         // It names the generation from before: the standby of a later pair has the device.
         let unplug = command(daemon, vm, device.clone(), false);
-        let told = match vms.refit(id, Some(device.clone())).await {
+        let refitted = vms.refit(id, Some(device.clone())).await;
+        let lacks_it = refitted.is_ok();
+        let told = match refitted {
             Ok(()) => say(daemon, unplug).await,
             Err(why) => {
                 Err(ApiError::conflict(format!("the guest of VM {} has let go of it, but {why}", vm.spec.name))
@@ -158,6 +160,10 @@ async fn take_back(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, Api
             }
         };
         if told.is_ok() || attempts.next().is_none() || !has_other_pair(daemon, vm).await {
+            if lacks_it && told.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict) {
+                // The log keeps the device, so the next owner's machine has it. A failure ends the pair.
+                let _ = vms.refit(id, None).await;
+            }
             return told;
         }
     }
