@@ -158,7 +158,8 @@ impl Host for QemuHost {
             maker.forget(order.vm).await?;
         }
         let remnant = (order.from == Origin::Remnant).then(|| maker.take_remnant(&order)).flatten();
-        if let (Some(remnants), Some(_)) = (maker.remnants.get(), fitness::memory(&order.spec, 0)) {
+        let has_memory = remnant.is_some() || order.from == Origin::Left;
+        if let (Some(remnants), false, Some(_)) = (maker.remnants.get(), has_memory, fitness::memory(&order.spec, 0)) {
             // The host needs the room.
             remnants.sweep(|_| false);
         }

@@ -138,6 +138,21 @@ mod tests {
     }
 
     #[test]
+    fn a_group_whose_process_was_killed_is_not_frozen() {
+        let Some((_, groups)) = groups("frozen") else { return };
+        let group = groups.holders("sleeper");
+        let mut process = group.start(Command::new("sleep").arg("60")).unwrap();
+        assert!(!group.is_frozen().unwrap());
+        group.freeze(Duration::from_secs(10)).unwrap();
+        assert!(group.is_frozen().unwrap());
+        process.kill().unwrap();
+        process.wait().unwrap();
+        assert!(!group.is_frozen().unwrap());
+        group.end().unwrap();
+        groups.close();
+    }
+
+    #[test]
     fn a_file_stays_open_until_it_is_let_go_and_survives_the_next_daemons_start() {
         let Some((node, groups)) = groups("holds") else { return };
         let holder = Holder { program: "sleep".into(), arguments: vec!["60".into()] };

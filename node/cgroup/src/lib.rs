@@ -233,6 +233,16 @@ impl Group {
         Ok(())
     }
 
+    /// True if it has threads, and all are [frozen](Self::freeze). One that was killed is not, from before it loses its memory.
+    ///
+    /// # Errors
+    /// The kernel does not tell.
+    pub fn is_frozen(&self) -> Result<bool, GroupError> {
+        // In this order: a group is frozen again once it is empty.
+        let events = self.events()?;
+        Ok(self.says(&events, "frozen 1")? && self.says(&events, "populated 1")?)
+    }
+
     /// Removes the threaded groups below it, which a killed daemon's throttle left. They are empty.
     fn remove_parts(&self) {
         for part in children(&self.path) {

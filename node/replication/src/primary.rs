@@ -376,7 +376,7 @@ impl Session {
 
     /// Makes the first copy, and holds the guest's output from then on.
     async fn begin(self: &Arc<Self>) -> Result<Copied, String> {
-        let copied = self.unless_lost(self.copy()).await?;
+        let copied = self.unless_lost(self.copy(resync::Proof::Beside)).await?;
         tracing::info!(pair = %self.greeting.op, pages = self.copied_pages(), "its first copy was sent, and its output waits");
         self.guest.hold_output(self.number, self.to.node, 0).await.map_err(|error| error.to_string())?;
         self.guest.begins_epochs(self.greeting.op, &copied.reader);

@@ -21,6 +21,8 @@ struct Marks {
     unseen: Option<PageSet>,
     /// Those that it has taken, and not confirmed.
     lent: Option<PageSet>,
+    /// A page has differed that is in neither.
+    is_doubted: bool,
 }
 
 /// The readers of one guest.
@@ -87,6 +89,11 @@ impl Reader {
         add(&mut locked(&self.0).unseen, pages);
     }
 
+    /// It has missed a page, and is no trace any more.
+    pub(crate) fn doubt(&self) {
+        locked(&self.0).is_doubted = true;
+    }
+
     /// Adds the pages that were shared and not confirmed to `unsure`.
     pub fn unconfirmed(&self, unsure: &mut PageSet) {
         let marks = locked(&self.0);
@@ -108,9 +115,9 @@ impl Traces {
         self.0.drain(..self.0.len().saturating_sub(1));
     }
 
-    /// The pairs and their readers, the last one last.
+    /// The pairs and their readers, the last one last; without those that are doubted.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (OpId, &Reader)> {
-        self.0.iter().map(|(pair, reader)| (*pair, reader))
+        self.0.iter().filter(|(_, reader)| !locked(&reader.0).is_doubted).map(|(pair, reader)| (*pair, reader))
     }
 }
 
@@ -227,6 +234,14 @@ mod tests {
         assert_eq!(pairs(&traces), [1, 3]);
         traces.keep_last();
         assert_eq!(pairs(&traces), [3]);
+    }
+
+    #[test]
+    fn a_trace_that_has_missed_a_page_is_not_used_again() {
+        let (reader, mut traces) = (Readers::default().begin(), Traces::default());
+        traces.begin(OpId([1; 16]), &reader);
+        traces.clone().iter().for_each(|(_, trace)| trace.doubt());
+        assert_eq!(traces.iter().count(), 0);
     }
 
     #[test]

@@ -434,7 +434,13 @@ impl Gathering {
                 ToTarget::Epoch { epoch, frames, difference, slice, .. } => {
                     // The sender may die in the middle.
                     self.unless_silent(true, &hearing.last(), self.have(frames)).await?;
-                    let whole = Whole { epoch, state, difference, said: std::mem::take(&mut said) };
+                    let whole = Whole {
+                        epoch,
+                        state,
+                        difference,
+                        said: std::mem::take(&mut said),
+                        may_change: greeting.traces.is_some(),
+                    };
                     self.take_epoch(send, whole, slice, &mut trial).await?;
                 }
                 ToTarget::Last { epoch, frames, report, .. } => {

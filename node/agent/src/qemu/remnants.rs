@@ -104,11 +104,12 @@ impl Remnants {
         let note = of.map(|(pair, pages)| Note { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
         let mut entries = locked(&self.0.entries);
         let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
-        let is_new = known.is_none();
+        // A session may be so late that the machine has ended.
+        let (is_new, since) = (known.is_none(), known.as_ref().and_then(|known| known.since));
         let noted = || {
             let made = || rustix::fs::memfd_create("note", MemfdFlags::CLOEXEC).map(|file| Arc::new(file.into()));
             let file = known.map_or_else(made, |known| Ok(known.note))?;
-            let entry = Entry { memory: memory.clone(), note: file, since: None };
+            let entry = Entry { memory: memory.clone(), note: file, since };
             entry.write(note).map(|()| entry)
         };
         match noted() {
@@ -255,6 +256,7 @@ mod tests {
         assert_eq!(next.of(WEB), Some(Remnant::default()));
 
         assert!(next.release(WEB));
+        next.keep(WEB, &memory, None);
         next.sweep(|_| true);
         assert!(next.has(WEB));
         next.sweep(|_| false);

@@ -17,7 +17,13 @@ use pollux_vm::message::ToTarget;
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::time::{Instant, timeout};
 
-use super::{Session, aside::Aside, brake::Brake, epoch::ASIDE_PAGES_MAX, resync::Lacking};
+use super::{
+    Session,
+    aside::Aside,
+    brake::Brake,
+    epoch::ASIDE_PAGES_MAX,
+    resync::{Lacking, Proof},
+};
 use crate::{
     control::send_message,
     flow::Link,
@@ -91,13 +97,13 @@ struct Specimen {
 impl Session {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
-    pub(super) async fn copy(self: &Arc<Self>) -> Result<Copied, String> {
+    pub(super) async fn copy(self: &Arc<Self>, proof: Proof) -> Result<Copied, String> {
         let reader = self.guest.track().await.map_err(tracked)?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
         self.is_near().await?;
-        let Lacking { pages, is_unproven } = self.lacking(&reader).await?;
+        let Lacking { pages, is_unproven } = self.lacking(&reader, proof).await?;
         let mut copied = Copied { is_unproven, ..Copied::of(reader, pages) };
         self.approach(&mut copied, false).await?;
         self.have_it_tried(&mut copied).await?;

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Time for which a remnant whose differences are known is compared all the same.
-const PROOF: Duration = Duration::from_millis(150);
+const SAMPLE: Duration = Duration::from_millis(150);
 /// Slices that are on their way at once, so that both nodes work.
 const UNANSWERED_MAX: u64 = 4;
 
@@ -38,6 +38,15 @@ pub(super) struct Offer {
     differ: PageSet,
     /// Number of slices that it has compared.
     answers: u64,
+}
+
+/// The time at which the pages of a remnant are compared that no trace names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Proof {
+    /// Before the copy counts: the VM has a secondary meanwhile.
+    Before,
+    /// Most of them beside the epochs: the VM is alone until then.
+    Beside,
 }
 
 /// The pages that a first copy begins with.
@@ -75,7 +84,7 @@ impl Session {
     }
 
     /// The pages that a secondary lacks which is ready, besides those that `reader` will find.
-    pub(super) async fn lacking(self: &Arc<Self>, reader: &Reader) -> Result<Lacking, String> {
+    pub(super) async fn lacking(self: &Arc<Self>, reader: &Reader, proof: Proof) -> Result<Lacking, String> {
         let offer = self.remnant.borrow().as_ref().map(|offer| (offer.of, offer.written.clone()));
         let Some((of, mut pages)) = offer else {
             return Ok(Lacking { pages: self.guest.populated().await.map_err(as_reason)?, is_unproven: false });
@@ -88,12 +97,14 @@ impl Session {
             if !fault_points::once(Place::ForgetTrace) {
                 trace.unconfirmed(&mut pages);
             }
-            let end = Instant::now() + PROOF;
+            let end = Instant::now() + SAMPLE;
             let differ = self.compare_digests(std::iter::from_fn(|| slices.next_if(|_| Instant::now() < end))).await?;
             self.guest.scan(reader, &mut pages).await.map_err(tracked)?;
             let surprises = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
             is_traced = surprises == 0;
             if !is_traced {
+                // This copy may fail after it has mended just the pages that the next one would look at.
+                trace.doubt();
                 self.guest.compared(Compared { pages: 0, of: 0, differed: surprises });
                 tracing::error!(
                     pages = surprises,
@@ -101,7 +112,7 @@ impl Session {
                 );
             }
         }
-        if !is_traced {
+        if !is_traced || proof == Proof::Before {
             pages.union_with(&self.compare_digests(&mut slices).await?);
         }
         let is_unproven = slices.peek().is_some();

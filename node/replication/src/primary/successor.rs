@@ -59,7 +59,7 @@ impl Successor {
         };
         let copied = tokio::select! {
             biased;
-            copied = session.unless_lost(session.copy()) => copied,
+            copied = session.unless_lost(session.copy(super::resync::Proof::Before)) => copied,
             never = reporting => never,
         };
         match copied {

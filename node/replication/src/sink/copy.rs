@@ -41,6 +41,8 @@ pub(super) struct Whole {
     pub(super) difference: bool,
     /// Console output since the previous epoch.
     pub(super) said: Vec<ConsoleLog>,
+    /// Its owner may change the guest's devices in lockstep; one of the last release does not, and would not understand the word of a new trial.
+    pub(super) may_change: bool,
 }
 
 /// The state with which this node is to become the owner.
@@ -175,7 +177,7 @@ impl Gathering {
     pub(super) async fn take_epoch(
         &self,
         send: &mut SendStream,
-        Whole { epoch, state, difference, said }: Whole,
+        Whole { epoch, state, difference, said, may_change }: Whole,
         slice: Option<Slice>,
         trial: &mut Option<Trial>,
     ) -> Result<(), String> {
@@ -195,7 +197,7 @@ impl Gathering {
         if !copy.is_untried
             && let Err(error) = self.standby()?.check_state(&state)
         {
-            if !self.standby()?.is_state(&state) {
+            if !may_change || !self.standby()?.is_state(&state) {
                 return Err(format!("the device state of epoch {epoch} is invalid: {error}"));
             }
             copy.is_untried = true;

@@ -61,8 +61,13 @@ impl QemuGuest {
         let last = self.traces().iter().next_back().map(|(pair, reader)| (pair, reader.clone()));
         let (Some((pair, reader)), Some(group)) = (last, self.group.clone()) else { return Ok(()) };
         // The marks of written pages end with the process.
-        blocking(move || group.freeze(FREEZE_MAX).map_err(failed("its control group"))).await?;
+        let frozen = group.clone();
+        blocking(move || frozen.freeze(FREEZE_MAX).map_err(failed("its control group"))).await?;
         self.written_pages().await?;
+        // A process that is dying has lost them a moment before anybody hears of its end.
+        if !group.is_frozen().map_err(failed("its control group"))? {
+            return Err(GuestError("its QEMU has ended before the last scan".into()));
+        }
         let mut written = PageSet::empty(self.memory.pages());
         reader.unconfirmed(&mut written);
         self.note_remnant(Some((pair, Some(&written))));
