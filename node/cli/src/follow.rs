@@ -276,6 +276,10 @@ pub(crate) fn success(operation: &OperationView) -> Option<String> {
 /// Parts of a pause; parts between two bars overlap.
 pub(crate) fn parts(parts: &PauseView) -> String {
     let ms = |us: u32| format!("{}.{}", us / 1000, us % 1000 / 100);
+    if (parts.stop_us, parts.save_us, parts.commit_us) == (0, 0, 0) && parts.load_us > 0 {
+        // A move in lockstep, of which only that is measured.
+        return format!("load {} ms", ms(parts.load_us));
+    }
     format!(
         "stop {}, last pages {} | state {}, commit {} | load {}, continue {} ms",
         ms(parts.stop_us),

@@ -25,6 +25,7 @@ mod daemon;
 mod debug;
 mod events;
 mod exit;
+mod exposed;
 mod follow;
 mod lab;
 mod looking;

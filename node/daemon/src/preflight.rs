@@ -125,9 +125,16 @@ impl Checker<'_> {
             );
             view.notes.push(Obstacle::new("network", what));
         }
+        let mut wishes = *wishes;
+        if self.state.stays_protected(vm, to.id) {
+            let blackout_ms_max = wishes.blackout_ms_max.max(LOCKSTEP_BLACKOUT_MS);
+            wishes = MoveWishes { blackout_ms_max, throttle: true, warm: false, ..wishes };
+            let what = "it stays protected; it is slowed down if it must be, and paused for as short as lockstep allows, whatever was asked for";
+            view.notes.push(Obstacle::new("lockstep", what.to_owned()));
+        }
         match forward::ask_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
-                let mut forecast = forecast(sample, wishes);
+                let mut forecast = forecast(sample, &wishes);
                 forecast.total_ms += held_back_ms;
                 view.forecast = Some(forecast);
             }
@@ -136,6 +143,9 @@ impl Checker<'_> {
         view
     }
 }
+
+/// The pause up to which the move of a VM in lockstep counts as converging, in milliseconds.
+const LOCKSTEP_BLACKOUT_MS: u32 = 300;
 
 /// Obstacles to a start, by their keywords, each with its remedy.
 type Remedies = [(&'static str, &'static str)];

@@ -83,6 +83,26 @@ fn a_guest_in_lockstep_is_never_alone_while_it_moves_and_both_of_its_nodes_are_d
     watch.finish().nothing_lost(&boot);
 }
 
+#[test]
+fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
+    let world = World::start(3);
+    let _guest = at_work(&world);
+    let plan: Value =
+        world.pollux("n1", &["vm", "migrate", "web", "--to", "n3", "--max-blackout", "10ms", "--dry-run"]).json();
+    assert!(plan.to_string().contains("it stays protected"), "{plan}");
+
+    let said = |words: &[&str]| {
+        let output = world.command("n1", words).output().expect("it can be started");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("VM web has no second node now")
+    };
+    assert!(!said(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
+    assert!(said(&["node", "drain", "n2"]));
+    let _ = world.pollux("n1", &["node", "undrain", "n2"]).code(0);
+    world.protects("n1");
+    assert!(said(&["volume", "replica", "remove", "data", &format!("n2:{POOL}")]));
+}
+
 /// The node that dies in a move.
 #[derive(Debug, Clone, Copy)]
 enum Dies {

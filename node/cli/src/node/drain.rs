@@ -8,6 +8,7 @@ use pollux_api::{DrainNode, DrainPlan, OperationResult};
 use super::super::{
     Context,
     exit::{Exit, Failure},
+    exposed::Paired,
     follow::{conclude, follow, success},
     output::{show, table},
     suggest,
@@ -67,6 +68,7 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));
     let request = DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone() };
+    let paired = Paired::now(context).await;
     let node = match client.drain_node(name, &request).await {
         Ok(node) => node,
         Err(error) => return Err(suggest::for_node(client, name, error).await),
@@ -75,6 +77,7 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
         return show(context.format, &node, |node| format!("{} is being drained\n", node.name));
     };
     let end = follow(client, client.operation(&drain.operation).await?).await?;
+    paired.tell_of_losses(context).await;
     if end.result == Some(OperationResult::Succeeded) {
         let node = client.node(name).await?;
         return show(context.format, &node, |_| success(&end).unwrap_or_default());

@@ -23,6 +23,7 @@ use super::{
     Context, choosing,
     confirm::confirm,
     exit::{Exit, Failure},
+    exposed::Paired,
     output::{bytes, now_ms, show},
     suggest,
 };
@@ -223,7 +224,9 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
             .await
         }
         Volume::Replica(Replica::Remove(Place { name, pool })) => {
+            let paired = Paired::now(context).await;
             let removed = client.remove_replica(&name, &pool).await;
+            paired.tell_of_losses(context).await;
             told_of_place(context, &name, &pool, removed, |volume| {
                 format!("the replica of volume {} in {pool} is removed; {} left\n", volume.name, volume.replicas.len())
             })

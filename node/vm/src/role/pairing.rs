@@ -131,8 +131,7 @@ impl Pairing {
         let unwanted =
             seen.protection != Protection::Lockstep || matches!(seen.desired, Desired::Stopped { force: true });
         let end = mine.lost.clone().or_else(|| unwanted.then(|| "a user wants it so".into()));
-        let end =
-            end.or_else(|| (seen.unwanted_pair == Some(op)).then(|| "a user wants its second node elsewhere".into()));
+        let end = end.or_else(|| (seen.unwanted_pair == Some(op)).then(|| "its second node has to go".into()));
         let end = end.or_else(|| seen.departs.then(|| "it is about to move".into()));
         let (copied, protects) = (mine.copied, mine.protects);
         let successor = seen.waiting_successor();
