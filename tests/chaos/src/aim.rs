@@ -82,8 +82,8 @@ pub fn seek(round: Round, facts: &Facts) -> Round {
         let in_lockstep = GUESTS.iter().find(|guest| guest.protection == Protection::Lockstep);
         in_lockstep.and_then(home).map(|node| Fault::Kill { node, away: round.fault.lasts().clamp(DEAD.0, DEAD.1) })
     } else if facts.nodes().len() > SMALL && round.number.is_multiple_of(2) {
-        let turn = usize::try_from(round.number / 2).unwrap_or_default() % GUESTS.len();
-        home(&GUESTS[turn]).map(|node| round.fault.at(node))
+        let turn = usize::try_from(round.number / 2).unwrap_or_default() % facts.guests.len();
+        home(&facts.guests[turn]).map(|node| round.fault.at(node))
     } else {
         None
     };
@@ -183,7 +183,7 @@ mod tests {
     fn faults_find_the_guests() {
         let away = Duration::from_secs(4);
         let sought = |nodes: u8, number| {
-            let facts = Facts { vms: well().vms, ..Facts::expected(nodes, guests(true)) };
+            let facts = Facts { vms: well().vms, ..Facts::expected(nodes, guests(GUESTS.len())) };
             let fault = Fault::Kill { node: 9, away };
             let (text, after) = (fault.text(), Duration::ZERO);
             seek(Round { number, fault, text, after, jobs: Vec::new(), command: None }, &facts).text

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use crate::{
         example::well,
-        guests::{Protection, guests},
+        guests::{PROTECTED, Protection, guests},
     };
 
     fn script(text: &str) -> Script {
@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_file_for_another_cluster_is_found_before_it_is_played() {
-        let misfit = |text: &str| super::misfit(&text.parse().unwrap(), &[], &[], &Facts::expected(3, guests(false)));
+        let misfit =
+            |text: &str| super::misfit(&text.parse().unwrap(), &[], &[], &Facts::expected(3, guests(PROTECTED)));
         assert_eq!(misfit("[[fault]]\ndo = \"pause\"\non = \"second:c-lockstep\"\n"), None);
         for (rest, why) in [
             ("on = \"n4\"", "no node n4"),

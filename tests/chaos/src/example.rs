@@ -39,7 +39,7 @@ pub(crate) fn well() -> Facts {
         ..Volume::default()
     });
     Facts {
-        guests: guests(true),
+        guests: guests(GUESTS.len()),
         clusters: vec![cluster],
         vms: vms.collect(),
         volumes: volumes.collect(),

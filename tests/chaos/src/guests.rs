@@ -54,13 +54,13 @@ pub const GUESTS: [Guest; 5] = [
 ];
 
 /// Those of a lab without an operator: one for each kind of protection that there is.
-const PROTECTED: usize = 2;
+pub const PROTECTED: usize = 2;
 
-/// The guests of a lab, with an operator at work or without. Those without are the first of all.
+/// The guests of a lab that has so many: the first of all.
 #[must_use]
-pub fn guests(busy: bool) -> &'static [Guest] {
+pub fn guests(count: usize) -> &'static [Guest] {
     static ALL: [Guest; GUESTS.len()] = GUESTS;
-    if busy { &ALL } else { &ALL[..PROTECTED] }
+    &ALL[..count.min(ALL.len())]
 }
 
 impl Guest {

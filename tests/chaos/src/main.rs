@@ -5,10 +5,11 @@
 use std::{env, io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Parser;
+use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
     course::Course,
     ending::{INTERRUPTED, in_order},
+    guests::{GUESTS, PROTECTED},
     outputs,
     record::Limits,
     report,
@@ -43,6 +44,9 @@ struct Cli {
     /// Nodes of the lab. Another number makes other faults of the same seed.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
+    /// Only the first so many of its five VMs: one in lockstep, two that are restarted, two without protection. Fewer boot sooner.
+    #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::from(PROTECTED as u64..=GUESTS.len() as u64))]
+    vms: Option<usize>,
     /// Directory for the report, and for labs in which a rule was broken [default: chaos-SEED].
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
@@ -76,7 +80,7 @@ fn play(cli: &Cli) -> Result<ExitCode> {
 
     let plan = plan(cli)?;
     let out = plan.out.clone();
-    let scenario = Scenario::new(StdRng::seed_from_u64(cli.seed), cli.nodes).starting_at(cli.from);
+    let scenario = Scenario::new(StdRng::seed_from_u64(cli.seed), cli.nodes, plan.setting.vms).starting_at(cli.from);
     let course = Course::Busy(Box::new(scenario));
     outputs::begin(&out, None)?;
     let work = in_order(
@@ -97,7 +101,15 @@ fn plan(cli: &Cli) -> Result<Plan> {
     // Daemons have directories of their own, where a relative path would mean another place.
     let guest = cli.guest.canonicalize().with_context(|| format!("there is no {}", cli.guest.display()))?;
     let program = env::current_exe().context("this program does not know its own path")?.with_file_name("pollux");
-    let setting = Setting { program, guest, nodes: cli.nodes, at: cli.at.clone(), busy: true, snapshots: true };
+    let setting = Setting {
+        program,
+        guest,
+        nodes: cli.nodes,
+        at: cli.at.clone(),
+        busy: true,
+        vms: cli.vms.unwrap_or(GUESTS.len()),
+        snapshots: true,
+    };
     Ok(Plan {
         setting,
         time: Some(cli.time),

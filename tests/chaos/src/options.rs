@@ -103,7 +103,15 @@ impl Options {
         let file = self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile::default()), read)?;
         let mut commands = file.faults.iter().filter_map(|entry| entry.meanwhile.as_deref());
         let snapshots = commands.any(|command| kind_of(command) == Ok(Kind::Snapshot));
-        let setting = Setting { program, guest, nodes: NODES, at: POOLS_AT.into(), busy: false, snapshots };
+        let setting = Setting {
+            program,
+            guest,
+            nodes: NODES,
+            at: POOLS_AT.into(),
+            busy: false,
+            vms: crate::guests::PROTECTED,
+            snapshots,
+        };
         let (nodes, vms) = cast(&setting);
         if !file.watches.is_empty() {
             return Err(NotBegun::Misfit("a lab watches its own VMs; leave `[[watch]]` out".to_owned()));
@@ -111,7 +119,7 @@ impl Options {
         if !file.canaries.is_empty() {
             return Err(NotBegun::Misfit("a lab has VMs of its own; leave `[[canary]]` out".to_owned()));
         }
-        if let Some(why) = misfit(&file, &nodes, &vms, &Facts::expected(NODES, guests(setting.busy))) {
+        if let Some(why) = misfit(&file, &nodes, &vms, &Facts::expected(NODES, guests(setting.vms))) {
             return Err(NotBegun::Misfit(why));
         }
         let seed = self.seed_for(&file);

@@ -74,7 +74,7 @@ struct Run<'a> {
 #[must_use]
 pub fn cast(setting: &Setting) -> (Vec<String>, Vec<Vm>) {
     let vm = |guest: &Guest| Vm { name: guest.name.to_owned(), protection: guest.protection };
-    ((1..=setting.nodes).map(node).collect(), guests(setting.busy).iter().map(vm).collect())
+    ((1..=setting.nodes).map(node).collect(), guests(setting.vms).iter().map(vm).collect())
 }
 
 /// Plays until the course or the time is over, or somebody wants an end, and tells of everything as it happens.

@@ -48,14 +48,15 @@ pub struct Round {
 pub struct Scenario<R> {
     random: R,
     nodes: u8,
+    vms: usize,
     rounds: u32,
 }
 
 impl<R: Rng> Scenario<R> {
-    /// For a lab of so many nodes, at least two.
+    /// For a lab of so many nodes, at least two, with the first `vms` of all guests.
     #[must_use]
-    pub fn new(random: R, nodes: u8) -> Self {
-        Self { random, nodes, rounds: 0 }
+    pub fn new(random: R, nodes: u8, vms: usize) -> Self {
+        Self { random, nodes, vms, rounds: 0 }
     }
 
     /// Goes on with this round, as if those before had been played.
@@ -74,7 +75,7 @@ impl<R: Rng> Scenario<R> {
             1 => Fault::Pause { node, with_guests: self.random.gen_bool(0.5), away: self.seconds(PAUSE_S_MAX) },
             2 | 3 => Fault::Cut { cable: self.cable(node), away: self.seconds(CUT_S_MAX) },
             4 => {
-                let guest = self.random.gen_range(0..GUESTS.len());
+                let guest = self.random.gen_range(0..self.vms);
                 Fault::KillVm { guest, copy: GUESTS[guest].protection == Protection::Lockstep && self.random.r#gen() }
             }
             5 => Fault::Restart { node },
@@ -109,7 +110,7 @@ impl<R: Rng> Scenario<R> {
     }
 
     fn job(&mut self, kind: Kind) -> Job {
-        let any = self.random.gen_range(0..GUESTS.len());
+        let any = self.random.gen_range(0..self.vms);
         // Most can go wrong in lockstep.
         let in_lockstep = GUESTS.iter().position(|guest| guest.protection == Protection::Lockstep);
         let guest = in_lockstep.filter(|_| kind == Kind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     fn rounds(seed: u64) -> Vec<Round> {
-        Scenario::new(StdRng::seed_from_u64(seed), 3).take(300).collect()
+        Scenario::new(StdRng::seed_from_u64(seed), 3, GUESTS.len()).take(300).collect()
     }
 
     #[test]
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_later_round_is_the_same_without_those_before() {
-        let later: Vec<Round> = Scenario::new(StdRng::seed_from_u64(7), 3).starting_at(41).take(2).collect();
+        let later: Vec<Round> =
+            Scenario::new(StdRng::seed_from_u64(7), 3, GUESTS.len()).starting_at(41).take(2).collect();
         assert_eq!(later, rounds(7)[40..42]);
         assert_eq!(later[0].number, 41);
     }
@@ -163,6 +165,14 @@ mod tests {
         assert_eq!(faults, of_log.chain(["freeze", "log-error", "log-full", "log-slow"]).collect());
         let jobs: BTreeSet<Kind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
         assert_eq!(jobs.len(), Kind::ALL.len());
+    }
+
+    #[test]
+    fn nothing_is_done_to_a_guest_that_a_lab_lacks() {
+        for round in Scenario::new(StdRng::seed_from_u64(1), 3, 2).take(300) {
+            let is_lacking = matches!(round.fault, Fault::KillVm { guest: 2.., .. });
+            assert!(!is_lacking && round.jobs.iter().all(|job| job.guest < 2), "{round:?}");
+        }
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub struct Setting {
     pub at: PathBuf,
     /// An operator works on it. That takes more guests.
     pub busy: bool,
+    /// Number of its guests.
+    pub vms: usize,
     /// Its pools have file systems of their own, which can take snapshots.
     pub snapshots: bool,
 }
@@ -73,7 +75,7 @@ impl Stage {
     /// # Errors
     /// Something cannot be made, or does not come up; or somebody wants an end.
     pub fn set_up(setting: &Setting, began: Instant, interrupt: &Interrupt) -> Result<Self> {
-        let guests = guests(setting.busy);
+        let guests = guests(setting.vms);
         let disks = Disks::make(&setting.at, setting.nodes, setting.snapshots)?;
         let lab = OwnLab::up(&setting.program, setting.nodes)?;
         let listener = Listener::start(&lab.switches()).context("cannot start `bridge`; install iproute2")?;

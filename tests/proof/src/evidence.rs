@@ -57,6 +57,9 @@ pub struct Slice {
     pub from: u64,
     /// Number of seeds. A lab has one.
     pub seeds: u64,
+    /// VMs of a lab that had only some.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vms: Option<usize>,
     /// Duration.
     pub seconds: u64,
     /// Machine that it ran on.
@@ -133,7 +136,8 @@ impl Slice {
         match self.work {
             Work::Lab(nodes) => {
                 let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
-                format!("deploy/chaos --seed {} --for {}m{nodes}", self.from, self.seconds.div_ceil(60))
+                let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
+                format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
             }
             Work::Protocol | Work::Volume | Work::Cluster | Work::Chaos => {
                 format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds)
@@ -228,5 +232,6 @@ mod tests {
         assert_eq!(slice(Work::Cluster, 5).repeat(), "deploy/sim cluster --from 5 --seeds 100");
         assert_eq!(slice(Work::Lab(3), 5).repeat(), "deploy/chaos --seed 5 --for 2m");
         assert_eq!(slice(Work::Lab(30), 5).repeat(), "deploy/chaos --seed 5 --for 2m --nodes 30");
+        assert_eq!(Slice { vms: Some(2), ..slice(Work::Lab(3), 5) }.repeat(), "deploy/chaos --seed 5 --for 2m --vms 2");
     }
 }

@@ -9,8 +9,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Parser;
-use pollux_chaos::verdict::Verdict;
+use clap::{Parser, builder::RangedU64ValueParser};
+use pollux_chaos::{
+    guests::{GUESTS, PROTECTED},
+    verdict::Verdict,
+};
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
     evidence::{self, Entry, Mended, Slice},
@@ -40,14 +43,17 @@ struct Cli {
     /// Nodes of each lab.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
+    /// VMs of each lab, if fewer than all five.
+    #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::from(PROTECTED as u64..=GUESTS.len() as u64))]
+    vms: Option<usize>,
     /// Directory for the pools of a lab meanwhile.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     at: PathBuf,
     /// Write docs/proof.md, and run nothing.
-    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "at"])]
+    #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "at"])]
     write: bool,
     /// A broken rule that is mended, as docs/proof.md names it; nothing is run.
-    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "at", "write"])]
+    #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "at", "write"])]
     mended: Option<String>,
     /// The test that keeps its scenario.
     #[arg(long, value_name = "NAME", requires = "mended")]
@@ -102,7 +108,7 @@ async fn prove(cli: &Cli, root: PathBuf, files: &Files) -> Result<Verdict> {
     let programs = env::current_exe().context("this program does not know its own path")?;
     let programs = programs.parent().context("this program is nowhere")?.to_owned();
     let (commit, machine) = (place::commit(&root)?, place::machine()?);
-    let bench = Bench { root, programs, pools: cli.at.clone(), commit, machine };
+    let bench = Bench { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
     let mut signals = Signals::listen().context("cannot hear signals")?;
     let mut turns = Turns { only: cli.only, nodes: cli.nodes, turn: 0, without: Vec::new() };
     let (began, mut worst) = (Instant::now(), Verdict::Pass);

@@ -37,6 +37,8 @@ pub struct Bench {
     pub commit: String,
     /// This machine.
     pub machine: Machine,
+    /// VMs of each lab, if not all.
+    pub vms: Option<usize>,
 }
 
 /// The end of a slice.
@@ -80,6 +82,7 @@ impl Bench {
             work,
             from: seed,
             seeds: 1,
+            vms: self.vms.filter(|_| work.is_real()),
             seconds: 0,
             machine: Machine { kvm: work.is_real().then(kvm_usable), ..self.machine },
             faults: BTreeMap::new(),
@@ -118,6 +121,7 @@ impl Bench {
         let (seed_word, nodes_word, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
         let mut command = Command::new(self.programs.join("pollux-chaos-run"));
         command.args(["--seed", &seed_word, "--nodes", &nodes_word, "--for", &time]);
+        command.args(self.vms.map(|vms| format!("--vms={vms}")));
         command.arg("--guest").arg(self.root.join("deploy/guest/out")).arg("--at").arg(&self.pools);
         command.arg("--keep").arg(&out).current_dir(&self.root).stdin(Stdio::null()).process_group(0);
         let mut child = command.spawn().context("cannot start pollux-chaos-run")?;

@@ -141,6 +141,7 @@ pub(crate) mod tests {
             from,
             seeds: if work.is_real() { 1 } else { 100 },
             seconds: 120,
+            vms: None,
             machine: Machine { cores: 2, memory_gib: 24, kvm: work.is_real().then_some(false) },
             faults: [("crash".to_owned(), hits), ("cut".to_owned(), Hits::default())].into(),
             milestones: if work.is_real() { BTreeMap::new() } else { [("rare-moment".to_owned(), 2)].into() },
