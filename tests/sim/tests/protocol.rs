@@ -9,18 +9,16 @@ use pollux_state::Rules;
 /// Seeds of the daily run; `pollux-sim` runs more.
 const SEEDS: u64 = 500;
 
-fn failures(settings: &Settings) -> impl Iterator<Item = Box<Failure>> {
+fn first_failure(settings: &Settings) -> Option<Box<Failure>> {
     let first = settings.control.map_or(0, Control::first_seed);
-    (first..first + Control::SEEDS).filter_map(|seed| run(seed, settings).err())
+    (first..first + Control::SEEDS).find_map(|seed| run(seed, settings).err())
 }
 
 /// The defect is found, and by a rule that it breaks.
 fn must_break(settings: &Settings, rules: &[&str]) {
-    let mut failures = failures(settings).peekable();
-    let first = failures.peek().expect("a defect that nobody notices: the simulation proves nothing").to_string();
-    // A defect may do other harm, too.
-    let told = failures.any(|failure| rules.iter().any(|rule| failure.what.contains(rule)));
-    assert!(told, "found, but not by what it breaks: {first}");
+    let failure = first_failure(settings).expect("a defect that nobody notices: the simulation proves nothing");
+    let told = rules.iter().any(|rule| failure.what.contains(rule));
+    assert!(told, "found, but not by what it breaks: {failure}");
 }
 
 #[test]
@@ -64,7 +62,7 @@ fn a_seed_gives_the_same_trace_every_time() {
 #[test]
 fn a_failure_tells_how_to_replay_it() {
     let settings = Settings { control: Some(Control::ResumeBeforeCommit), ..Settings::default() };
-    let failure = failures(&settings).next().expect("a defect that shows").to_string();
+    let failure = first_failure(&settings).expect("a defect that shows").to_string();
     assert!(failure.contains("cargo run -p pollux-sim -- protocol --seed "), "{failure}");
     assert!(failure.contains("--control resume-before-commit"), "{failure}");
     assert!(failure.lines().count() > 50, "{failure}");
@@ -271,7 +269,7 @@ fn with_output_that_leaves_when_there_is_too_much_a_rule_breaks() {
 #[test]
 fn with_an_announcement_that_is_not_held_in_lockstep_a_rule_breaks() {
     let control = Control::AnnouncementNotHeld;
-    let failure = failures(&Settings { control: Some(control), ..Settings::default() }).next().expect("it shows");
+    let failure = first_failure(&Settings { control: Some(control), ..Settings::default() }).expect("it shows");
     assert!(failure.what.contains("is announced where it is not"), "{failure}");
     run(failure.seed, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
