@@ -159,7 +159,10 @@ impl Host for QemuHost {
         }
         let remnant = (order.from == Origin::Remnant).then(|| maker.take_remnant(&order)).flatten();
         let has_memory = remnant.is_some() || order.from == Origin::Left;
-        if let (Some(remnants), false, Some(_)) = (maker.remnants.get(), has_memory, fitness::memory(&order.spec, 0)) {
+        if let Some(remnants) = maker.remnants.get()
+            && !has_memory
+            && fitness::memory(&order.spec, 0).is_some()
+        {
             // The host needs the room.
             remnants.sweep(|_| false);
         }

@@ -4,7 +4,7 @@
 //! The log answers some checks. Those that depend on the target's host are answered by its daemon, as of now.
 
 use pollux_agent::{FIRMWARE, MTU};
-use pollux_api::{ApiError, ForecastView, Obstacle, TargetView};
+use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ForecastView, Obstacle, TargetView};
 use pollux_leader::Health;
 use pollux_raft::{LogHealth, Verdict};
 use pollux_state::{
@@ -127,7 +127,7 @@ impl Checker<'_> {
         }
         let mut wishes = *wishes;
         if self.state.stays_protected(vm, to.id) {
-            let blackout_ms_max = wishes.blackout_ms_max.max(LOCKSTEP_BLACKOUT_MS);
+            let blackout_ms_max = wishes.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
             wishes = MoveWishes { blackout_ms_max, throttle: true, warm: false, ..wishes };
             let what = "it stays protected; it is slowed down if it must be, and paused for as short as lockstep allows, whatever was asked for";
             view.notes.push(Obstacle::new("lockstep", what.to_owned()));
@@ -143,9 +143,6 @@ impl Checker<'_> {
         view
     }
 }
-
-/// The pause up to which the move of a VM in lockstep counts as converging, in milliseconds.
-const LOCKSTEP_BLACKOUT_MS: u32 = 300;
 
 /// Obstacles to a start, by their keywords, each with its remedy.
 type Remedies = [(&'static str, &'static str)];
