@@ -92,6 +92,7 @@ pub mod standing;
 pub mod strike;
 mod sweeper;
 pub mod tally;
+mod threads;
 pub mod tunnel;
 pub mod verdict;
 pub mod victims;

@@ -1,7 +1,5 @@
 //! The nodes of a lab, as whoever types `pollux` there sees them.
 
-use std::thread;
-
 use pollux_lab::Host;
 use serde::de::DeserializeOwned;
 
@@ -11,6 +9,7 @@ use crate::{
     guests::Guest,
     interrupt::Interrupt,
     outcome,
+    threads::each,
     views::{Cluster, Failovers, Vm},
 };
 
@@ -72,15 +71,10 @@ impl Nodes {
     /// The first node that does not, and the reason.
     pub fn look(&self) -> Result<Facts, String> {
         // All at once: one that waits for a quorum holds up no other.
-        let clusters = thread::scope(|scope| {
-            let ask = |via| scope.spawn(move || self.ask::<Cluster>(via, &["cluster", "status"]));
-            let asked: Vec<_> = (0..self.hosts.len()).map(ask).collect();
-            let told = asked.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-            told.collect::<Result<Vec<_>, String>>()
-        });
+        let clusters = each(0..self.hosts.len(), |via| self.ask::<Cluster>(via, &["cluster", "status"]));
         Ok(Facts {
             guests: self.guests,
-            clusters: clusters?,
+            clusters: clusters.into_iter().collect::<Result<_, _>>()?,
             vms: self.ask(0, &["vm", "list"])?,
             volumes: self.ask(0, &["volume", "list"])?,
             operations: self.ask(0, &["op", "list"])?,

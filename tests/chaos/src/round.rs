@@ -1,7 +1,7 @@
 //! One round: the operator begins, the fault comes, the cluster becomes well again, and all of it is recorded.
 
 use std::{
-    thread::{self, ScopedJoinHandle},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -21,6 +21,7 @@ use crate::{
     scenario::Round,
     stage::Stage,
     strike::{Strike, Struck, strike},
+    threads::{each, joined},
     watching::Seen,
 };
 
@@ -143,19 +144,6 @@ fn everything_at_once(
         interrupt.sleep(round.after);
         let strike = strike(stage, &round.fault, before, journal, interrupt);
         (strike, jobs.into_iter().map(joined).collect())
-    })
-}
-
-fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
-
-/// Does `work` for all `items` at once: most of it is waiting.
-fn each<I: Send, T: Send>(items: impl Iterator<Item = I>, work: impl Fn(I) -> T + Sync) -> Vec<T> {
-    let work = &work;
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.map(|item| scope.spawn(move || work(item))).collect();
-        threads.into_iter().map(joined).collect()
     })
 }
 
