@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     devices::{self, Device, DiskFd, NicFd},
-    machine::{Machine, REPLY_DEADLINE},
+    machine::{Machine, REPLY_DEADLINE, Status},
     qmp::QmpError,
 };
 
@@ -15,6 +15,8 @@ use crate::{
 const LOOK: Duration = Duration::from_millis(500);
 /// Pause before QEMU is asked again for what it refused.
 const AGAIN: Duration = Duration::from_millis(20);
+/// Run time after which the machine's clock, in milliseconds, is not zero.
+const TICK: Duration = Duration::from_millis(2);
 
 /// A device of a machine, by its place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,14 +93,21 @@ impl Machine {
         plugged
     }
 
-    /// Asks the guest to let go of a device, unless it has ejected that.
+    /// Asks the guest to let go of a device, unless it has ejected that. `false`: it does not run, and was not asked. Nobody may pause it meanwhile.
+    ///
+    /// A guest that is still booting misses the request. QEMU passes on another one once the machine's clock is past the time of the
+    /// last, but takes a time of zero for "never". So no request is made before that clock has run.
     ///
     /// # Errors
     /// See [`QmpError`].
-    pub async fn ask_to_let_go(&self, device: Plugged) -> Result<(), QmpError> {
+    pub async fn ask_to_let_go(&self, device: Plugged) -> Result<bool, QmpError> {
+        if self.status().await? != Status::Running {
+            return Ok(false);
+        }
+        sleep(TICK).await;
         match self.add("device_del", json!({ "id": device.id() })).await {
             // It is gone, or the guest has been asked before, and has not answered yet.
-            Ok(()) | Err(QmpError::Rejected { .. }) => Ok(()),
+            Ok(()) | Err(QmpError::Rejected { .. }) => Ok(true),
             Err(error) => Err(error),
         }
     }

@@ -16,9 +16,10 @@ use tokio::sync::MutexGuard;
 use super::{super::failed, QemuGuest};
 use crate::host::PlugError;
 
-/// Maximum time for a guest to let go of a device. Linux needs a fraction of a second; a guest that is still booting, or
-/// has no driver for it, never does.
+/// Maximum time for a guest to let go of a device. Linux needs a fraction of a second; a guest without a driver for that never does.
 const LET_GO_MAX: Duration = Duration::from_secs(8);
+/// Number of times that it is asked within that time: a guest misses requests until its kernel has come far enough.
+const ASKS: u32 = 4;
 /// Maximum time until the secondary has the next epoch, or the log has ended the pair.
 const EPOCH_MAX: Duration = Duration::from_secs(4);
 
@@ -105,12 +106,18 @@ impl QemuGuest {
     }
 
     async fn have_let_go(&self, device: Plugged) -> Result<(), GuestError> {
-        // QEMU refuses while it saves the devices.
-        let running = self.run.without_halts().await;
-        self.machine.ask_to_let_go(device).await.map_err(failed("a device"))?;
-        drop(running);
-        if self.machine.has_let_go(device, LET_GO_MAX).await.map_err(failed("a device"))? {
-            return Ok(());
+        let mut was_asked = false;
+        for _ in 0..ASKS {
+            // QEMU refuses while it saves the devices.
+            if let Some(_running) = self.run.without_halts().await {
+                was_asked |= self.machine.ask_to_let_go(device).await.map_err(failed("a device"))?;
+            }
+            if self.machine.has_let_go(device, LET_GO_MAX / ASKS).await.map_err(failed("a device"))? {
+                return Ok(());
+            }
+        }
+        if !was_asked {
+            return Err(GuestError("its guest stands still, and cannot be asked to let go of it".into()));
         }
         Err(GuestError(format!(
             "the guest has not let go of it within {} s, and may still do so later; perhaps it is still booting, or has no driver for that",
