@@ -4,9 +4,16 @@ use std::time::Duration;
 
 use pollux_api::{ApiError, BesideView, LockstepForecast, LockstepPreflight, Obstacle};
 use pollux_replication::{forecast::Epochs, micros};
-use pollux_state::{ClusterState, id::VmId, node::Node, placement, vm::Vm};
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, VmId},
+    node::Node,
+    operation::Along,
+    placement,
+    vm::Vm,
+};
 
-use super::{forward, preflight::Checker};
+use super::{forward, hosts::TARGETS_MAX, preflight::Checker, storage};
 use crate::{api::Api, lookup::vm_named, question::ask};
 
 /// Maximum time to wait for the end of a pair whose VM is not to be in lockstep any more, in milliseconds.
@@ -23,6 +30,21 @@ pub(super) async fn obstacles(checker: Checker<'_>, vm: &Vm, on: &Node) -> Vec<O
         found.push(Obstacle::new("volume", format!("{} has no replica in sync of volume {}", on.name, volume.name)));
     }
     found
+}
+
+/// The best node that could replace `from` as the second node of `vm` once it has replicas of `from`, and the moves of those. `None`: there is none.
+pub(super) async fn with_replicas<'a>(checker: Checker<'a>, vm: &Vm, from: NodeId) -> Option<(&'a Node, Vec<Along>)> {
+    let Checker { daemon, state, .. } = checker;
+    let lacking = placement::beside(state, vm).into_iter().filter(|node| !state.has_replicas_on(&vm.spec, node.id));
+    for node in lacking.take(TARGETS_MAX).collect::<Vec<_>>() {
+        if checker.of_hosts(vm, node).await.is_empty() {
+            let plan = storage::plan_beside(daemon, state, vm, from, node.id).await;
+            if plan.obstacles.is_empty() {
+                return Some((node, plan.along));
+            }
+        }
+    }
+    None
 }
 
 impl Api {

@@ -18,14 +18,14 @@ use pollux_state::{
     vm::{Placement, Vm},
 };
 
-use super::{dead_hosts, names::named, preflight::Checker, storage};
+use super::{beside, dead_hosts, names::named, preflight::Checker, storage};
 use crate::{
     api::{Api, down_in},
     lookup::{host_named, node_named, vm_named},
 };
 
 /// Most targets that are checked for one VM.
-const TARGETS_MAX: usize = 8;
+pub(super) const TARGETS_MAX: usize = 8;
 /// Most moves that one request for balance lists or begins.
 const BALANCE_MAX: usize = 32;
 
@@ -96,6 +96,24 @@ impl Checker<'_> {
         }
         Err(why.unwrap_or_else(|| scheduler.why_nowhere_live(vm, from)))
     }
+
+    /// The effect of a drain of `node` on `vm`, whose second node it is, or becomes by a change of places.
+    async fn fate_of_pair(self, vm: &Vm, node: &Node) -> String {
+        let (state, name) = (self.state, &vm.spec.name);
+        let stays = state.level >= SUCCESSORS_SINCE;
+        let has_one = placement::beside(state, vm).iter().any(|other| state.has_replicas_on(&vm.spec, other.id));
+        let other = if stays && !has_one { beside::with_replicas(self, vm, node.id).await } else { None };
+        let then = match other {
+            Some((other, _)) => {
+                format!("its replicas move to {}, and it stays until that has a whole copy", other.name)
+            }
+            None if !has_one => "no other node has its volumes or can take them, so the VM will be unprotected".into(),
+            None if stays => "it stays until another one has a whole copy".into(),
+            None => "the VM gets another one, and is unprotected until then".into(),
+        };
+        let is = if vm.is_on(node.id) { "becomes" } else { "is" };
+        format!("{} {is} the second node of VM {name}: {then}", node.name)
+    }
 }
 
 impl Api {
@@ -130,6 +148,11 @@ impl Hosts for Api {
         let node = node_named(&state, name)?;
         let mut scheduler = Scheduler::new(&state, down_in(health.as_ref()));
         let mut steps = Vec::new();
+        let mut seconded: Vec<&Vm> = state
+            .vms
+            .values()
+            .filter(|vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id))
+            .collect();
         for vm in in_order(state.vms.values().filter(|vm| vm.is_on(node.id))) {
             let to = match scheduler.headed(vm.id) {
                 Some(to) => Ok(to),
@@ -137,6 +160,7 @@ impl Hosts for Api {
             };
             if let Ok(to) = to {
                 scheduler.put(vm, to);
+                seconded.extend(state.changes_places(vm, to).then_some(vm));
             }
             let (to, why_not) = to.map_or_else(|why| (None, Some(why)), |to| (state.name_of(to), None));
             let live = vm.phase.owner().is_some();
@@ -150,7 +174,11 @@ impl Hosts for Api {
         } else {
             String::new()
         };
-        Ok(DrainPlan { node: node.name.clone(), fits, steps, notes: notes(&state, node), todo })
+        let mut pairs = Vec::new();
+        for vm in seconded {
+            pairs.push(self.checker(&state, &health).fate_of_pair(vm, node).await);
+        }
+        Ok(DrainPlan { node: node.name.clone(), fits, steps, notes: notes(&state, node, pairs), todo })
     }
 
     async fn drain_node(&self, name: &str, request: DrainNode) -> Result<NodeView, ApiError> {
@@ -218,7 +246,7 @@ impl Hosts for Api {
 }
 
 /// Deficiencies of the cluster while a node is away, besides those of its VMs.
-fn notes(state: &ClusterState, node: &Node) -> Vec<String> {
+fn notes(state: &ClusterState, node: &Node, pairs: Vec<String>) -> Vec<String> {
     let only_there = |volume: &&pollux_state::volume::Volume| {
         let mut nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
         nodes.all(|it| it == node.id)
@@ -230,16 +258,6 @@ fn notes(state: &ClusterState, node: &Node) -> Vec<String> {
     let others = state.nodes.values().filter(|it| it.id != node.id && it.drain.is_none() && it.incarnation.0 > 0);
     let few = (others.count() < 3)
         .then(|| format!("while {} is away, the loss of one more node makes changes impossible", node.name));
-    let beside = state.vms.values().filter(|vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id));
-    let beside = beside.map(|vm| {
-        let fits = |other: &&Node| state.has_replicas_on(&vm.spec, other.id);
-        let then = match placement::beside(state, vm).iter().any(fits) {
-            true if state.level >= SUCCESSORS_SINCE => "it stays until another one has a whole copy",
-            true => "the VM gets another one, and is unprotected until then",
-            false => "no other node has its volumes, so the VM will be unprotected",
-        };
-        format!("{} is the second node of VM {}: {then}", node.name, vm.spec.name)
-    });
     let here = |volume: &&pollux_state::volume::Volume| {
         volume.set.len() > 1 && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
     };
@@ -251,5 +269,5 @@ fn notes(state: &ClusterState, node: &Node) -> Vec<String> {
             fewer.join(", ")
         )
     });
-    alone.chain(beside).chain(fewer).chain(few).collect()
+    alone.chain(pairs).chain(fewer).chain(few).collect()
 }

@@ -11,6 +11,7 @@ use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
     id::{NodeId, VmId},
     node::Node,
+    operation::Along,
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
@@ -61,6 +62,11 @@ impl Daemon for Api {
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String> {
         let obstacles = beside::obstacles(self.checker(state, health), vm, on).await;
         obstacles.into_iter().next().map(|first| first.what)
+    }
+
+    async fn replicas_to_move(&self, state: &ClusterState, vm: &Vm, from: NodeId, health: &Health) -> Vec<Along> {
+        let found = beside::with_replicas(self.checker(state, health), vm, from).await;
+        found.map(|(_, moves)| moves).unwrap_or_default()
     }
 
     async fn remnant(&self, vm: VmId, on: NodeId) -> Option<bool> {

@@ -32,7 +32,7 @@ use crate::{
 /// Checks of VMs on nodes, by the state of the cluster and the health of its nodes at one time.
 #[derive(Clone, Copy)]
 pub(super) struct Checker<'a> {
-    daemon: &'a Daemon,
+    pub(super) daemon: &'a Daemon,
     pub(super) state: &'a ClusterState,
     pub(super) health: &'a Health,
 }

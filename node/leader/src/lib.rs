@@ -13,6 +13,7 @@
 //! [`pollux_state::placement`] decides which place is the best. Facts that only hosts know are asked through the trait
 //! [`Daemon`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
 
+mod dismissing;
 pub mod draining;
 mod formers;
 mod pairing;
@@ -27,6 +28,7 @@ use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
     id::{NodeId, VmId},
     node::Node,
+    operation::Along,
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
@@ -63,6 +65,11 @@ pub trait Daemon: Send + Sync {
 
     /// The reason why a node cannot hold the copy of a VM in lockstep now. `None`: it can.
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String>;
+
+    /// The moves of replicas after which another node could replace `from` as the second node of a VM. Empty if no node can take them.
+    async fn replicas_to_move(&self, _: &ClusterState, _vm: &Vm, _from: NodeId, _: &Health) -> Vec<Along> {
+        Vec::new()
+    }
 
     /// `None`: a node has no remnant of the guest, or does not say. Otherwise true if it reaches the VM's owner.
     async fn remnant(&self, _vm: VmId, _on: NodeId) -> Option<bool> {

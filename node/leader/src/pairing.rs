@@ -21,6 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{
     Daemon, Health,
+    dismissing::Irreplaceable,
     formers::{Former, Formers},
 };
 
@@ -39,8 +40,6 @@ const AGAIN_MS: u64 = 1_000;
 const AGAIN_MS_MAX: u64 = 60_000;
 /// Pause after no node could take the copy, in milliseconds.
 const NONE_MS: u64 = 5_000;
-/// Time for which a secondary that has to go stays while the nodes that could replace it are silent or catching up, in milliseconds.
-const IRREPLACEABLE_MS: u64 = 15_000;
 /// Time after which a pair no longer counts as a failure when it ends, in milliseconds.
 const STEADY_MS: u64 = 30_000;
 
@@ -51,8 +50,8 @@ struct Attempts {
     pair: Option<(OpId, NodeId, Instant)>,
     /// The node that was last seen to be the secondary's successor.
     successor: Option<NodeId>,
-    /// The time since which no node can be that.
-    irreplaceable: Option<Instant>,
+    /// Present while no node can be that.
+    irreplaceable: Option<Irreplaceable>,
     failures: u32,
     not_before: Option<Instant>,
     /// The secondary of the last pair that ended.
@@ -139,6 +138,9 @@ pub(crate) async fn run(daemon: &dyn Daemon) {
             }
             let due = tried.not_before.is_none_or(|at| now >= at);
             let replace = wants_successor(&state, vm);
+            if state.why_replace(vm).is_none() {
+                tried.irreplaceable = None;
+            }
             if !due
                 || !(wants_pair(&state, vm) || replace.is_some())
                 || pair(daemon, &state, vm, (tried.avoid, former), replace).await
@@ -146,7 +148,10 @@ pub(crate) async fn run(daemon: &dyn Daemon) {
                 continue;
             }
             if replace.is_some_and(Replace::is_forced) {
-                dismiss(daemon, &state, vm, now - *tried.irreplaceable.get_or_insert(now)).await;
+                let waiting = tried.irreplaceable.get_or_insert(Irreplaceable::since(now));
+                if !waiting.has_hope(daemon, &state, vm).await {
+                    propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
+                }
             } else {
                 tried.not_before = Some(now + Duration::from_millis(NONE_MS));
             }
@@ -164,15 +169,6 @@ fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<Replace> {
     let is_free = vm.successor.is_none() && state.unwanted_pair(vm).is_none() && !state.departs(vm.id);
     let runs = vm.wanted() == Desired::Running && vm.phase.owner().is_some_and(|owner| state.lives(owner));
     state.why_replace(vm).filter(|_| is_free && runs)
-}
-
-/// Lets a secondary go that no node could replace for the time `waited`, unless one may be able to soon.
-async fn dismiss(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, waited: Duration) {
-    let may_come = placement::beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id));
-    if may_come && waited < Duration::from_millis(IRREPLACEABLE_MS) {
-        return;
-    }
-    propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
 }
 
 /// Has a node with a remnant become the secondary, and tells whether the log has agreed. `None`: it cannot be that now.

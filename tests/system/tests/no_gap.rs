@@ -7,7 +7,7 @@ use pollux_system_tests::{
     client::Client,
     disks::POOL,
     faults::{Hold, Place},
-    waiting::SETTLE,
+    waiting::{SETTLE, until},
 };
 use serde_json::Value;
 
@@ -84,6 +84,37 @@ fn a_guest_in_lockstep_is_never_alone_while_it_moves_and_both_of_its_nodes_are_d
 }
 
 #[test]
+fn a_drain_takes_the_replicas_of_a_second_node_along_if_no_other_node_has_any() {
+    let world = World::start(3);
+    let (guest, boot) = at_work(&world);
+    let _ = world.pollux("n1", &["volume", "replica", "remove", "data", &format!("n3:{POOL}")]).code(0);
+    world.make_volume("logs", "16M", &["n1", "n2"]);
+    let _ = world.pollux("n1", &["volume", "attach", "logs", "--vm", "web"]).code(0);
+    world.protects("n1");
+    let (watch, before) = (world.watch(&guest), unprotected_ms(&world, "n1"));
+    watch.is_under_way();
+
+    // The second node, and then the owner, which becomes that first.
+    for (node, owner, second) in [("n2", "n1", "n3"), ("n1", "n3", "n2")] {
+        let plan: Value = world.pollux("n3", &["node", "drain", node, "--dry-run"]).json();
+        assert!(plan["notes"].to_string().contains(&format!("its replicas move to {second}")), "{plan}");
+        let _ = world.pollux("n3", &["node", "drain", node]).code(0);
+        assert_eq!(nodes(&world, "n3"), (owner.into(), second.into()));
+        until("the old replicas to go", SETTLE, || {
+            let volumes = world.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
+            if volumes.contains(&format!("{node}:{POOL}")) { Err(volumes) } else { Ok(()) }
+        });
+        let _ = world.pollux("n3", &["node", "undrain", node]).code(0);
+    }
+    assert_eq!(unprotected_ms(&world, "n3"), before);
+
+    world.kill("n3");
+    world.runs_on("n2");
+    is_whole(&guest, &boot);
+    watch.finish().nothing_lost(&boot);
+}
+
+#[test]
 fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
     let world = World::start(3);
     let _guest = at_work(&world);
@@ -97,6 +128,7 @@ fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
         String::from_utf8_lossy(&output.stderr).contains("VM web has no second node now")
     };
     assert!(!said(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
+    let _ = world.pollux("n1", &["pool", "remove", &format!("n3:{POOL}")]).code(0);
     assert!(said(&["node", "drain", "n2"]));
     let _ = world.pollux("n1", &["node", "undrain", "n2"]).code(0);
     world.protects("n1");

@@ -45,9 +45,29 @@ enum Fate {
 /// Plans the volumes' part in a move of `vm` to `to`. Pools are asked for their space only if something has to be
 /// copied.
 pub(crate) async fn plan(daemon: &Daemon, state: &ClusterState, vm: &Vm, to: NodeId, wish: &Wish) -> Plan {
-    let mut plan = Plan::default();
     let source = vm.phase.owner().map_or(vm.home, |owner| owner.node);
-    for it in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
+    plan_of(daemon, state, volumes(state, vm).collect(), (source, to), wish).await
+}
+
+/// Plans the moves of replicas by which `to` can replace `from` as the second node of `vm`. Replicas that `to` has already need none.
+pub(crate) async fn plan_beside(daemon: &Daemon, state: &ClusterState, vm: &Vm, from: NodeId, to: NodeId) -> Plan {
+    let lacks = |it: &&Volume| it.replicas.keys().all(|id| state.node_of_replica(it, *id) != Some(to));
+    plan_of(daemon, state, volumes(state, vm).filter(lacks).collect(), (from, to), &Wish::default()).await
+}
+
+fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
+    vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume))
+}
+
+async fn plan_of(
+    daemon: &Daemon,
+    state: &ClusterState,
+    volumes: Vec<&Volume>,
+    (source, to): (NodeId, NodeId),
+    wish: &Wish,
+) -> Plan {
+    let mut plan = Plan::default();
+    for it in volumes {
         let place = |pool: PoolId| Some(state.place_of(pool));
         let mut view = DiskMoveView { volume: it.name.clone(), from: None, to: None, copy_bytes: None };
         match fate(state, it, source, to, wish) {

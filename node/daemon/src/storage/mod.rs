@@ -43,7 +43,7 @@ use crate::{
     question::ask,
 };
 
-pub(super) use along::{Wish, plan};
+pub(super) use along::{Wish, plan, plan_beside};
 pub(super) use comparisons::problems_of as differences_of;
 pub(super) use given_up::{GiveUp, GivenUp, only_on, plan as give_up};
 pub(super) use live::here as live_here;
