@@ -429,6 +429,14 @@ impl Cluster for Api {
         self.named_vm(name).await
     }
 
+    async fn replace_secondary(&self, name: &str) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = vm_named(&state, name)?;
+        in_lockstep(vm)?;
+        self.begin_successor(&state, vm).await?;
+        self.named_vm(name).await
+    }
+
     async fn verify_vm(&self, name: &str) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use pollux_api::{ApiError, BesideView, LockstepForecast, LockstepPreflight, Obstacle};
 use pollux_replication::{forecast::Epochs, micros};
 use pollux_state::{
-    ClusterState,
+    ClusterState, VmCommand,
     id::{NodeId, VmId},
     node::Node,
     operation::Along,
     placement,
-    vm::Vm,
+    vm::{Part, Vm},
 };
 
 use super::{forward, hosts::TARGETS_MAX, preflight::Checker, storage};
@@ -48,6 +48,25 @@ pub(super) async fn with_replicas<'a>(checker: Checker<'a>, vm: &Vm, from: NodeI
 }
 
 impl Api {
+    /// Has the best other node get a copy of `vm`, to replace its secondary. Does nothing if one gets that already.
+    pub(super) async fn begin_successor(&self, state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
+        if vm.successor.is_some_and(|successor| successor.of == Part::Secondary) {
+            return Ok(());
+        }
+        let (health, mut why) = (self.health().await, None);
+        for node in placement::beside(state, vm).into_iter().take(TARGETS_MAX) {
+            let Some(obstacle) = obstacles(self.checker(state, &health), vm, node).await.into_iter().next() else {
+                let begin = VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id };
+                return self.propose(begin.into()).await.map(drop);
+            };
+            why = why.or(Some(obstacle.what));
+        }
+        let (name, why) = (&vm.spec.name, why.unwrap_or_else(|| "no third node takes VMs".into()));
+        Err(ApiError::conflict(format!("VM {name} can have no other second node: {why}")).todo(format!(
+            "nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node"
+        )))
+    }
+
     /// Waits until `vm` has no second node any more, so that the next request does not meet a pair that is ending. Without
     /// its owner the pair stays: the second node takes over first.
     pub(super) async fn until_alone(&self, vm: VmId) {

@@ -32,6 +32,7 @@ macro_rules! verbs {
                 Does POST "/v1/vms/{name}/protect" protect_vm(name): ProtectVm -> VmView, "Set the protection of a VM";
                 Asks GET "/v1/vms/{name}/protection" protection(name) -> LockstepPreflight, "Dry run of lockstep";
                 Does POST "/v1/vms/{name}/failover" fail_over_vm(name): FailOverVm -> VmView, "Test the failover of a VM to its second node";
+                Begins POST "/v1/vms/{name}/successor" replace_secondary(name) -> VmView, "Give a VM another second node; the old one stays until then";
                 Does POST "/v1/vms/{name}/verify" verify_vm(name) -> VmView, "Compare a VM with the copy on its second node";
                 Shows GET "/v1/vms/{name}/why" why_vm(name) -> WhyView, "Placement of a VM, with the reasons and the alternatives";
                 Does POST "/v1/vms/{name}/takeback" take_back_vm(name): TakeBack -> VmView, "Override: the target of its move is dead";

@@ -127,12 +127,18 @@ fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).contains("VM web has no second node now")
     };
-    assert!(!said(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
-    let _ = world.pollux("n1", &["pool", "remove", &format!("n3:{POOL}")]).code(0);
-    assert!(said(&["node", "drain", "n2"]));
-    let _ = world.pollux("n1", &["node", "undrain", "n2"]).code(0);
+    let before = unprotected_ms(&world, "n1");
+    assert!(!said(&["volume", "replica", "remove", "data", &format!("n2:{POOL}")]));
+    assert_eq!((nodes(&world, "n1"), unprotected_ms(&world, "n1")), (("n1".into(), "n3".into()), before));
+
+    // No other node can have its volume now.
+    until("the pool to be empty", SETTLE, || {
+        world.pollux("n1", &["pool", "remove", &format!("n2:{POOL}")]).try_json::<Value>().map(drop)
+    });
+    assert!(said(&["node", "drain", "n3"]));
+    let _ = world.pollux("n1", &["node", "undrain", "n3"]).code(0);
     world.protects("n1");
-    assert!(said(&["volume", "replica", "remove", "data", &format!("n2:{POOL}")]));
+    assert!(said(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
 }
 
 /// The node that dies in a move.

@@ -21,7 +21,7 @@ mod spec;
 mod takeback;
 mod verify;
 pub(super) mod view;
-mod wait;
+pub(super) mod wait;
 mod why;
 
 use std::time::Duration;

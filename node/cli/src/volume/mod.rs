@@ -3,6 +3,7 @@
 mod accept;
 mod following;
 mod moving;
+mod second_node;
 mod transfer;
 mod verify;
 mod view;
@@ -225,6 +226,7 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
         }
         Volume::Replica(Replica::Remove(Place { name, pool })) => {
             let paired = Paired::now(context).await;
+            second_node::relieve(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;
             paired.tell_of_losses(context).await;
             told_of_place(context, &name, &pool, removed, |volume| {

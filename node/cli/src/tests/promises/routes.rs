@@ -69,6 +69,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/vms/{name}/set", "set-vm", "vm"),
     ("POST /v1/vms/{name}/start", "start-vm", "vm"),
     ("POST /v1/vms/{name}/stop", "stop-vm", "vm"),
+    ("POST /v1/vms/{name}/successor", "", "vm"),
     ("POST /v1/vms/{name}/takeback", "take-back-vm", "vm"),
     ("POST /v1/vms/{name}/verify", "", "vm"),
     ("POST /v1/volumes", "create-volume", "volume"),
