@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{
     Daemon, Health,
-    dismissing::Irreplaceable,
+    dismissing::{Irreplaceable, is_left},
     formers::{Former, Formers},
 };
 
@@ -77,6 +77,9 @@ impl Attempts {
                 self.irreplaceable = None;
             }
             let successor = vm.successor.filter(|it| it.of == Part::Secondary).map(|it| it.to.node);
+            if let Some(waiting) = self.irreplaceable.as_mut().filter(|_| successor.is_some()) {
+                waiting.renew(now);
+            }
             match std::mem::replace(&mut self.successor, successor).filter(|_| successor.is_none()) {
                 Some(node) if node != pair.secondary.node => self.failed(node, self.failures + 1, now),
                 Some(_) => self.failures = 0,
@@ -149,7 +152,7 @@ pub(crate) async fn run(daemon: &dyn Daemon) {
             }
             if replace.is_some_and(Replace::is_forced) {
                 let waiting = tried.irreplaceable.get_or_insert(Irreplaceable::since(now));
-                if !waiting.has_hope(daemon, &state, vm).await {
+                if !waiting.has_hope(daemon, vm).await {
                     propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
                 }
             } else {
@@ -212,6 +215,9 @@ async fn pair(
     let Some((mut candidates, health)) = candidates(daemon, state, vm).await else { return true };
     // The owner would try to reach it for a long time.
     candidates.retain(|node| former != Some(Former { node: node.id, reaches_owner: false }));
+    if replace.is_some() {
+        candidates.retain(|node| !is_left(state, vm, node.id));
+    }
     if let Some(Replace::Prefers(wish)) = replace {
         candidates.retain(|node| node.id == wish);
     }

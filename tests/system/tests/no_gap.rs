@@ -94,18 +94,20 @@ fn a_drain_takes_the_replicas_of_a_second_node_along_if_no_other_node_has_any() 
     let (watch, before) = (world.watch(&guest), unprotected_ms(&world, "n1"));
     watch.is_under_way();
 
-    // The second node, and then the owner, which becomes that first.
-    for (node, owner, second) in [("n2", "n1", "n3"), ("n1", "n3", "n2")] {
+    for node in ["n1", "n2"] {
         let plan: Value = world.pollux("n3", &["node", "drain", node, "--dry-run"]).json();
-        assert!(plan["notes"].to_string().contains(&format!("its replicas move to {second}")), "{plan}");
+        assert!(plan["notes"].to_string().contains("its replicas move to n3"), "{plan}");
+    }
+    // The second node, and at once the owner, which becomes that first.
+    for (node, owner, second) in [("n2", "n1", "n3"), ("n1", "n3", "n2")] {
         let _ = world.pollux("n3", &["node", "drain", node]).code(0);
         assert_eq!(nodes(&world, "n3"), (owner.into(), second.into()));
-        until("the old replicas to go", SETTLE, || {
-            let volumes = world.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
-            if volumes.contains(&format!("{node}:{POOL}")) { Err(volumes) } else { Ok(()) }
-        });
         let _ = world.pollux("n3", &["node", "undrain", node]).code(0);
     }
+    until("the old replicas to go", SETTLE, || {
+        let volumes = world.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
+        if volumes.contains(&format!("n1:{POOL}")) { Err(volumes) } else { Ok(()) }
+    });
     assert_eq!(unprotected_ms(&world, "n3"), before);
 
     world.kill("n3");
@@ -272,6 +274,10 @@ fn a_disk_grows_in_lockstep_and_has_its_new_size_wherever_the_guest_goes_on() {
     assert_eq!(read(40), "at40");
     let _ = world.pollux("n3", &["vm", "verify", "web"]).code(0);
     grows_and_is_written(48);
+    until("the old replicas to go", SETTLE, || {
+        let volumes = world.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
+        if volumes.contains(&format!("n1:{POOL}")) { Err(volumes) } else { Ok(()) }
+    });
     assert_eq!(unprotected_ms(&world, "n3"), before);
     world.kill("n2");
     world.runs_on("n1");

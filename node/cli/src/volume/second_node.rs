@@ -11,7 +11,8 @@ use crate::{
     vm::wait,
 };
 
-/// Longest wait for the copy. The replica is removed afterwards in any case.
+/// Copies that are begun, and the longest wait for each. The replica is removed afterwards in any case.
+const ATTEMPTS: u32 = 3;
 const COPY_MAX: Duration = Duration::from_secs(3_600);
 
 /// Gives the VM of a volume another second node if that one is about to lose its last replica, in `place`. If anything is against it,
@@ -19,27 +20,26 @@ const COPY_MAX: Duration = Duration::from_secs(3_600);
 pub(super) async fn relieve(client: &Client, name: &str, place: &str) -> Result<(), Failure> {
     let Ok(volume) = client.volume(name).await else { return Ok(()) };
     let (Some(vm), Some(node)) = (&volume.vm, left_without(&volume, place)) else { return Ok(()) };
-    let second = client.vm(vm).await.ok().and_then(|vm| vm.secondary);
-    if second.is_none_or(|second| second.node != node) {
-        return Ok(());
-    }
-    let Ok(begun) = client.replace_secondary(vm).await else { return Ok(()) };
-    if let Some(successor) = begun.secondary.as_ref().and_then(|second| second.successor.as_ref()) {
-        note(&format!(
-            "{node} is the second node of VM {vm}: the replica stays until {successor} has taken that place"
-        ));
-    }
-    wait::until_replaced(client, begun, COPY_MAX).await.map_err(|failure| {
-        if failure.exit == Exit::Interrupted {
-            Failure::new(
-                Exit::Interrupted,
-                format!("the replica in {place} is still there; VM {vm} gets another second node"),
-            )
-            .todo("run the command again to remove it")
-        } else {
-            failure
+    for _ in 0..ATTEMPTS {
+        let second = client.vm(vm).await.ok().and_then(|vm| vm.secondary);
+        if second.is_none_or(|second| second.node != node) {
+            break;
         }
-    })
+        let Ok(begun) = client.replace_secondary(vm).await else { break };
+        if let Some(successor) = begun.secondary.as_ref().and_then(|second| second.successor.as_ref()) {
+            note(&format!(
+                "{node} is the second node of VM {vm}: the replica stays until {successor} has taken that place"
+            ));
+        }
+        match wait::until_replaced(client, begun, COPY_MAX).await {
+            Err(failure) if failure.exit == Exit::Interrupted => {
+                let what = format!("the replica in {place} is still there; VM {vm} gets another second node");
+                return Err(Failure::new(Exit::Interrupted, what).todo("run the command again to remove it"));
+            }
+            waited => waited?,
+        }
+    }
+    Ok(())
 }
 
 /// The node whose only replica in sync is the one in `place`.
