@@ -30,7 +30,7 @@ use super::{care, forward, storage, views::Sight, why};
 use crate::{
     api::{Api, Down, PROPOSE_MS_MAX, READ_MS_MAX, down_in, refused},
     lookup::{host_named, node_named, takes_vms, vm_named},
-    problems::{lost_host, on_faulty_host},
+    problems::{at_risk, lost_host, on_faulty_host},
     question::{Doing, ask},
 };
 
@@ -378,7 +378,10 @@ impl Cluster for Api {
         let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
         let mut troubles: Vec<Problem> =
             disks.filter_map(|volume| storage::problem_of(&state, volume, &down, &room)).collect();
-        troubles.extend(lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)));
+        match lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)) {
+            Some(of_host) => troubles.push(of_host),
+            None => troubles.extend(at_risk(&state, &[vm])),
+        }
         if let Some(owner) = vm.phase.owner().filter(|_| !vm.spec.disks.is_empty()) {
             let said = forward::log(&self.0, owner.node, vm.id, 0).await;
             troubles.extend(said.and_then(|log| why::boots_nothing(&vm.spec.name, &log.bytes)));

@@ -14,6 +14,7 @@ use pollux_state::{
     id::{NodeId, VmId},
     level::SUCCESSORS_SINCE,
     node::{DrainWish, Node},
+    operation::Along,
     placement::{self, About, Guest, Misfit, Scheduler, in_order},
     vm::{Placement, Vm},
 };
@@ -97,13 +98,13 @@ impl Checker<'_> {
         Err(why.unwrap_or_else(|| scheduler.why_nowhere_live(vm, from)))
     }
 
-    /// The effect of a drain of `node` on `vm`, whose second node it is, or becomes by a change of places.
-    async fn fate_of_pair(self, vm: &Vm, node: &Node) -> String {
+    /// The effect of a drain of `node` on `vm`, whose second node it is, or becomes by a change of places, and the replicas that move for that.
+    async fn fate_of_pair(self, vm: &Vm, node: &Node) -> (String, Vec<Along>) {
         let (state, name) = (self.state, &vm.spec.name);
         let stays = state.level >= SUCCESSORS_SINCE;
         let has_one = placement::beside(state, vm).iter().any(|other| state.has_replicas_on(&vm.spec, other.id));
         let other = if stays && !has_one { beside::with_replicas(self, vm, node.id).await } else { None };
-        let then = match other {
+        let then = match &other {
             Some((other, _)) => {
                 format!("its replicas move to {}, and it stays until that has a whole copy", other.name)
             }
@@ -112,7 +113,10 @@ impl Checker<'_> {
             None => "the VM gets another one, and is unprotected until then".into(),
         };
         let is = if vm.is_on(node.id) { "becomes" } else { "is" };
-        format!("{} {is} the second node of VM {name}: {then}", node.name)
+        (
+            format!("{} {is} the second node of VM {name}: {then}", node.name),
+            other.map(|(_, moves)| moves).unwrap_or_default(),
+        )
     }
 }
 
@@ -246,7 +250,8 @@ impl Hosts for Api {
 }
 
 /// Deficiencies of the cluster while a node is away, besides those of its VMs.
-fn notes(state: &ClusterState, node: &Node, pairs: Vec<String>) -> Vec<String> {
+fn notes(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<Along>)>) -> Vec<String> {
+    let (pairs, moves): (Vec<String>, Vec<Vec<Along>>) = pairs.into_iter().unzip();
     let only_there = |volume: &&pollux_state::volume::Volume| {
         let mut nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
         nodes.all(|it| it == node.id)
@@ -261,7 +266,9 @@ fn notes(state: &ClusterState, node: &Node, pairs: Vec<String>) -> Vec<String> {
     let here = |volume: &&pollux_state::volume::Volume| {
         volume.set.len() > 1 && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
     };
-    let fewer: Vec<&str> = state.volumes.values().filter(here).map(|volume| volume.name.as_str()).collect();
+    let stays = |volume: &&pollux_state::volume::Volume| moves.iter().flatten().all(|it| it.volume != volume.id);
+    let fewer: Vec<&str> =
+        state.volumes.values().filter(here).filter(stays).map(|volume| volume.name.as_str()).collect();
     let fewer = (!fewer.is_empty()).then(|| {
         format!(
             "while {} is away, these volumes have one replica less; it catches up afterwards: {}",

@@ -13,7 +13,7 @@ use pollux_state::{
     ClusterState, UnixMs,
     healing::Halt,
     id::{NodeId, VmId},
-    placement::Scheduler,
+    placement::{self, Scheduler},
     vm::{Desired, Phase, Protection, StopCause, Vm},
 };
 
@@ -144,7 +144,7 @@ fn not_running(vm: &Vm) -> Option<Problem> {
 }
 
 /// VMs in lockstep that would not survive the loss of their host, those with the same reason in one problem.
-fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
+pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     let mut by_reason: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
     for vm in vms.iter().filter(|vm| vm.is_at_risk() && vm.protection == Protection::Lockstep) {
         let copied = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node));
@@ -154,6 +154,10 @@ fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
             Some(node) => {
                 (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete")
             }
+            None if !placement::beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id)) => (
+                "no other node has a copy".to_owned(),
+                "a second node needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
+            ),
             None => (
                 "no other node has a copy".to_owned(),
                 "the cluster looks for a healthy node with enough memory; see `pollux events` for the last attempt",

@@ -97,6 +97,7 @@ fn a_drain_takes_the_replicas_of_a_second_node_along_if_no_other_node_has_any() 
     for node in ["n1", "n2"] {
         let plan: Value = world.pollux("n3", &["node", "drain", node, "--dry-run"]).json();
         assert!(plan["notes"].to_string().contains("its replicas move to n3"), "{plan}");
+        assert!(!plan["notes"].to_string().contains("one replica less"), "{plan}");
     }
     // The second node, and at once the owner, which becomes that first.
     for (node, owner, second) in [("n2", "n1", "n3"), ("n1", "n3", "n2")] {
@@ -138,6 +139,8 @@ fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
         world.pollux("n1", &["pool", "remove", &format!("n2:{POOL}")]).try_json::<Value>().map(drop)
     });
     assert!(said(&["node", "drain", "n3"]));
+    let why: Value = world.pollux("n1", &["vm", "why", "web"]).json();
+    assert!(why["troubles"].to_string().contains("volume replica add"), "{why}");
     let _ = world.pollux("n1", &["node", "undrain", "n3"]).code(0);
     world.protects("n1");
     assert!(said(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));

@@ -10,7 +10,7 @@ use super::super::{
     exit::{Exit, Failure},
     exposed::Paired,
     follow::{conclude, follow, success},
-    output::{show, table},
+    output::{Format, note, show, table},
     suggest,
 };
 
@@ -68,7 +68,10 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));
     let request = DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone() };
-    let paired = Paired::now(context).await;
+    // For somebody who watches: the reasons for a long wait, and those against pulling the plug afterwards.
+    let is_watched = !verb.detach && context.format == Format::Table;
+    let plan = if is_watched { client.drain_plan(name).await.ok() } else { None };
+    let paired = if is_watched { Some(Paired::now(context).await) } else { None };
     let node = match client.drain_node(name, &request).await {
         Ok(node) => node,
         Err(error) => return Err(suggest::for_node(client, name, error).await),
@@ -76,8 +79,11 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
     let Some(drain) = node.drain.as_ref().filter(|_| !verb.detach) else {
         return show(context.format, &node, |node| format!("{} is being drained\n", node.name));
     };
+    plan.iter().flat_map(|plan| &plan.notes).for_each(|it| note(&format!("note: {it}")));
     let end = follow(client, client.operation(&drain.operation).await?).await?;
-    paired.tell_of_losses(context).await;
+    if let Some(paired) = paired {
+        paired.tell_of_losses(context).await;
+    }
     if end.result == Some(OperationResult::Succeeded) {
         let node = client.node(name).await?;
         return show(context.format, &node, |_| success(&end).unwrap_or_default());
