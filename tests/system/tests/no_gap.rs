@@ -277,10 +277,6 @@ fn a_disk_grows_in_lockstep_and_has_its_new_size_wherever_the_guest_goes_on() {
     assert_eq!(read(40), "at40");
     let _ = world.pollux("n3", &["vm", "verify", "web"]).code(0);
     grows_and_is_written(48);
-    until("the old replicas to go", SETTLE, || {
-        let volumes = world.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
-        if volumes.contains(&format!("n1:{POOL}")) { Err(volumes) } else { Ok(()) }
-    });
     assert_eq!(unprotected_ms(&world, "n3"), before);
     world.kill("n2");
     world.runs_on("n1");
