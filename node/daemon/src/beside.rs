@@ -32,6 +32,11 @@ pub(super) async fn obstacles(checker: Checker<'_>, vm: &Vm, on: &Node) -> Vec<O
     found
 }
 
+/// True if a node that could be the next second node of `vm` has replicas of all of its volumes, in sync or not.
+pub(super) fn any_has_replicas(state: &ClusterState, vm: &Vm) -> bool {
+    placement::beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id))
+}
+
 /// The best node that could replace `from` as the second node of `vm` once it has replicas of `from`, and the moves of those. `None`: there is none.
 pub(super) async fn with_replicas<'a>(checker: Checker<'a>, vm: &Vm, from: NodeId) -> Option<(&'a Node, Vec<Along>)> {
     let Checker { daemon, state, .. } = checker;

@@ -15,7 +15,7 @@ use pollux_state::{
     level::SUCCESSORS_SINCE,
     node::{DrainWish, Node},
     operation::Along,
-    placement::{self, About, Guest, Misfit, Scheduler, in_order},
+    placement::{About, Guest, Misfit, Scheduler, in_order},
     vm::{Placement, Vm},
 };
 
@@ -102,7 +102,7 @@ impl Checker<'_> {
     async fn fate_of_pair(self, vm: &Vm, node: &Node) -> (String, Vec<Along>) {
         let (state, name) = (self.state, &vm.spec.name);
         let stays = state.level >= SUCCESSORS_SINCE;
-        let has_one = placement::beside(state, vm).iter().any(|other| state.has_replicas_on(&vm.spec, other.id));
+        let has_one = beside::any_has_replicas(state, vm);
         let other = if stays && !has_one { beside::with_replicas(self, vm, node.id).await } else { None };
         let then = match &other {
             Some((other, _)) => {

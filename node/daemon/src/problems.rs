@@ -13,12 +13,12 @@ use pollux_state::{
     ClusterState, UnixMs,
     healing::Halt,
     id::{NodeId, VmId},
-    placement::{self, Scheduler},
+    placement::Scheduler,
     vm::{Desired, Phase, Protection, StopCause, Vm},
 };
 
 use super::{
-    dead_hosts,
+    beside, dead_hosts,
     names::{is_full, named},
 };
 use crate::{
@@ -154,7 +154,7 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
             Some(node) => {
                 (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete")
             }
-            None if !placement::beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id)) => (
+            None if !beside::any_has_replicas(state, vm) => (
                 "no other node has a copy".to_owned(),
                 "a second node needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
             ),
