@@ -25,7 +25,7 @@ use crate::{
     vm::{Desired, Nic, Placement, Vm, VmSpec},
 };
 
-pub use beside::beside;
+pub use beside::{beside, has_replicas_beside};
 pub use live::live_misfits;
 
 /// Virtual processors per processor of the host at which the host counts as full: most guests are idle most of the

@@ -13,7 +13,11 @@ use pollux_state::{
     vm::{Part, Vm},
 };
 
-use super::{forward, hosts::TARGETS_MAX, preflight::Checker, storage};
+use super::{
+    forward,
+    preflight::{Checker, TARGETS_MAX},
+    storage,
+};
 use crate::{api::Api, lookup::vm_named, question::ask};
 
 /// Maximum time to wait for the end of a pair whose VM is not to be in lockstep any more, in milliseconds.
@@ -30,11 +34,6 @@ pub(super) async fn obstacles(checker: Checker<'_>, vm: &Vm, on: &Node) -> Vec<O
         found.push(Obstacle::new("volume", format!("{} has no replica in sync of volume {}", on.name, volume.name)));
     }
     found
-}
-
-/// True if a node that could be the next second node of `vm` has replicas of all of its volumes, in sync or not.
-pub(super) fn any_has_replicas(state: &ClusterState, vm: &Vm) -> bool {
-    placement::beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id))
 }
 
 /// The best node that could replace `from` as the second node of `vm` once it has replicas of `from`, and the moves of those. `None`: there is none.

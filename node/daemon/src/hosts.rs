@@ -15,18 +15,21 @@ use pollux_state::{
     level::SUCCESSORS_SINCE,
     node::{DrainWish, Node},
     operation::Along,
-    placement::{About, Guest, Misfit, Scheduler, in_order},
+    placement::{About, Guest, Misfit, Scheduler, has_replicas_beside, in_order},
     vm::{Placement, Vm},
 };
 
-use super::{beside, dead_hosts, names::named, preflight::Checker, storage};
+use super::{
+    beside, dead_hosts,
+    names::named,
+    preflight::{Checker, TARGETS_MAX},
+    storage,
+};
 use crate::{
     api::{Api, down_in},
     lookup::{host_named, node_named, vm_named},
 };
 
-/// Most targets that are checked for one VM.
-pub(super) const TARGETS_MAX: usize = 8;
 /// Most moves that one request for balance lists or begins.
 const BALANCE_MAX: usize = 32;
 
@@ -102,7 +105,7 @@ impl Checker<'_> {
     async fn fate_of_pair(self, vm: &Vm, node: &Node) -> (String, Vec<Along>) {
         let (state, name) = (self.state, &vm.spec.name);
         let stays = state.level >= SUCCESSORS_SINCE;
-        let has_one = beside::any_has_replicas(state, vm);
+        let has_one = has_replicas_beside(state, vm);
         let other = if stays && !has_one { beside::with_replicas(self, vm, node.id).await } else { None };
         let then = match &other {
             Some((other, _)) => {

@@ -29,6 +29,9 @@ use crate::{
     question::ask,
 };
 
+/// Most targets that are checked for one VM.
+pub(super) const TARGETS_MAX: usize = 8;
+
 /// Checks of VMs on nodes, by the state of the cluster and the health of its nodes at one time.
 #[derive(Clone, Copy)]
 pub(super) struct Checker<'a> {

@@ -13,12 +13,12 @@ use pollux_state::{
     ClusterState, UnixMs,
     healing::Halt,
     id::{NodeId, VmId},
-    placement::Scheduler,
+    placement::{Scheduler, has_replicas_beside},
     vm::{Desired, Phase, Protection, StopCause, Vm},
 };
 
 use super::{
-    beside, dead_hosts,
+    dead_hosts,
     names::{is_full, named},
 };
 use crate::{
@@ -154,7 +154,7 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
             Some(node) => {
                 (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete")
             }
-            None if !beside::any_has_replicas(state, vm) => (
+            None if !has_replicas_beside(state, vm) => (
                 "no other node has a copy".to_owned(),
                 "a second node needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
             ),

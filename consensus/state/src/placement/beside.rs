@@ -20,3 +20,9 @@ pub fn beside<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Node> {
     });
     others
 }
+
+/// True if one of these nodes has replicas of all volumes of the VM, in sync or not.
+#[must_use]
+pub fn has_replicas_beside(state: &ClusterState, vm: &Vm) -> bool {
+    beside(state, vm).iter().any(|node| state.has_replicas_on(&vm.spec, node.id))
+}

@@ -210,16 +210,6 @@ fn taken_over(before: &VmView, killed: bool, moves: bool, vm: &VmView) -> Look {
     )
 }
 
-/// Waits until no node gets a copy of the VM to replace its second node, but for `limit` at most.
-pub(crate) async fn until_replaced(client: &Client, vm: VmView, limit: Duration) -> Result<(), Failure> {
-    let node = vm.secondary.as_ref().map(|secondary| secondary.node.clone());
-    let judge = |vm: &VmView| match &vm.secondary {
-        Some(secondary) if Some(&secondary.node) == node.as_ref() && secondary.successor.is_some() => Look::Wait,
-        Some(_) | None => Look::Done,
-    };
-    until(client, vm, limit, judge).await.map(drop)
-}
-
 /// Waits until the copy of the VM was compared with the guest.
 pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, Failure> {
     let name = vm.name.clone();

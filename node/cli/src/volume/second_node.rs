@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use pollux_api::VolumeView;
+use pollux_api::{VmView, VolumeView};
 use pollux_http::client::Client;
+use tokio::time::Instant;
 
 use crate::{
     exit::{Exit, Failure},
+    looking::{self, Patience, Unseen, news, unless_interrupted},
     output::note,
-    vm::wait,
 };
 
 /// Copies that are begun, and the longest wait for each. The replica is removed afterwards in any case.
@@ -31,15 +32,30 @@ pub(super) async fn relieve(client: &Client, name: &str, place: &str) -> Result<
                 "{node} is the second node of VM {vm}: the replica stays until {successor} has taken that place"
             ));
         }
-        match wait::until_replaced(client, begun, COPY_MAX).await {
-            Err(failure) if failure.exit == Exit::Interrupted => {
-                let what = format!("the replica in {place} is still there; VM {vm} gets another second node");
-                return Err(Failure::new(Exit::Interrupted, what).todo("run the command again to remove it"));
-            }
-            waited => waited?,
-        }
+        let interrupted = || {
+            let what = format!("the replica in {place} is still there; VM {vm} gets another second node");
+            Failure::new(Exit::Interrupted, what).todo("run the command again to remove it")
+        };
+        unless_interrupted(until_replaced(client, begun, node), interrupted).await?;
     }
     Ok(())
+}
+
+/// Waits until no node gets a copy of the VM to replace `node`, but for [`COPY_MAX`] at most.
+async fn until_replaced(client: &Client, vm: VmView, node: &str) -> Result<(), Failure> {
+    let (name, mut seen) = (vm.name.clone(), None);
+    let look = async |wait| {
+        let tagged = client.vm_after(&name, seen.as_ref(), wait).await;
+        tagged.map(|tagged| news(&mut seen, tagged))
+    };
+    let is_over = |vm: &VmView| {
+        let waits = vm.secondary.as_ref().is_some_and(|second| second.node == node && second.successor.is_some());
+        (!waits).then_some(())
+    };
+    match looking::until(vm, Patience::Until(Instant::now() + COPY_MAX), look, is_over).await {
+        Ok(()) | Err(Unseen::Late(_)) => Ok(()),
+        Err(Unseen::Lost(_, error)) => Err(error.into()),
+    }
 }
 
 /// The node whose only replica in sync is the one in `place`.
