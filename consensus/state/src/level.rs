@@ -68,6 +68,8 @@ pub const PLUGS_IN_LOCKSTEP_SINCE: u32 = 6;
 pub const REMNANTS_SINCE: u32 = 6;
 /// The level from which the log counts the time for which VMs lack their protection.
 pub const EXPOSURE_SINCE: u32 = 6;
+/// The level from which VMs have screens and discs.
+pub const SCREENS_SINCE: u32 = 6;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -92,6 +94,7 @@ impl Command {
             )
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
+            Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
             Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_BEFORE => LONG_CPUS_SINCE,
             Self::CreateVm { spec, .. } if !spec.watchdog.is_none() => WATCHDOGS_SINCE,
             Self::CreateVm { spec, .. } if !spec.priority.is_normal() => PRIORITIES_SINCE,

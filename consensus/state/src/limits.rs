@@ -34,6 +34,8 @@ pub const SECTOR_BYTES: u64 = 512;
 pub const VOLUME_BLOCK_BYTES: u64 = 4096;
 /// Volumes of one VM.
 pub const DISKS_MAX: usize = 8;
+/// Drives for discs of a VM with a screen: one for an installer, and one for its drivers.
+pub const DISC_DRIVES: u8 = 2;
 /// Length of a pool's path, in bytes.
 pub const POOL_PATH_MAX: usize = 1024;
 /// Length of the reason why a replica cannot be used, in bytes. Longer texts are cut.

@@ -6,8 +6,8 @@ use core::net::SocketAddr;
 
 use crate::{
     limits::{
-        APPEND_MAX, BRIDGE_MAX, CPU_MAX, DISKS_MAX, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX,
-        SECTOR_BYTES, VCPUS, VOLUME_BYTES,
+        APPEND_MAX, BRIDGE_MAX, CPU_MAX, DISC_DRIVES, DISKS_MAX, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX,
+        PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
     },
     refusal::Refusal,
     text::clip,
@@ -47,7 +47,7 @@ impl VmSpec {
             return Err(invalid(
                 "disks",
                 format!(
-                    "{} of them; a VM has at most {DISKS_MAX}, its firmware's variables among them",
+                    "{} of them; a VM has at most {DISKS_MAX}, its discs and its firmware's variables among them",
                     self.disks.len()
                 ),
             ));
@@ -60,6 +60,7 @@ impl VmSpec {
         if self.disks.iter().filter(|disk| disk.role == DiskRole::Firmware).count() > 1 {
             return Err(invalid("firmware", "its variables are in one volume; give one".into()));
         }
+        self.check_screen()?;
         if self.ports.is_some() && !self.can_have_ports() {
             let why = format!("a machine of type {} has none; choose a pc-q35 type, or --hotplug no", self.machine);
             return Err(invalid("hotplug", why));
@@ -74,6 +75,24 @@ impl VmSpec {
     #[must_use]
     pub fn can_have_ports(&self) -> bool {
         self.machine.contains("q35")
+    }
+
+    /// The drives for discs come with the screen, and are on a controller that only q35 has.
+    fn check_screen(&self) -> Result<(), Refusal> {
+        if self.screen && !self.machine.contains("q35") {
+            let why = format!("a machine of type {} has none; choose a pc-q35 type", self.machine);
+            return Err(invalid("screen", why));
+        }
+        for (place, (_, drive)) in self.discs().enumerate() {
+            if !self.screen {
+                let why = "the drives for discs come with it; eject the VM's discs first, or let it keep its screen";
+                return Err(invalid("screen", why.into()));
+            }
+            if drive >= DISC_DRIVES || self.discs().take(place).any(|(_, other)| other == drive) {
+                return Err(invalid("discs", format!("a VM has {DISC_DRIVES} drives, and each takes one disc")));
+            }
+        }
+        Ok(())
     }
 
     /// Either a kernel that is present on its nodes, or the firmware boots from the first volume.

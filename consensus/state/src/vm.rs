@@ -40,8 +40,8 @@ pub struct VmSpec {
     pub cpu: String,
     /// Start the VM again after its node's daemon ended while the VM ran.
     pub autostart: bool,
-    /// Its volumes, at most 8, in the order in which the guest sees them. One of them may hold the firmware's
-    /// variables; the guest does not see that one as a disk.
+    /// Its volumes, at most 8, in the order in which the guest sees them. Some of them may be discs, or hold the
+    /// firmware's variables; the guest does not see those as disks.
     pub disks: Vec<Disk>,
     /// It has a channel for QEMU's guest agent. VMs created before there were such channels have none, since adding one
     /// would change their hardware.
@@ -61,6 +61,9 @@ pub struct VmSpec {
     /// Its rank among VMs where there is no room for all.
     #[serde(default, skip_serializing_if = "Priority::is_normal")]
     pub priority: Priority,
+    /// It has a screen, a pointer, and [`DISC_DRIVES`](crate::limits::DISC_DRIVES) drives for discs.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub screen: bool,
 }
 
 /// The reaction to a guest that stopped to reset its watchdog.
@@ -111,6 +114,19 @@ pub enum Device {
     Disk(VolumeId),
     /// A network card. To unplug one, its address counts.
     Nic(Nic),
+    /// A volume, as the disc in this drive.
+    Disc(VolumeId, u8),
+}
+
+impl Device {
+    /// Its volume, if it has one.
+    #[must_use]
+    pub const fn volume(&self) -> Option<VolumeId> {
+        match self {
+            Self::Disk(volume) | Self::Disc(volume, _) => Some(*volume),
+            Self::Nic(_) => None,
+        }
+    }
 }
 
 /// A user's changes to an existing VM. A field that is `None` stays as it is.
@@ -148,6 +164,9 @@ pub struct Change {
     /// As [`VmSpec::priority`]. Takes effect at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<Priority>,
+    /// As [`VmSpec::screen`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub screen: Option<bool>,
 }
 
 /// A volume that a VM has.
@@ -167,6 +186,8 @@ pub enum DiskRole {
     Data,
     /// The variables of its UEFI firmware. A VM without such a volume boots by a BIOS or from a kernel.
     Firmware,
+    /// The disc in this drive, from 0. The guest only reads it.
+    Disc(u8),
 }
 
 impl Disk {
@@ -180,6 +201,12 @@ impl Disk {
     #[must_use]
     pub const fn firmware(volume: VolumeId) -> Self {
         Self { volume, role: DiskRole::Firmware }
+    }
+
+    /// A volume as the disc in a drive.
+    #[must_use]
+    pub const fn disc(volume: VolumeId, drive: u8) -> Self {
+        Self { volume, role: DiskRole::Disc(drive) }
     }
 }
 
@@ -202,6 +229,7 @@ impl VmSpec {
             ports,
             watchdog,
             priority,
+            screen,
         } = change;
         let mut has = self.ports.clone();
         match ports {
@@ -230,6 +258,7 @@ impl VmSpec {
             uuid: self.uuid,
             watchdog: watchdog.unwrap_or(self.watchdog),
             priority: priority.unwrap_or(self.priority),
+            screen: screen.unwrap_or(self.screen),
         };
         with.seated()
     }
@@ -237,6 +266,14 @@ impl VmSpec {
     /// The disks that the guest sees, in its order. Without a kernel the firmware boots from the first.
     pub fn data_disks(&self) -> impl Iterator<Item = &Disk> {
         self.disks.iter().filter(|disk| disk.role == DiskRole::Data)
+    }
+
+    /// Its discs, each with its drive.
+    pub fn discs(&self) -> impl Iterator<Item = (VolumeId, u8)> {
+        self.disks.iter().filter_map(|disk| match disk.role {
+            DiskRole::Disc(drive) => Some((disk.volume, drive)),
+            DiskRole::Data | DiskRole::Firmware => None,
+        })
     }
 
     /// The volume with the variables of its UEFI firmware, if it boots by that.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use pollux_replication::ConsoleLog;
+use pollux_vm::Activity;
 use tokio::sync::watch;
 
 use super::{
@@ -50,6 +51,14 @@ impl ConsolePort {
         self.handle.guest.borrow().clone()
     }
 
+    /// The guest, if its machine here has the picture that a user expects: not that of a standby.
+    #[must_use]
+    pub fn shown_guest(&self) -> Option<Arc<dyn Guest>> {
+        let doing = self.handle.status.borrow().doing;
+        let has_run = [Activity::Running, Activity::Fenced, Activity::WaitingForLease, Activity::Suspended];
+        self.guest().filter(|_| has_run.contains(&doing))
+    }
+
     /// Counts one more attached console; `None` if the limit is reached.
     #[must_use]
     pub fn attach(&self) -> Option<Attached> {
@@ -87,6 +96,12 @@ impl Changes {
         self.status.mark_unchanged();
         let written = self.guest.borrow_and_update().as_ref().map(|guest| guest.written());
         self.written = written;
+    }
+
+    /// Waits until its machine is replaced, or it is paused or resumed. `false`: the actor has ended.
+    pub async fn of_machine(&mut self) -> bool {
+        self.written = None;
+        self.changed().await
     }
 
     /// Waits until the guest writes, its machine is replaced, or it is paused or resumed. `false`: the actor has ended.

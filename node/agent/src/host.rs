@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pollux_qemu::Screen;
 use pollux_replication::{Compared, ConsoleLog, Cost, GuestError, GuestState};
 use pollux_state::{
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
@@ -273,8 +274,9 @@ pub trait Guest: GuestState {
         Err(PlugError::Without(GuestError("its devices cannot change while it runs".into())))
     }
 
-    /// Has the guest let go of a device, part of `spec`, while it runs. Afterwards this machine does not use it.
-    async fn unplug(&self, _spec: &VmSpec, _device: &Device) -> Result<(), GuestError> {
+    /// Has the guest let go of a device, part of `spec`, while it runs. Afterwards this machine does not use it. With `force` a disc is
+    /// taken from a guest that has locked it in.
+    async fn unplug(&self, _spec: &VmSpec, _device: &Device, _force: bool) -> Result<(), GuestError> {
         Err(GuestError("its devices cannot change while it runs".into()))
     }
 
@@ -304,6 +306,16 @@ pub trait Guest: GuestState {
     /// Network cards that pass no frames regardless of the gate, each with the reason, for people.
     fn cut_off(&self) -> Vec<(MacAddr, String)> {
         Vec::new()
+    }
+
+    /// Connects to its screen.
+    async fn screen(&self) -> Result<Screen, GuestError> {
+        Err(GuestError("it has no screen".into()))
+    }
+
+    /// Gives it keys or a movement of the pointer, between two halts. `false`: it does not run behind an open gate, and got nothing.
+    async fn give_input(&self, _screen: &Screen, _input: &[u8]) -> Result<bool, GuestError> {
+        Ok(false)
     }
 
     /// Changes whenever the guest writes to its console: the position after the last byte.

@@ -47,6 +47,7 @@ pub use leases::Leases;
 pub use log::Log;
 pub use marks::Marks;
 pub use plugs::Plugging;
+pub use pollux_qemu::Screen;
 pub use registry::Vms;
 pub use stillness::Still;
 pub use wall::{WallClock, host_ms};

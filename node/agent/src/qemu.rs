@@ -16,6 +16,7 @@ mod setups;
 mod tracking;
 mod trial;
 mod users;
+mod video;
 
 use std::{
     path::{Path, PathBuf},
@@ -244,7 +245,7 @@ impl Maker {
     async fn memory(&self, order: &Order) -> Result<(Arc<GuestMemory>, Option<LeftState>), GuestError> {
         if order.from != Origin::Left {
             let memory =
-                GuestMemory::create(&order.spec.name, order.spec.memory_mib << 20).map_err(failed("its memory"))?;
+                GuestMemory::create(&order.spec.name, video::file_bytes(&order.spec)).map_err(failed("its memory"))?;
             return Ok((Arc::new(memory), None));
         }
         let kept = self.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
@@ -260,7 +261,7 @@ impl Maker {
 
     /// The remnant of a VM, for this machine.
     fn take_remnant(&self, order: &Order) -> Option<Arc<GuestMemory>> {
-        self.remnants.get()?.take(order.vm, order.spec.memory_mib << 20)
+        self.remnants.get()?.take(order.vm, video::file_bytes(&order.spec))
     }
 
     fn forget_remnant(&self, vm: VmId) {
@@ -271,7 +272,7 @@ impl Maker {
     async fn group(&self, purpose: &str, order: &Order) -> Result<Option<Arc<Group>>, GuestError> {
         let Ok(groups) = &self.groups else { return Ok(None) };
         let (name, vcpus) = (format!("{purpose}-{}", order.vm.0), order.spec.vcpus);
-        let (groups, memory_bytes) = (groups.clone(), order.spec.memory_mib << 20);
+        let (groups, memory_bytes) = (groups.clone(), video::file_bytes(&order.spec));
         blocking(move || groups.make(&name, vcpus, memory_bytes).map_err(failed("its control group")))
             .await
             .map(|group| Some(Arc::new(group)))
@@ -336,7 +337,7 @@ impl Maker {
             machine: spec.machine.clone(),
             cpu: spec.cpu.clone(),
             vcpus: spec.vcpus,
-            memory_bytes: memory.bytes(),
+            memory_bytes: spec.memory_mib << 20,
             memory: memory.fd().try_clone_to_owned().map_err(failed("its memory"))?,
             boot,
             ports: spec.ports.is_some(),
@@ -345,6 +346,8 @@ impl Maker {
             virtio: VirtioOptions { without_ioeventfd: self.without_ioeventfd, ..self.virtio_options().await },
             nics,
             disks: sockets.disks,
+            screen: spec.screen,
+            discs: sockets.discs,
             agent: qemus,
             firmware: sockets.firmware,
             role,

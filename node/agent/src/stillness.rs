@@ -126,9 +126,9 @@ impl Vms {
     ///
     /// # Errors
     /// The reason, for people. The guest may still let go of it later; it then gets it back at its next start.
-    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device) -> Result<(), String> {
+    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device, force: bool) -> Result<(), String> {
         let (_, guest) = self.running(vm).await?;
-        let unplugging = self.shared.tasks.spawn(async move { guest.unplug(&spec, &device).await });
+        let unplugging = self.shared.tasks.spawn(async move { guest.unplug(&spec, &device, force).await });
         unplugging.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 

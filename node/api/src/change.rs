@@ -61,6 +61,9 @@ pub struct SetVm {
     /// Rank among VMs that need a place on another node, or start on the same one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<Priority>,
+    /// Give it a screen, a pointer, and two drives for discs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub screen: Option<bool>,
 }
 
 /// Restart a VM, with its pending changes.

@@ -87,6 +87,12 @@ pub struct CreateVm {
     /// Volumes, in the order of the guest's disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Give it a screen, a pointer, and two drives for discs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub screen: bool,
+    /// Volumes as the discs in those drives. With one it has a screen in any case.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discs: Vec<String>,
     /// Firmware that boots the first of `volumes`.
     #[serde(default, skip_serializing_if = "is_bios")]
     pub firmware: Firmware,

@@ -35,6 +35,11 @@ pub struct VmFile {
     /// Volumes, by name; without a kernel the firmware boots from the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Give it a screen, a pointer, and two drives for discs.
+    pub screen: Option<bool>,
+    /// Volumes as the discs in those drives, by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discs: Vec<String>,
     /// Firmware that boots the first volume: `bios` or `uefi`.
     pub firmware: Option<Firmware>,
     /// Volume for the variables of UEFI firmware.

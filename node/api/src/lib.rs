@@ -24,6 +24,7 @@ mod check;
 mod cluster;
 pub mod console;
 mod create;
+mod disc;
 mod error;
 mod event;
 mod failover;
@@ -51,6 +52,10 @@ pub use chaos::{
 pub use check::{CheckState, CheckView};
 pub use cluster::{ClusterView, Problem, TokenRequest, TokenView};
 pub use create::{CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, Watchdog};
+pub use disc::{
+    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
+    SCREEN_PROTOCOL, disc_name,
+};
 pub use error::{ApiError, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
@@ -88,7 +93,7 @@ pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const REQUEST_MS_MAX: u64 = 15_000;
 /// Longest wait of a long poll in milliseconds; longer ones are shortened to it.
 pub const WAIT_MS_MAX: u64 = 30_000;
-/// Consoles that may be attached through one daemon at the same time.
+/// Consoles and screens that may be attached through one daemon at the same time.
 pub const CONSOLES_MAX: usize = 64;
 
 /// Header of the answer to a read with `?stale=true`: the age of its content in milliseconds, or [`AGE_UNKNOWN`].

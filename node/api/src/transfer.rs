@@ -18,6 +18,8 @@ pub enum ImageFormat {
     Qcow2,
     /// VMware's format, in one file.
     Vmdk,
+    /// A CD or a DVD: raw bytes, with a file system of ISO 9660 or UDF.
+    Iso,
 }
 
 /// Import an image as a new volume. The file is on the answering node.

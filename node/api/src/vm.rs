@@ -118,6 +118,12 @@ pub struct VmView {
     /// Volumes, in the order of the guest's disks.
     #[serde(default)]
     pub disks: Vec<DiskView>,
+    /// True if it has a screen, and drives for discs.
+    #[serde(default)]
+    pub screen: bool,
+    /// The discs in those drives.
+    #[serde(default)]
+    pub discs: Vec<crate::DiscView>,
     /// Volume with the variables of its UEFI firmware; `null`: it boots by a BIOS or from a kernel.
     #[serde(default)]
     pub firmware: Option<String>,

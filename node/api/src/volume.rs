@@ -105,6 +105,9 @@ pub struct VolumeView {
     /// True if it holds the variables of the VM's firmware, and is not a disk of the guest.
     #[serde(default)]
     pub firmware: bool,
+    /// True if it is a disc in a drive of the VM.
+    #[serde(default)]
+    pub disc: bool,
     /// Node that may write to it now.
     pub writer: Option<WriterView>,
     /// Generation of the right to write, used for fencing.

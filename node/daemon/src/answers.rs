@@ -16,7 +16,7 @@ use crate::{
     ca_key, chaos,
     daemon::Daemon,
     plugs,
-    question::{Ask, Doing, Question, Troubles, ask},
+    question::{Ask, Doing, Question, Troubles, Way, ask},
     remnants, snapshots, storage, views,
 };
 
@@ -73,7 +73,11 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::Compare(vm) => json::<ask::Compare>(&compare_here(daemon, vm).await),
         Question::GiveKey(to) => json::<ask::GiveKey>(&Box::pin(ca_key::give_here(daemon, to)).await),
         Question::Grow(vm, volume) => json::<ask::Grow>(&grow_here(daemon, vm, volume).await),
-        Question::Plug(vm, device, comes) => json::<ask::Plug>(&plugs::change_here(daemon, vm, device, comes).await),
+        Question::Plug(vm, device, comes) => {
+            let way = if comes { Way::Comes } else { Way::Goes };
+            json::<ask::Plug>(&plugs::change_here(daemon, vm, device, way).await)
+        }
+        Question::Eject(vm, disc) => json::<ask::Eject>(&plugs::change_here(daemon, vm, disc, Way::IsTaken).await),
         Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
         Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(remnants::here(daemon, vm)).await),
         Question::Inject(order) => json::<ask::Inject>(&chaos::begin_here(daemon, order).await),

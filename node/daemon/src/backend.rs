@@ -152,6 +152,10 @@ impl Backend for Api {
         super::console::open(&self.0, &state, vm_named(&state, name)?, start).await
     }
 
+    async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError> {
+        super::screen::open(&self.0, vm_named(&self.applied(), name)?)
+    }
+
     async fn metrics(&self) -> Result<String, ApiError> {
         Ok(super::measure::render(&self.0).await)
     }

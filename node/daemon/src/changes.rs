@@ -2,7 +2,8 @@
 
 use async_trait::async_trait;
 use pollux_api::{
-    AcceptReplica, ApiError, CreateNic, Firmware, NodeView, RenameVolume, RestartVm, SetVm, VmView, VolumeView,
+    AcceptReplica, ApiError, CreateNic, EjectDisc, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm, SetVm,
+    VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
@@ -23,6 +24,7 @@ use crate::{
     api::{Api, refused},
     lookup::vm_named,
     problems::lost_host,
+    question::Way,
 };
 
 #[async_trait]
@@ -64,7 +66,7 @@ impl Changes for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let nic = self.nic(request, None)?;
-        self.change_device(vm, Device::Nic(nic), true).await?;
+        self.change_device(vm, Device::Nic(nic), Way::Comes).await?;
         self.named_vm(name).await
     }
 
@@ -76,7 +78,17 @@ impl Changes for Api {
             return Err(ApiError::not_found(format!("VM {name} has no network card {address}"))
                 .todo(format!("list its cards with `pollux vm show {name}`")));
         };
-        self.change_device(vm, Device::Nic(nic), false).await?;
+        self.change_device(vm, Device::Nic(nic), Way::Goes).await?;
+        self.named_vm(name).await
+    }
+
+    async fn insert_disc(&self, name: &str, request: InsertDisc) -> Result<VmView, ApiError> {
+        self.insert(&*self.state().await, name, request).await?;
+        self.named_vm(name).await
+    }
+
+    async fn eject_disc(&self, name: &str, request: EjectDisc) -> Result<VmView, ApiError> {
+        self.eject(&*self.state().await, name, request).await?;
         self.named_vm(name).await
     }
 
@@ -158,6 +170,7 @@ impl Api {
             ports,
             watchdog: request.watchdog.map(care::watchdog),
             priority: request.priority.map(care::priority),
+            screen: request.screen,
         })
     }
 
@@ -197,6 +210,8 @@ fn disks(state: &ClusterState, now: &VmSpec, request: &SetVm) -> Result<Option<V
         (Some(Firmware::Bios), None) => Vec::new(),
         (Some(Firmware::Uefi) | None, None) => of(DiskRole::Firmware).collect(),
     };
-    let disks = [data, firmware].concat();
-    Ok((disks != now.disks).then_some(disks))
+    // Volumes that came later stand behind the firmware's; that order means nothing.
+    let is_same = of(DiskRole::Data).eq(data.iter().cloned()) && of(DiskRole::Firmware).eq(firmware.iter().cloned());
+    let discs = now.discs().map(|(volume, drive)| Disk::disc(volume, drive)).collect();
+    Ok((!is_same).then(|| [data, firmware, discs].concat()))
 }

@@ -158,6 +158,11 @@ impl Api {
     fn spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
         let disks = request.volumes.iter().map(|name| Ok(Disk::data(volume_named(state, name)?.id)));
         let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(volume_named(state, name)?.id)));
+        let discs = request
+            .discs
+            .iter()
+            .zip(0..=u8::MAX)
+            .map(|(name, drive)| Ok(Disk::disc(volume_named(state, name)?.id, drive)));
         let nics = request.nics.into_iter().map(|nic| self.nic(nic, None));
         let (machine, cpu) = machines::chosen(state, request.machine, request.cpu);
         let spec = VmSpec {
@@ -171,7 +176,7 @@ impl Api {
             machine,
             cpu,
             autostart: request.autostart,
-            disks: disks.chain(firmware).collect::<Result<_, ApiError>>()?,
+            disks: disks.chain(firmware).chain(discs).collect::<Result<_, ApiError>>()?,
             // An older daemon would make a machine without, to which a guest that has one cannot move.
             guest_agent: state.level >= GUEST_AGENT_LEVEL,
             // What was asked for and cannot be is refused; what is merely usual is left out.
@@ -179,6 +184,7 @@ impl Api {
             uuid: None,
             watchdog: care::watchdog(request.watchdog),
             priority: care::priority(request.priority),
+            screen: request.screen || !request.discs.is_empty(),
         };
         let usual = request.hotplug.is_none() && state.level >= PORTS_SINCE && spec.can_have_ports();
         Ok(if usual { spec.with_ports() } else { spec.seated() })

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::{
     daemon::Daemon,
-    question::{Ask, FaultOrder, Question, Repeat, Taken, Taking, ask},
+    question::{Ask, FaultOrder, Question, Repeat, Taken, Taking, Way, ask},
 };
 
 /// Asks `node`, which may be this one; `None` when it does not answer in time.
@@ -140,19 +140,16 @@ pub(super) async fn grow(daemon: &Daemon, node: NodeId, vm: VmId, volume: Volume
 }
 
 /// Has `node` give a VM that it runs another device, or take one from it. Returns the place in the log from which on it is so.
-pub(super) async fn plug(
-    daemon: &Daemon,
-    node: NodeId,
-    vm: VmId,
-    device: Device,
-    comes: bool,
-) -> Result<u64, ApiError> {
+pub(super) async fn plug(daemon: &Daemon, node: NodeId, vm: VmId, device: Device, way: Way) -> Result<u64, ApiError> {
     let order = Order {
-        what: if comes { "plug it in" } else { "unplug it" },
+        what: if way == Way::Comes { "plug it in" } else { "unplug it" },
         if_unreached: "the VM runs there; check with `pollux node list` that the node is alive",
         if_silent: "see `pollux vm show` for what the VM has now",
     };
-    have(daemon, node, ask::Plug(vm, device, comes), order).await?
+    match way {
+        Way::Comes | Way::Goes => have(daemon, node, ask::Plug(vm, device, way == Way::Comes), order).await?,
+        Way::IsTaken => have(daemon, node, ask::Eject(vm, device), order).await?,
+    }
 }
 
 /// Has `node` take a snapshot of the disks of a VM that it runs.

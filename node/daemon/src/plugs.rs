@@ -1,4 +1,4 @@
-//! Disks and network cards that come and go while a VM runs. Only its owner can say what its guest has, so that node does both: it
+//! Disks, discs and network cards that come and go while a VM runs. Only its owner can say what its guest has, so that node does both: it
 //! changes the guest, and tells the log. A guest may move before it has let go of a device; then the new owner completes that.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::forward;
 use crate::{
     api::{Api, caught_up, propose, try_out},
     daemon::Daemon,
-    question::ask,
+    question::{Way, ask},
 };
 
 /// Time to learn from the log whether a VM moves, in milliseconds.
@@ -27,12 +27,12 @@ const PAIRS_MAX: u32 = 3;
 
 impl Api {
     /// Gives a VM another device, or takes one from it.
-    pub(super) async fn change_device(&self, vm: &Vm, device: Device, comes: bool) -> Result<(), ApiError> {
+    pub(super) async fn change_device(&self, vm: &Vm, device: Device, way: Way) -> Result<(), ApiError> {
         if let Some(owner) = vm.phase.owner() {
-            let index = forward::plug(&self.0, owner.node, vm.id, device, comes).await?;
+            let index = forward::plug(&self.0, owner.node, vm.id, device, way).await?;
             self.caught_up(index).await;
         } else {
-            tell(&self.0, vm.id, device, comes).await?;
+            tell(&self.0, vm.id, device, way == Way::Comes).await?;
         }
         Ok(())
     }
@@ -44,12 +44,12 @@ pub(super) fn is_plugged_live(state: &ClusterState, vm: &Vm) -> bool {
 }
 
 /// Gives a VM of this node another device, or takes one from it. Returns the place in the log from which on it is so.
-pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError> {
+pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, way: Way) -> Result<u64, ApiError> {
     let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.itself.upgrade().ok_or_else(starting)?);
     let changed = async move {
         let vms = here.vms().ok_or_else(starting)?;
         let _plugging = vms.plugging(vm).await.ok_or_else(restarting)?;
-        if comes { plug(&here, vm, device).await } else { unplug(&here, vm, device).await }
+        if way == Way::Comes { plug(&here, vm, device).await } else { unplug(&here, vm, device, way).await }
     };
     // Whoever waits may be gone, and the log must learn what the guest has.
     let changed = volumes.finish(Box::pin(changed)).await;
@@ -106,13 +106,13 @@ async fn both_can_have(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiEr
     Ok(())
 }
 
-async fn unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+async fn unplug(daemon: &Daemon, id: VmId, device: Device, way: Way) -> Result<u64, ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(gone)?;
     // The guest loses nothing that the log would then refuse to take.
     try_out(daemon, &state, [&command(daemon, vm, device.clone(), false)])?;
     loop {
-        let failed = match let_go(daemon, id, device.clone()).await {
+        let failed = match let_go(daemon, id, device.clone(), way).await {
             Ok(index) => return Ok(index),
             Err(failed) => failed,
         };
@@ -120,7 +120,7 @@ async fn unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiErr
         // afterwards. So the owner asks once more.
         match after_move(daemon, id).await {
             (_, Some(owner)) if owner != daemon.identity.node() => {
-                return unplug_there(daemon, owner, id, device).await;
+                return unplug_there(daemon, owner, id, device, way).await;
             }
             (true, Some(_)) => {}
             (_, _) => return Err(failed),
@@ -129,14 +129,18 @@ async fn unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiErr
 }
 
 /// Has the guest let go of a device, and tells the log.
-async fn let_go(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+async fn let_go(daemon: &Daemon, id: VmId, device: Device, way: Way) -> Result<u64, ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(gone)?;
     let vms = daemon.vms().ok_or_else(starting)?;
-    vms.unplug(id, vm.spec.clone(), device.clone()).await.map_err(|why| {
+    vms.unplug(id, vm.spec.clone(), device.clone(), way == Way::IsTaken).await.map_err(|why| {
         let name = &vm.spec.name;
-        ApiError::conflict(format!("VM {name} still has it: {why}"))
-            .todo(format!("try again when the guest is ready, or stop VM {name} first"))
+        ApiError::conflict(format!("VM {name} still has it: {why}")).todo(match (&device, way) {
+            (Device::Disc(..), Way::Goes) => {
+                format!("unmount it in the guest, or take it anyway: `pollux vm eject {name} --force`")
+            }
+            _ => format!("try again when the guest is ready, or stop VM {name} first"),
+        })
     })?;
     take_back(daemon, id, device).await
 }
@@ -193,8 +197,14 @@ async fn after_move(daemon: &Daemon, id: VmId) -> (bool, Option<NodeId>) {
 }
 
 /// The same as [`unplug`], by the node that runs the VM now. Boxed, because that node may have to do the same.
-fn unplug_there(daemon: &Daemon, owner: NodeId, vm: VmId, device: Device) -> BoxFuture<'_, Result<u64, ApiError>> {
-    Box::pin(async move { forward::plug(daemon, owner, vm, device, false).await })
+fn unplug_there(
+    daemon: &Daemon,
+    owner: NodeId,
+    vm: VmId,
+    device: Device,
+    way: Way,
+) -> BoxFuture<'_, Result<u64, ApiError>> {
+    Box::pin(async move { forward::plug(daemon, owner, vm, device, way).await })
 }
 
 /// Tells the log what a VM of this node has from here on, or has no more.

@@ -126,12 +126,24 @@ questions! {
     Grow(vm: VmId, volume: VolumeId) -> Result<(), String>, SNAPSHOT_MS_MAX, Again;
     /// Give this VM, which you run, another device; or, if `false`, take it away. Answered with the place in the log from which on it is so.
     Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    /// Take this disc from the VM, also if its guest has locked the tray. Answered in the same way.
+    Eject(vm: VmId, disc: Device) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Have you a remnant of this VM's guest? If so: does the node that runs it answer you?
     Remnant(vm: VmId) -> Option<bool>, ANSWER_MS_MAX, Again;
     /// Break on purpose, if the log lets you. Answered right before that.
     Inject(order: FaultOrder) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
     /// Could this fault take hold on you? Nothing is done.
     CanBreak(order: FaultOrder) -> Result<(), ApiError>, ANSWER_MS_MAX, Again;
+}
+
+/// The change of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    Comes,
+    /// The guest lets go of it.
+    Goes,
+    /// The guest is not asked: only for a disc.
+    IsTaken,
 }
 
 /// Activity of a node with a VM. The API's own JSON travels inside, so that both change together.

@@ -15,11 +15,11 @@ use pollux_wire::{
     fault,
     join::{JoinReply, JoinRequest},
     limits::Limit,
-    method::{CONSENSUS, CONSOLE, FORWARD, REPLICA, VM_CONTROL, VM_PAGES, VM_PROBE},
+    method::{CONSENSUS, CONSOLE, FORWARD, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
     record,
 };
 
-use super::{admission, clocks, console};
+use super::{admission, clocks, console, screen};
 use crate::{answers, daemon::Daemon};
 
 /// The service of a daemon. The endpoint is bound before the rest of the daemon exists; until then, peers are told to
@@ -53,7 +53,7 @@ impl Service for Reception {
     fn allowed_session(&self, kind: u16) -> Roles {
         match kind {
             // A witness runs no VMs.
-            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | REPLICA => Roles::Members,
+            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA => Roles::Members,
             _ => Roles::None,
         }
     }
@@ -76,6 +76,7 @@ impl Service for Reception {
         match kind {
             REPLICA => volumes.session(peer, &header, send, recv).await,
             CONSOLE => console::answer(daemon.clone(), &header, recv, send).await,
+            SCREEN => screen::answer(daemon.clone(), &header, recv, send).await,
             VM_CONTROL => match record::decode::<Greeting>(&header, Limit::Control) {
                 Ok(greeting) => vms.control(peer, greeting, send, recv).await,
                 Err(error) => {

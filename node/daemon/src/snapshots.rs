@@ -13,7 +13,7 @@ use pollux_state::{
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
     level::SNAPSHOTS_SINCE,
     ports::Ports,
-    vm::{Desired, Disk, Nic, Phase, Vm, VmSpec},
+    vm::{Desired, Disk, DiskRole, Nic, Phase, Vm, VmSpec},
     volume::{Snapshot, Volume},
 };
 
@@ -245,8 +245,9 @@ fn target<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<(Option<&'a V
     match (&of.vm, &of.volume) {
         (Some(vm), None) => {
             let vm = vm_named(state, vm)?;
-            let volumes: Vec<&Volume> =
-                vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).collect();
+            // Discs do not change, and are no part of the system.
+            let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Disc(_)));
+            let volumes: Vec<&Volume> = own.filter_map(|disk| state.volumes.get(&disk.volume)).collect();
             if volumes.is_empty() {
                 return Err(ApiError::conflict(format!("VM {} has no volumes", vm.spec.name))
                     .todo("a snapshot is of disks; the guest's memory is not in it"));

@@ -53,6 +53,7 @@ fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
         nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(card).collect()),
         hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
         watchdog: new(&now.watchdog, &next.watchdog).map(care::shown_watchdog),
+        screen: new(&now.screen, &next.screen),
         // The rest does not wait.
         ..pollux_api::SetVm::default()
     }
@@ -182,6 +183,8 @@ impl Sight<'_> {
             vcpus: spec.vcpus,
             nics: spec.nics.iter().map(nic).collect(),
             disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
+            screen: spec.screen,
+            discs: self.discs(spec),
             firmware: spec.firmware().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
             kernel: spec.kernel.clone(),
             initrd: spec.initrd.clone(),
@@ -248,6 +251,16 @@ impl Sight<'_> {
             boot: at == 0 && spec.kernel.is_empty(),
             serial: disk.volume.to_string(),
         }
+    }
+
+    fn discs(&self, spec: &vm::VmSpec) -> Vec<pollux_api::DiscView> {
+        let view = |(volume, drive): (_, u8)| {
+            let volume = self.state.volumes.get(&volume)?;
+            Some(pollux_api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
+        };
+        let mut discs: Vec<_> = spec.discs().filter_map(view).collect();
+        discs.sort_by_key(|disc| disc.drive);
+        discs
     }
 
     /// The operation's phase, according to the log.

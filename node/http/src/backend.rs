@@ -58,6 +58,9 @@ pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Chaos {
     /// Attaches to the VM's serial console, which then speaks as [`super::console`] says, for as long as both sides like.
     async fn console(&self, name: &str, start: Start) -> Result<Box<dyn Duplex>, ApiError>;
 
+    /// Attaches to the VM's screen, which then speaks RFB for as long as the client likes, whether or not the VM runs.
+    async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError>;
+
     /// The metrics of this node, in the text form of Prometheus.
     async fn metrics(&self) -> Result<String, ApiError>;
 }

@@ -18,7 +18,7 @@ use hyper::{HeaderMap, Method, Request, StatusCode, client::conn::http1, header,
 use hyper_util::rt::TokioIo;
 use pollux_api::{
     AGE_HEADER, ANSWER_BYTES_MAX, ApiError, DeleteVolume, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
-    VmLog, WAIT_MS_MAX,
+    SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
     console::{Heard, PROTOCOL, Start},
     request::segment,
 };
@@ -230,10 +230,23 @@ impl Client {
             Start::At(place) => format!("at={place}"),
         };
         let path = format!("/v1/vms/{}/console?{from}", segment(name));
-        let request = Request::get(&path)
+        self.attach(&path, PROTOCOL).await.map(Attachment::new)
+    }
+
+    /// Attaches to a VM's screen, which speaks RFB.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn screen(&self, name: &str) -> Result<Box<dyn console::Duplex>, ApiError> {
+        let upgraded = self.attach(&format!("/v1/vms/{}/screen", segment(name)), SCREEN_PROTOCOL).await?;
+        Ok(Box::new(TokioIo::new(upgraded)))
+    }
+
+    async fn attach(&self, path: &str, protocol: &str) -> Result<Upgraded, ApiError> {
+        let request = Request::get(path)
             .header(header::HOST, HOST)
             .header(header::CONNECTION, "upgrade")
-            .header(header::UPGRADE, PROTOCOL)
+            .header(header::UPGRADE, protocol)
             .body(Full::new(Bytes::new()))
             .map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?;
@@ -242,7 +255,7 @@ impl Client {
             .await
             .map_err(|_| self.no_answer(false, "no answer in time"))?
             .map_err(|error| self.no_answer(false, &error))?;
-        upgraded.map(Attachment::new).map_err(|reply| self.refusal(&path, &reply))
+        upgraded.map_err(|reply| self.refusal(path, &reply))
     }
 
     /// The node's metrics, in the text form of Prometheus.

@@ -26,7 +26,7 @@ pub(crate) struct Route {
 pub(crate) enum Answers {
     Json(Describe),
     Text,
-    /// Bytes both ways, as [`pollux_api::console`] says.
+    /// Bytes both ways, as [`pollux_api::console`] says, or those of a screen.
     Console,
 }
 
@@ -128,7 +128,9 @@ mod tests {
     fn a_client_can_be_generated_of_it() {
         let mut spec: openapiv3::OpenAPI = serde_json::from_value(document().clone()).unwrap();
         // No generator makes a client for bytes that go both ways.
-        assert!(spec.paths.paths.shift_remove("/v1/vms/{name}/console").is_some());
+        for path in ["/v1/vms/{name}/console", "/v1/vms/{name}/screen"] {
+            assert!(spec.paths.paths.shift_remove(path).is_some());
+        }
         let mut generator = progenitor_impl::Generator::default();
         let client = generator.generate_tokens(&spec).unwrap().to_string();
         for function in ["get_vms_name", "post_vms_name_migrate", "post_volumes"] {

@@ -11,7 +11,8 @@ use axum::{
 };
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, EventsView, LOG_NEXT_HEADER, VmLog,
+    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, EventsView, LOG_NEXT_HEADER, SCREEN_PROTOCOL,
+    VmLog,
     console::PROTOCOL,
     request::{ConsoleQuery, ReadQuery, SeenGeneration},
 };
@@ -22,6 +23,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Backend, METRICS_TYPE,
     answering::{Answer, Asked, Body, Context, Refused, Role, encode, json, read, write},
+    console::Duplex,
     openapi::{self, Answers, Route, of},
     verbs::{types::*, verbs},
 };
@@ -111,6 +113,15 @@ const OTHERS: &[Route] = &[
         takes: &[],
         answers: Answers::Console,
         serve: || get(console),
+    },
+    Route {
+        method: "GET",
+        path: "/v1/vms/{name}/screen",
+        what: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`",
+        query: None,
+        takes: &[],
+        answers: Answers::Console,
+        serve: || get(screen),
     },
     Route {
         method: "GET",
@@ -232,18 +243,34 @@ async fn console(
     State(context): State<Context>,
     Path(name): Path<String>,
     query: Result<Query<ConsoleQuery>, QueryRejection>,
-    mut request: Request,
+    request: Request,
 ) -> Answer {
     let Query(query) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    let protocol = HeaderValue::from_static(PROTOCOL);
-    if request.headers().get(header::UPGRADE) != Some(&protocol) {
-        return Err(ApiError::invalid(format!("a request for a console needs the header `Upgrade: {PROTOCOL}`")).into());
+    let backend = Arc::clone(&context.backend);
+    attach(context, request, ("console", PROTOCOL), backend.console(&name, query.start())).await
+}
+
+async fn screen(State(context): State<Context>, Path(name): Path<String>, request: Request) -> Answer {
+    let backend = Arc::clone(&context.backend);
+    attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
+}
+
+/// Turns the connection of a request into one to `what`, which speaks `protocol`.
+async fn attach(
+    context: Context,
+    mut request: Request,
+    (what, protocol): (&str, &'static str),
+    opening: impl Future<Output = Result<Box<dyn Duplex>, ApiError>>,
+) -> Answer {
+    if request.headers().get(header::UPGRADE).is_none_or(|asked| asked != protocol) {
+        return Err(ApiError::invalid(format!("a request for a {what} needs the header `Upgrade: {protocol}`")).into());
     }
+    let protocol = HeaderValue::from_static(protocol);
     let place = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
         ApiError::unavailable(format!("{CONSOLES_MAX} consoles are already attached through this daemon"))
             .todo("detach one of them, or use another node")
     })?;
-    let mut console = read(context.backend.console(&name, query.start())).await?;
+    let mut console = read(opening).await?;
     let upgraded = hyper::upgrade::on(&mut request);
     context.tasks.spawn(context.stop.run_until_cancelled_owned(async move {
         // A client that went away before it had its answer wants no console.

@@ -49,6 +49,8 @@ macro_rules! verbs {
                 Begins POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
                 Does POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a network card to a VM, also while it runs";
                 Does DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a network card from a VM, also while it runs";
+                Does POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Put a disc into a drive of a VM, also while it runs";
+                Does POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Take a disc out of a VM, also while it runs";
                 Does POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
                 Does POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptReplica -> VolumeView, "Override: continue with an older replica";
                 Does POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
@@ -83,6 +85,7 @@ macro_rules! verbs {
                 Begins POST "/v1/volumes/{name}/import" import_volume(name): ImportVolume -> TransferView, "Import an image as a new volume";
                 Begins POST "/v1/volumes/{name}/export" export_volume(name): ExportVolume -> TransferView, "Export a volume to an image";
                 Begins POST "/v1/transfers" import_vm(): ImportVm -> TransferView, "Create a VM from an image";
+                Begins POST "/v1/installations" install_vm(): InstallVm -> TransferView, "Create a VM with an empty disk and an installer";
                 Follows GET "/v1/transfers/{id}" transfer/transfer_after(id) -> TransferView, "One import or export";
                 Begins POST "/v1/volumes/{name}/verify" verify_volume(name): VerifyVolume -> VerificationView, "Compare the replicas of a volume";
                 Follows GET "/v1/verifications/{node}/{id}" verification/verification_after(node, id) -> VerificationView, "One comparison";
@@ -115,11 +118,11 @@ pub(crate) use verbs;
 pub(crate) mod types {
     pub(crate) use pollux_api::{
         AbortFaults, AcceptReplica, AddPool, AddReplica, AllowFaults, AttachVolume, Balance, BalanceView, ChaosView,
-        CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, ExportVolume,
-        FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView, ImportVm, ImportVolume, InjectFault, LabelNode,
-        LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PoolView, Preflight, PreflightView,
-        ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetVm, SnapshotRef,
-        SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, VerificationView, VerifyVolume,
-        VmView, VolumeView, WhyView,
+        CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectDisc,
+        ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView, ImportVm, ImportVolume,
+        InjectFault, InsertDisc, InstallVm, LabelNode, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
+        OperationView, PlaceVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView,
+        RenameVolume, RestartVm, SetHealing, SetVm, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest,
+        TokenView, TransferView, VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
     };
 }

@@ -115,6 +115,39 @@ pub(crate) fn disk(file: Part, head: &[u8]) -> Result<(Format, Part), Unusable> 
     }
 }
 
+/// Checks that a file is the image of a whole disc.
+pub(crate) fn disc(file: Part) -> Result<Recognised, Unusable> {
+    /// The first volume descriptor: its place, and in one of ISO 9660 the places of the number of blocks and of their size (ECMA-119, 8.4).
+    const DESCRIPTOR: usize = 32_768;
+    const BLOCKS: usize = DESCRIPTOR + 84;
+    const BLOCK_BYTES: usize = DESCRIPTOR + 128;
+    let head = file.head(HEAD_BYTES)?;
+    match head.get(DESCRIPTOR..).and_then(<[u8]>::first_chunk) {
+        Some(b"\x01CD001") => {
+            let block = be32(&head, BLOCK_BYTES).map(|both| both & 0xffff);
+            let disc = be32(&head, BLOCKS).zip(block).map(|(blocks, block)| u64::from(blocks) * u64::from(block));
+            if disc.is_none_or(|disc| disc > file.bytes) {
+                let what = "only the beginning of an ISO image";
+                return Err(Refused::Another { what, todo: "copy or download it again" }.into());
+            }
+        }
+        Some([_, b'C', b'D', b'0', b'0', b'1'] | b"\0BEA01") => {}
+        Some(_) | None => {
+            return Err(match recognise(file) {
+                Ok(_) => {
+                    Refused::Another { what: "a disk, and no ISO image", todo: "a VM boots it with `--image FILE`" }
+                        .into()
+                }
+                Err(Unusable::Refused(Refused::Unmarked)) => {
+                    Refused::Another { what: "no ISO image", todo: "give the file of a CD or a DVD" }.into()
+                }
+                Err(other) => other,
+            });
+        }
+    }
+    Ok(Recognised { format: Format::Raw, image: file, digest: None })
+}
+
 /// Bytes of a VHD's footer.
 const FOOTER_BYTES: u64 = 512;
 /// Kind of a VHD that has all of its disk, as its footer says it.

@@ -140,13 +140,23 @@ impl Source {
     /// # Errors
     /// See [`SourceError`].
     pub fn open(path: &Path, format: Option<Format>) -> Result<Self, SourceError> {
+        Self::open_as(path, |file| match format {
+            Some(format) => Ok(Recognised { format, image: file, digest: None }),
+            None => kind::recognise(file),
+        })
+    }
+
+    /// The same for the image of a CD or a DVD.
+    ///
+    /// # Errors
+    /// See [`SourceError`].
+    pub fn open_disc(path: &Path) -> Result<Self, SourceError> {
+        Self::open_as(path, kind::disc)
+    }
+
+    fn open_as(path: &Path, recognise: impl FnOnce(Part) -> Result<Recognised, Unusable>) -> Result<Self, SourceError> {
         let opened = Opened::open(path)?;
-        let file = opened.whole();
-        let recognised = match format {
-            Some(format) => Recognised { format, image: file, digest: None },
-            None => kind::recognise(file).map_err(|error| opened.unusable(error))?,
-        };
-        let Recognised { format, image, digest } = recognised;
+        let Recognised { format, image, digest } = recognise(opened.whole()).map_err(|error| opened.unusable(error))?;
         let head = image.head(HEAD_BYTES).map_err(|error| opened.unusable(error.into()))?;
         let header = header::read(format, &head, image.bytes).map_err(|refused| opened.unusable(refused.into()))?;
         Ok(Self { image, opened, header, digest })

@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io,
+    ops::Range,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     time::{Duration, Instant},
 };
@@ -171,14 +172,31 @@ impl DirtyTracker {
             regions: vec![PageRegion::default(); REGIONS_MAX],
             pages: memory.pages(),
         };
-        for mapping in &tracker.mappings {
-            let (start, length) = (mapping.start, mapping.end - mapping.start);
-            sys::uffd_register(tracker.uffd.as_fd(), start, length)
-                .map_err(|errno| tracker.kernel("register", mapping, errno))?;
-            sys::uffd_protect(tracker.uffd.as_fd(), start, length)
-                .map_err(|errno| tracker.kernel("protect", mapping, errno))?;
-        }
+        tracker.mappings.iter().try_for_each(|mapping| tracker.protect(mapping))?;
         Ok(tracker)
+    }
+
+    /// Tracks the process's own memory at `address` too, and reports its writes there as writes to `pages`, which it
+    /// does not map. The caller copies them.
+    ///
+    /// # Errors
+    /// The process has exited or the kernel refuses.
+    ///
+    /// # Panics
+    /// The memory has not all of these pages.
+    pub fn also_track(&mut self, address: u64, pages: Range<u64>) -> Result<(), TrackError> {
+        assert!(pages.start < pages.end && pages.end <= self.pages, "pages {pages:?} of {}", self.pages);
+        let end = address.saturating_add((pages.end - pages.start) * PAGE);
+        let mapping = FileMapping { start: address, end, file_offset: pages.start * PAGE };
+        self.protect(&mapping)?;
+        self.mappings.push(mapping);
+        Ok(())
+    }
+
+    fn protect(&self, mapping: &FileMapping) -> Result<(), TrackError> {
+        let (uffd, start, length) = (self.uffd.as_fd(), mapping.start, mapping.end - mapping.start);
+        sys::uffd_register(uffd, start, length).map_err(|errno| self.kernel("register", mapping, errno))?;
+        sys::uffd_protect(uffd, start, length).map_err(|errno| self.kernel("protect", mapping, errno))
     }
 
     /// Adds to `dirty` every page written since the last scan, and protects those pages again.

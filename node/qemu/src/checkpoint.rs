@@ -4,7 +4,8 @@
 //! migration of memory. `xen-save-devices-state` writes the devices alone, in the same form and for any guest, but
 //! omits QEMU's own blocks of memory: firmware, ACPI tables, flash. In a whole state these blocks stand before the
 //! devices, and they hardly ever change. So the first checkpoint is a whole state. A later one joins the beginning of
-//! that state and the current devices, as long as the blocks in QEMU's memory are unchanged.
+//! that state and the current devices, as long as the blocks in QEMU's memory are unchanged. [Video memory](crate::video) is
+//! left out of both.
 //!
 //! If QEMU does not report the addresses of the blocks (before 8.0), or its memory cannot be read, each checkpoint is a
 //! whole state.
@@ -24,7 +25,7 @@ use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
-use crate::{Machine, QmpError, SaveError, launch::MEMORY_ID, qmp::Pending, state::STATE_DEADLINE, virtio};
+use crate::{Machine, QmpError, SaveError, launch::MEMORY_ID, places, qmp::Pending, state::STATE_DEADLINE, virtio};
 
 /// QEMU's command for the devices alone.
 const SAVE_DEVICES: &str = "xen-save-devices-state";
@@ -223,12 +224,12 @@ impl Machine {
     /// checkpoint needs only those.
     async fn learn(&self, whole: &Bytes, file: &mut Option<SharedFile>) -> Result<Rest, String> {
         let _one_at_a_time = self.state_lock.lock().await;
-        let command = json!({ "command-line": "info ramblock" });
-        let told = self.qmp().execute("human-monitor-command", command, STATE_DEADLINE).await;
-        let places = places(told.map_err(|error| error.to_string())?.as_str().unwrap_or_default())?;
-        let memory = File::open(format!("/proc/{}/mem", self.child().pid()));
-        let memory = memory.map_err(|error| format!("QEMU's memory cannot be read: {error}"))?;
-        let blocks = places.into_iter().map(|(address, bytes)| Block::read(&memory, address, bytes));
+        let (memory, mut places) = places::of(self.qmp(), self.child().pid()).await?;
+        places.retain(|place| place.name != MEMORY_ID && self.video().is_none_or(|it| it.address() != place.address));
+        if places.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
+            return Err(format!("QEMU has more than {BLOCKS_BYTES_MAX} bytes of memory of its own"));
+        }
+        let blocks = places.into_iter().map(|place| Block::read(&memory, place.address, place.bytes));
         let blocks =
             blocks.collect::<Result<_, _>>().map_err(|error| format!("QEMU's memory cannot be read: {error}"))?;
         let devices = self.save_devices_anew(file).await.map_err(|error| error.to_string())?;
@@ -295,60 +296,9 @@ fn beginning(whole: &[u8], devices: &[u8]) -> Option<usize> {
     (whole.starts_with(header) && beginning >= HEADER_BYTES && different <= DIFFERENT_BYTES_MAX).then_some(beginning)
 }
 
-/// Addresses and sizes of QEMU's own blocks of memory, from what `info ramblock` prints:
-///
-/// ```text
-///   Block Name    PSize              Offset               Used              Total                HVA  RO
-///          ram    4 KiB  0x0000000000000000 0x0000000004000000 0x0000000004000000 0x00007f59c3fff000  rw
-///      pc.bios    4 KiB  0x0000000004000000 0x0000000000040000 0x0000000000040000 0x00007f5a0c200000  ro
-/// ```
-fn places(table: &str) -> Result<Vec<(u64, usize)>, String> {
-    let mut lines = table.lines();
-    let title = lines.next().unwrap_or_default();
-    if title.split_whitespace().rev().nth(1) != Some("HVA") {
-        return Err("this QEMU does not report the addresses of its memory".to_owned());
-    }
-    let (mut places, mut sum) = (Vec::new(), 0);
-    for line in lines.filter(|line| !line.trim().is_empty()) {
-        let unknown = || format!("cannot read QEMU's description of a block of its memory: `{}`", line.trim());
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [name @ .., _, _, _, used, _, address, _] = words.as_slice() else { return Err(unknown()) };
-        if *name == [MEMORY_ID] {
-            continue;
-        }
-        let number = |word: &str| word.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        let (address, bytes) = number(address).zip(number(used)).ok_or_else(unknown)?;
-        sum += bytes;
-        if name.is_empty() || sum > BLOCKS_BYTES_MAX {
-            return Err(unknown());
-        }
-        places.push((address, usize::try_from(bytes).map_err(|_| unknown())?));
-    }
-    Ok(places)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const TABLE: &str = "              Block Name    PSize              Offset               Used              Total                HVA  RO\r
-                     ram    4 KiB  0x0000000000000000 0x0000000004000000 0x0000000004000000 0x00007f59c3fff000  rw\r
-    /rom@etc/acpi/tables    4 KiB  0x0000000004080000 0x0000000000020000 0x0000000000200000 0x00007f59c3a00000  ro\r
-                 pc.bios    4 KiB  0x0000000004000000 0x0000000000040000 0x0000000000040000 0x00007f5a0c200000  ro\r
-\r\n";
-
-    #[test]
-    fn blocks_are_all_but_the_guests_memory() {
-        assert_eq!(places(TABLE).unwrap(), [(0x7f59_c3a0_0000, 0x2_0000), (0x7f5a_0c20_0000, 0x4_0000)]);
-    }
-
-    #[test]
-    fn a_table_that_is_not_understood_has_no_blocks() {
-        assert!(places("").is_err());
-        assert!(places(&TABLE.replace("HVA", "???")).is_err(), "QEMU 7.2 has no such column");
-        assert!(places(&TABLE.replace("0x00007f5a0c200000", "nowhere")).is_err());
-        assert!(places(&TABLE.replace("0x0000000000040000", "0x0000004000000000")).is_err(), "too much");
-    }
 
     #[test]
     fn the_beginning_of_a_state_is_found_by_its_end() {

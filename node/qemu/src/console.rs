@@ -4,7 +4,7 @@
 //! bytes and continues from its last position. A reader that is too slow misses bytes, and notices it by their
 //! position; the guest never waits. Output of a guest in lockstep is held back until its secondary has it.
 
-mod held;
+pub(crate) mod held;
 pub(crate) mod ring;
 
 use std::{

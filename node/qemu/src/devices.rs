@@ -8,11 +8,19 @@ use std::{fmt::Write as _, os::fd::OwnedFd};
 
 use serde_json::{Map, Value, json};
 
+use crate::video::VIDEO_BYTES;
+
 /// Maximum number of network cards per machine.
 pub const NICS_MAX: usize = 8;
 /// Maximum number of disks per machine.
 pub const DISKS_MAX: usize = 8;
 
+/// Number of drives for discs in a machine with a screen.
+pub const DISC_DRIVES: u8 = 2;
+
+/// PCI slots of the video card and of the controller for the pointer.
+const VIDEO_SLOT: usize = 0x1;
+const USB_SLOT: usize = 0x2;
 /// PCI slot of the channels to programs in the guest.
 const CHANNELS_SLOT: usize = 0x6;
 /// PCI slot of the first network card on the root bus; the others follow. The slots below it belong to the chipset and
@@ -53,6 +61,15 @@ pub struct DiskFd {
     pub at: usize,
     /// Its serial number in the guest: 1 to 20 letters, digits and `-`. Must be equal on both sides of a move.
     pub serial: String,
+    /// QEMU's end of the connection.
+    pub socket: OwnedFd,
+}
+
+/// A disc: its drive, and a socket as for a [disk](DiskFd), which is only read.
+#[derive(Debug)]
+pub struct DiscFd {
+    /// Its drive, below [`DISC_DRIVES`].
+    pub drive: u8,
     /// QEMU's end of the connection.
     pub socket: OwnedFd,
 }
@@ -120,6 +137,35 @@ pub(crate) fn channels(virtio: VirtioOptions) -> Device {
     let properties =
         [("id", json!("channels")), ("max_ports", json!(2)), ("addr", json!(format!("{CHANNELS_SLOT:#x}")))];
     Device::virtio("virtio-serial-pci", virtio, properties)
+}
+
+/// The video card, and a pointer that reports its position instead of movements. Every installer has drivers for them.
+pub(crate) fn screen() -> [Device; 3] {
+    let at = |slot: usize| ("addr", json!(format!("{slot:#x}")));
+    [
+        Device::new("VGA", [at(VIDEO_SLOT), ("vgamem_mb", json!(VIDEO_BYTES >> 20))]),
+        Device::new("qemu-xhci", [("id", json!("usb")), at(USB_SLOT)]),
+        Device::new("usb-tablet", [("bus", json!("usb.0"))]),
+    ]
+}
+
+/// A drive on the chipset's SATA controller. The firmware tries it after the first disk.
+pub(crate) fn disc_drive(drive: u8, has_disc: bool) -> Device {
+    let properties = [
+        ("id", json!(disc_id(drive))),
+        ("bus", json!(format!("ide.{drive}"))),
+        ("bootindex", json!(drive + 1)),
+        ("rerror", json!("stop")),
+    ];
+    Device::new("ide-cd", properties.into_iter().chain(has_disc.then(|| ("drive", json!(disc_node(drive))))))
+}
+
+pub(crate) fn disc_id(drive: u8) -> String {
+    format!("cd{drive}")
+}
+
+pub(crate) fn disc_node(drive: u8) -> String {
+    format!("disc{drive}")
 }
 
 /// The ports of a machine that has them.

@@ -7,8 +7,9 @@ use std::{ffi::OsString, os::fd::OwnedFd, os::fd::RawFd, path::PathBuf};
 
 use crate::{
     boot::{Boot, OpenBoot},
-    devices::{self, DISKS_MAX, DiskFd, NICS_MAX, NicFd, VirtioOptions},
+    devices::{self, DISC_DRIVES, DISKS_MAX, DiscFd, DiskFd, NICS_MAX, NicFd, VirtioOptions},
     guest_agent::CHANNEL,
+    video::VIDEO_BYTES,
 };
 
 /// PCI slot of the watchdog that every machine type can have.
@@ -19,6 +20,9 @@ const SERIAL_MAX: usize = 20;
 
 /// PCI slot of the disk that a [`Boot::Sector`] is on.
 const SECTOR_SLOT: usize = 0x7;
+
+/// Time for which the firmware of a machine with a screen waits for Esc, which opens its boot menu, in milliseconds.
+const BOOT_MENU_MS: u32 = 2_000;
 
 /// QEMU's name for the guest's memory.
 pub(crate) const MEMORY_ID: &str = "ram";
@@ -98,7 +102,8 @@ pub struct Launch {
     pub vcpus: u32,
     /// Size of the guest's memory, whole MiB.
     pub memory_bytes: u64,
-    /// The guest's memory: a shared memory file of that size, which QEMU's user may reopen.
+    /// The guest's memory: a shared memory file of that size, which QEMU's user may reopen. With a screen it is
+    /// longer by [`VIDEO_BYTES`], which QEMU does not use.
     pub memory: OwnedFd,
     /// The source from which it boots. An incoming machine needs it too: the firmware must find it after a reset.
     pub boot: Boot,
@@ -116,6 +121,10 @@ pub struct Launch {
     pub nics: Vec<NicFd>,
     /// Disks, in order. [`Boot::Disk`] boots from the first.
     pub disks: Vec<DiskFd>,
+    /// The machine has a screen, a pointer, and drives for discs. Must be equal on both sides of a move.
+    pub screen: bool,
+    /// The discs in those drives.
+    pub discs: Vec<DiscFd>,
     /// QEMU's end of the channel to a guest agent; `None`: the machine has no such device. Must be equal on both sides
     /// of a move.
     pub agent: Option<OwnedFd>,
@@ -167,8 +176,9 @@ impl Launch {
             return Err(format!("{} bytes of memory are not whole MiB", self.memory_bytes));
         }
         let file_bytes = rustix::fs::fstat(&self.memory).map(|file| file.st_size);
-        if file_bytes != Ok(self.memory_bytes.cast_signed()) {
-            return Err(format!("its memory file does not have {} bytes: {file_bytes:?}", self.memory_bytes));
+        let bytes = self.memory_bytes + if self.screen { VIDEO_BYTES } else { 0 };
+        if file_bytes != Ok(bytes.cast_signed()) {
+            return Err(format!("its memory file does not have {bytes} bytes: {file_bytes:?}"));
         }
         if self.nics.len() > NICS_MAX {
             return Err(format!("{} network cards are more than {NICS_MAX}", self.nics.len()));
@@ -188,6 +198,10 @@ impl Launch {
         let places = [
             (NICS_MAX, self.nics.iter().map(|nic| nic.at).collect::<Vec<_>>()),
             (DISKS_MAX, self.disks.iter().map(|disk| disk.at).collect()),
+            (
+                if self.screen { DISC_DRIVES.into() } else { 0 },
+                self.discs.iter().map(|disc| disc.drive.into()).collect(),
+            ),
         ];
         for (max, places) in places {
             if places.iter().enumerate().any(|(number, at)| *at >= max || places[..number].contains(at)) {
@@ -216,7 +230,8 @@ impl Launch {
         // keep the guest's memory out of it.
         let flash = if self.firmware.is_some() { ",pflash0=uefi-code,pflash1=uefi-variables" } else { "" };
         // `graphics=off` makes the BIOS use the serial console. A Linux kernel given directly needs no such option.
-        let speaks = if matches!(boot, OpenBoot::Disk) && self.firmware.is_none() { ",graphics=off" } else { "" };
+        let is_serial = matches!(boot, OpenBoot::Disk) && self.firmware.is_none() && !self.screen;
+        let speaks = if is_serial { ",graphics=off" } else { "" };
         let machine = &self.machine;
         line.with(
             "-machine",
@@ -251,6 +266,9 @@ impl Launch {
             line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
             line.with("-device", devices::channels(self.virtio).words());
             line.with("-device", format!("virtserialport,bus=channels.0,nr=1,chardev=agent,name={CHANNEL}"));
+        }
+        if self.screen {
+            self.add_screen(&mut line, matches!(boot, OpenBoot::Disk));
         }
         if self.ports {
             for port in devices::ports() {
@@ -302,6 +320,29 @@ impl Launch {
             line.with("-incoming", "defer");
         }
         line.0
+    }
+
+    fn add_screen(&self, line: &mut Line, boots_by_firmware: bool) {
+        use std::os::fd::AsRawFd;
+        // Keys that wait in QEMU are in no device state, so it must not space them out.
+        line.with("-vnc", "none,share=ignore,key-delay-ms=0");
+        if boots_by_firmware {
+            line.with("-boot", format!("menu=on,splash-time={BOOT_MENU_MS}"));
+        }
+        for device in devices::screen() {
+            line.with("-device", device.words());
+        }
+        for DiscFd { drive, socket } in &self.discs {
+            let (node, socket) = (devices::disc_node(*drive), socket.as_raw_fd());
+            line.with(
+                "-blockdev",
+                format!("driver=nbd,node-name={node},server.type=fd,server.str={socket},read-only=on"),
+            );
+        }
+        for drive in 0..DISC_DRIVES {
+            let has_disc = self.discs.iter().any(|disc| disc.drive == drive);
+            line.with("-device", devices::disc_drive(drive, has_disc).words());
+        }
     }
 }
 
@@ -355,6 +396,8 @@ mod tests {
             ports: false,
             uuid: None,
             watchdog: false,
+            screen: false,
+            discs: Vec::new(),
             virtio: VirtioOptions::default(),
             nics: vec![NicFd { at: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
             disks: vec![DiskFd { at: 0, serial: "volume-7".to_owned(), socket: null() }],

@@ -11,12 +11,14 @@
 //!
 //! It must never depend on who may run a VM, nor on where its disks, cards and memory come from: it gets descriptors.
 
+mod blocks;
 mod boot;
 mod capabilities;
 mod checkpoint;
 mod child;
 mod console;
 mod devices;
+mod discs;
 mod execute;
 mod facts;
 #[cfg(feature = "fuzzing")]
@@ -27,22 +29,26 @@ mod inject;
 mod launch;
 mod machine;
 mod outline;
+mod places;
 mod plug;
 mod processor;
 mod processors;
 mod qmp;
+mod screen;
 mod spawner;
 mod state;
 mod sys;
 mod throttle;
 mod uefi;
+mod video;
 mod virtio;
 
+pub use blocks::with_video;
 pub use boot::Boot;
 pub use capabilities::{AskError, Lack, known_virtio_options, what_is_missing};
 pub use child::{Child, Exit, ExitStatus, STDERR_TAIL_BYTES, Tracking};
 pub use console::{CONSOLE_RING_BYTES, Console};
-pub use devices::{DISKS_MAX, DiskFd, NICS_MAX, NicFd, VirtioOptions};
+pub use devices::{DISC_DRIVES, DISKS_MAX, DiscFd, DiskFd, NICS_MAX, NicFd, VirtioOptions};
 pub use facts::{FactError, QemuVersion, kvm_usable, qemu_version, tsc, x86_64_level};
 pub use guest_agent::{GuestAgent, GuestAgentError};
 pub use inject::TrackingRefused;
@@ -53,8 +59,10 @@ pub use plug::Plugged;
 pub use processor::Processor;
 pub use processors::Processors;
 pub use qmp::{Event, Pending, Qmp, QmpError};
+pub use screen::{Pictures, Screen};
 pub use spawner::{SpawnError, Spawner};
 pub use state::{LoadError, SaveError};
 pub use throttle::{ThrottleError, sweep as sweep_throttles};
 pub use uefi::{Uefi, UefiError, are_variables};
+pub use video::{VIDEO_BYTES, VideoMemory};
 pub use virtio::being_set_up;

@@ -13,7 +13,10 @@
 //! caller may ask again.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -25,7 +28,9 @@ use crate::{
     checkpoint::Checkpoints,
     child::Sockets,
     processors::Processors,
+    screen::{Pictures, Screen},
     throttle::{Throttle, ThrottleError},
+    video::VideoMemory,
 };
 
 /// Time within which QEMU must reply.
@@ -170,6 +175,9 @@ pub struct Machine {
     /// A second monitor, which only saves devices.
     pub(crate) saves: Qmp,
     console: Console,
+    pictures: Pictures,
+    /// Present if its device states leave that out.
+    video: Option<Arc<VideoMemory>>,
     control_lost_told: AtomicBool,
     /// For virtio devices that come later.
     pub(crate) virtio: VirtioOptions,
@@ -190,7 +198,7 @@ impl Machine {
     /// # Errors
     /// See [`StartError`]; no process is left.
     pub async fn start(spawner: &Spawner, launch: Launch) -> Result<Self, StartError> {
-        let (name, virtio) = (launch.name.clone(), launch.virtio);
+        let (name, virtio, screen) = (launch.name.clone(), launch.virtio, launch.screen);
         let mut child = spawner.spawn(launch).await?;
         let Some(Sockets { qmp, saves, serial }) = child.sockets.take() else {
             unreachable!("a new child has its sockets")
@@ -222,7 +230,13 @@ impl Machine {
             }
             Err(source) => return Err(StartError::Qmp { name, source }),
         };
+        let video = if screen { Some(VideoMemory::find(&qmp, child.pid()).await) } else { None };
+        if let Some(Err(why)) = &video {
+            tracing::info!(vm = name, why, "each device state has all of its video memory");
+        }
         Ok(Self {
+            pictures: Pictures::default(),
+            video: video.and_then(Result::ok).map(Arc::new),
             child,
             qmp,
             saves,
@@ -259,6 +273,26 @@ impl Machine {
     #[must_use]
     pub fn console(&self) -> &Console {
         &self.console
+    }
+
+    /// The gate for the pictures of its screen.
+    #[must_use]
+    pub fn pictures(&self) -> &Pictures {
+        &self.pictures
+    }
+
+    /// Its video memory, if its device states leave that out: whoever loads one [adds it](crate::with_video).
+    #[must_use]
+    pub fn video(&self) -> Option<&Arc<VideoMemory>> {
+        self.video.as_ref()
+    }
+
+    /// Connects to its screen.
+    ///
+    /// # Errors
+    /// It has none, or QEMU has ended.
+    pub async fn screen(&self) -> std::io::Result<Screen> {
+        Screen::open(&self.qmp, self.pictures.clone()).await
     }
 
     /// Gives away the handles for dirty tracking, once.

@@ -9,6 +9,8 @@
 
 use memchr::memchr_iter;
 
+use crate::blocks::Blocks;
+
 /// The first bytes of every device state.
 pub(crate) const MAGIC: &[u8] = b"QEVM";
 /// QEMU's marks for the beginning of a whole section, for its end, and for the end of the state.
@@ -76,7 +78,9 @@ impl Outline {
 /// The sections of a state in their order, each with its content. That of the last one goes to the end of the state.
 pub(crate) fn sections(state: &[u8]) -> Vec<(Section, &[u8])> {
     let mut sections = Vec::<(Section, &[u8])>::new();
-    for footer in memchr_iter(FOOTER, state) {
+    // A picture on the guest's screen may look like anything.
+    let from = Blocks::of(state).map_or(0, |blocks| blocks.end - NUMBER - 1);
+    for footer in memchr_iter(FOOTER, &state[from..]).map(|at| from + at) {
         // The next section begins after the end of this one; any other byte with the value of an end mark is content.
         let next = footer + 1 + NUMBER;
         if let Some((section, content)) = section_at(state, next)
@@ -134,6 +138,14 @@ mod tests {
         // Buses come before what is on them, whatever their numbers.
         let outline = Outline::of(&state(&[(3, "timer"), (9, "PCIBUS"), (7, "0000:00:02.0/virtio-net")])).unwrap();
         assert_eq!(outline.0.iter().map(|it| it.id).collect::<Vec<_>>(), [3, 9, 7]);
+    }
+
+    #[test]
+    fn a_picture_is_not_taken_for_a_device() {
+        let devices = state(&[(3, "timer")]);
+        let devices = &devices[devices.iter().position(|byte| *byte == FULL).unwrap()..];
+        let with = |picture: &[u8]| Outline::of(&[&crate::blocks::tests::beginning(&[picture]), devices].concat());
+        assert_eq!(with(&state(&[(8, "pixels")])).unwrap(), with(b"").unwrap());
     }
 
     #[test]

@@ -45,7 +45,7 @@ impl Machine {
         let (device, at) = (devices::disk(&disk, true, self.virtio), disk.at);
         // One may be left of a disk that the guest ejected.
         self.drop_drives(at).await?;
-        self.add_drive(format!("disk{at}"), disk.socket).await?;
+        self.add_drive(format!("disk{at}"), disk.socket, false).await?;
         let plugged = self.add_device(&device).await;
         if matches!(plugged, Err(QmpError::Rejected { .. })) {
             self.drop_drives(at).await?;
@@ -67,7 +67,7 @@ impl Machine {
         let disk = disks.as_array().into_iter().flatten().find(is_it);
         let old = disk.and_then(|disk| disk["inserted"]["node-name"].as_str()).map(str::to_owned);
         let new = format!("disk{at}-{size}");
-        self.add_drive(new.clone(), socket).await?;
+        self.add_drive(new.clone(), socket, false).await?;
         let drive = json!({ "path": device, "property": "drive", "value": new });
         self.add("qom-set", drive).await?;
         self.add("block_resize", json!({ "node-name": new, "size": size })).await?;
@@ -168,10 +168,11 @@ impl Machine {
         let _ = self.add("netdev_del", json!({ "id": format!("net{at}") })).await;
     }
 
-    async fn add_drive(&self, name: String, socket: OwnedFd) -> Result<(), QmpError> {
+    pub(crate) async fn add_drive(&self, name: String, socket: OwnedFd, read_only: bool) -> Result<(), QmpError> {
         let lent = self.lend(name.clone(), socket).await?;
         let server = json!({ "type": "fd", "str": lent });
-        let node = json!({ "driver": "nbd", "node-name": name, "server": server, "discard": "unmap" });
+        let node =
+            json!({ "driver": "nbd", "node-name": name, "server": server, "discard": "unmap", "read-only": read_only });
         self.add("blockdev-add", node).await
     }
 
@@ -184,7 +185,7 @@ impl Machine {
         self.add("device_add", device.arguments()).await
     }
 
-    async fn add(&self, command: &'static str, arguments: Value) -> Result<(), QmpError> {
+    pub(crate) async fn add(&self, command: &'static str, arguments: Value) -> Result<(), QmpError> {
         self.qmp().execute(command, arguments, REPLY_DEADLINE).await.map(drop)
     }
 }

@@ -207,6 +207,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     descriptors.extend(boot.descriptors());
     descriptors.extend(launch.nics.iter().map(|nic| nic.tap.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
+    descriptors.extend(launch.discs.iter().map(|disc| disc.socket.as_raw_fd()));
     descriptors.extend(launch.agent.iter().map(AsRawFd::as_raw_fd));
     let flash = launch.firmware.iter().flat_map(|firmware| [&firmware.code, &firmware.variables]);
     descriptors.extend(flash.map(AsRawFd::as_raw_fd));

@@ -14,7 +14,7 @@ use tokio::{
     net::unix::pipe,
 };
 
-use crate::{Exit, Machine, QmpError, outline::MAGIC};
+use crate::{Exit, Machine, QmpError, blocks::without_video, outline::MAGIC};
 
 /// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.
 pub(crate) const STATE_DEADLINE: Duration = Duration::from_secs(30);
@@ -166,7 +166,8 @@ impl Machine {
             match ended.ok().and_then(|run| run.ended()) {
                 Some(Ok(())) => {
                     self.unsettled.store(false, Ordering::Relaxed);
-                    Ok(state)
+                    // One in an unknown form keeps its picture.
+                    Ok(self.video().and_then(|_| without_video(&state)).unwrap_or(state))
                 }
                 Some(Err(status)) => Err(SaveError::Failed { name: name(), status }),
                 None => Err(SaveError::Failed { name: name(), status: "the connection ended".to_owned() }),

@@ -59,6 +59,7 @@ impl Log {
             ports: None,
             uuid: None,
             watchdog: Watchdog::None,
+            screen: false,
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: Desired::Running });

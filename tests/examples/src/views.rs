@@ -87,6 +87,7 @@ pub fn volume(name: &str, pools: &[&str]) -> VolumeView {
         incomplete: false,
         vm: None,
         firmware: false,
+        disc: false,
         writer: None,
         generation: 0,
         version: 1,

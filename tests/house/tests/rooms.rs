@@ -17,6 +17,7 @@ hooks: state
 mirror: wire
 disk:
 seed: wire
+screen:
 image: disk
 volume: disk link mirror wire
 cgroup:
@@ -28,11 +29,11 @@ replication: hooks link memory state vm wire
 agent: api cgroup disk hooks image link memory net qemu replication state vm volume wire
 pools: agent disk hooks link mirror raft replication state volume
 leader: raft state
-daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication seed state vm volume wire
+daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state vm volume wire
 lab: cgroup
 probe:
 chaos: api http lab probe state
-cli: api chaos home http lab link seed state wire
+cli: api chaos home http lab link screen seed state wire
 pollux: api cli daemon home wire
 ";
 

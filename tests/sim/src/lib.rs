@@ -51,6 +51,7 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         ports: None,
         uuid: None,
         watchdog: Watchdog::None,
+        screen: false,
         priority: Priority::Normal,
     }
 }

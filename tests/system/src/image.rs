@@ -58,6 +58,15 @@ pub fn installer(at: &Path) {
     assert!(made.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/installer failed: {made:?}");
 }
 
+/// Puts an ISO image there that boots into GRUB's command line, and has `this is NAME` in its file `/name`.
+///
+/// # Panics
+/// If it cannot be put there.
+pub fn disc(at: &Path, name: &str) {
+    let made = Command::new(repository().join("deploy/guest/disc")).arg(at).arg(name).status();
+    assert!(made.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/disc failed: {made:?}");
+}
+
 /// Puts a raw disk there whose file system has Debian's package of this program.
 ///
 /// # Panics

@@ -30,6 +30,7 @@ pub mod image;
 pub mod ledger;
 mod lockstep;
 pub mod pairs;
+pub mod screen;
 pub mod small_log;
 pub mod small_pool;
 pub mod volume_faults;

@@ -36,6 +36,7 @@ mod released;
 mod remnants;
 mod removed;
 mod restarts;
+mod screen;
 mod scrubs;
 mod shutdown;
 mod snapshots;

@@ -46,6 +46,8 @@ pub const FORWARD: u16 = 64;
 pub const CONSOLE: u16 = 66;
 /// Daemon session: a replica of a volume, for the volume's writer.
 pub const REPLICA: u16 = 67;
+/// Daemon session: a guest's screen, for a user at another node.
+pub const SCREEN: u16 = 68;
 
 /// The largest request body of a method, and the largest answer to it.
 #[must_use]

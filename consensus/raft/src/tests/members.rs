@@ -57,6 +57,7 @@ pub(super) async fn run_a_vm(cluster: &mut Cluster, owner: u64) -> VmId {
         ports: None,
         uuid: None,
         watchdog: Watchdog::None,
+        screen: false,
         priority: Priority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: Desired::Running };

@@ -146,7 +146,7 @@ fn has(disks: &[Disk], volume: VolumeId) -> bool {
 
 /// The changed settings, by their names on the command line.
 fn differences(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
-    let all: [(&str, bool); 14] = [
+    let all: [(&str, bool); 15] = [
         ("name", old.name != new.name),
         ("autostart", old.autostart != new.autostart),
         ("volumes", old.disks != new.disks),
@@ -161,6 +161,7 @@ fn differences(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("hotplug", old.ports.is_some() != new.ports.is_some()),
         ("watchdog", old.watchdog != new.watchdog),
         ("priority", old.priority != new.priority),
+        ("screen", old.screen != new.screen),
     ];
     all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
 }

@@ -48,7 +48,7 @@ impl Step<'_> {
         let volume = self.volume_at(id, expect)?;
         let vm = self.stopped(vm_id)?;
         self.can_leave(vm, volume)?;
-        if vm.spec.kernel.is_empty() && vm.spec.data_disks().count() == 1 {
+        if vm.spec.kernel.is_empty() && vm.spec.data_disks().all(|disk| disk.volume == id) {
             let why = format!("VM {0} boots from it; give {0} another first, or delete {0}", vm.spec.name);
             return Err(Refusal::volume(volume, why));
         }

@@ -8,9 +8,9 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
 use super::{About, Step};
 use crate::{
     command::{Outcome, Refusal},
-    id::{Generation, Incarnation, Owner, VmId},
+    id::{Generation, Incarnation, Owner, VmId, VolumeId},
     level::PLUGS_IN_LOCKSTEP_SINCE,
-    vm::{Device, Disk, Phase, Protection, Vm, VmSpec},
+    vm::{Device, Disk, DiskRole, Phase, Protection, Vm, VmSpec},
 };
 
 impl Step<'_> {
@@ -21,10 +21,16 @@ impl Step<'_> {
         incarnation: Incarnation,
         device: &Device,
     ) -> Result<Outcome, Refusal> {
-        let vm = self.in_one_place(id, expect, incarnation)?;
+        let vm = self.in_one_place(id, expect, incarnation, device)?;
         let name = &vm.spec.name;
         match device {
-            Device::Disk(volume) => {
+            Device::Disc(..) if !vm.spec.screen => {
+                let why = format!(
+                    "it has no drive for discs, which come with a screen; run `pollux vm set {name} --screen yes`, and restart it if it runs"
+                );
+                return Err(Refusal::wrong_phase(vm, why));
+            }
+            Device::Disk(volume) | Device::Disc(volume, _) => {
                 self.attachable_to(id, self.volume(*volume)?)?;
                 if let Some(why) = self.state.why_not_ready(*volume) {
                     return Err(Refusal::wrong_phase(vm, why));
@@ -67,7 +73,7 @@ impl Step<'_> {
         incarnation: Incarnation,
         device: &Device,
     ) -> Result<Outcome, Refusal> {
-        let vm = self.in_one_place(id, expect, incarnation)?;
+        let vm = self.in_one_place(id, expect, incarnation, device)?;
         match device {
             Device::Disk(volume) => {
                 let volume = self.volume(*volume)?;
@@ -78,10 +84,17 @@ impl Step<'_> {
                     return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
                 }
             }
+            Device::Disc(volume, _) => self.can_leave(vm, self.volume(*volume)?)?,
             Device::Nic(nic) if !has_card(&vm.spec, device) => {
                 return Err(Refusal::invalid("nics", format!("VM {} has no card {}", vm.spec.name, nic.mac)));
             }
             Device::Nic(_) => {}
+        }
+        // The guest has let go of what this entry names, and of nothing else.
+        if let Some(volume) = device.volume()
+            && vm.spec.device_of(volume).as_ref() != Some(device)
+        {
+            return Err(Refusal::volume(self.volume(volume)?, format!("VM {} has it in another place", vm.spec.name)));
         }
         let without = vm.spec.without(device);
         without.validate()?;
@@ -91,7 +104,13 @@ impl Step<'_> {
     }
 
     /// The VM, if it is stopped, or if the proposer runs it and devices can come and go.
-    fn in_one_place(&self, id: VmId, expect: Generation, incarnation: Incarnation) -> Result<&Vm, Refusal> {
+    fn in_one_place(
+        &self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+        device: &Device,
+    ) -> Result<&Vm, Refusal> {
         let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
         let claimed = Owner { node: by, incarnation };
         let name = &vm.spec.name;
@@ -117,7 +136,7 @@ impl Step<'_> {
             let why = "its second node has just taken it over, and has yet to say that it runs; try again in a moment";
             return Err(Refusal::wrong_phase(vm, why));
         }
-        if vm.spec.ports.is_none() {
+        if vm.spec.ports.is_none() && !matches!(device, Device::Disc(..)) {
             let why = format!(
                 "its machine has no ports for devices that come and go while it runs; stop it first, or run `pollux vm set {name} \
                  --hotplug yes` and restart it"
@@ -140,9 +159,10 @@ impl Step<'_> {
         let vm = self.vm_mut(id)?;
         vm.next = next.filter(|next| *next != spec).map(Box::new);
         vm.spec = spec;
-        let (volume, outcome) = match device {
-            Device::Disk(volume) => (Some(*volume), Outcome::Owned(self.volume(*volume)?.generation)),
-            Device::Nic(_) => (None, Outcome::Done),
+        let volume = device.volume();
+        let outcome = match volume {
+            Some(volume) => Outcome::Owned(self.volume(volume)?.generation),
+            None => Outcome::Done,
         };
         self.event(About { vm: Some(id), volume, ..About::default() }, text);
         Ok(outcome)
@@ -162,11 +182,10 @@ impl Step<'_> {
     }
 
     fn called(&self, device: &Device) -> String {
+        let name = |volume| self.state.volumes.get(volume).map_or("", |volume| volume.name.as_str());
         match device {
-            Device::Disk(volume) => {
-                let volume = self.state.volumes.get(volume);
-                format!("volume {}", volume.map_or("", |volume| volume.name.as_str()))
-            }
+            Device::Disk(volume) => format!("volume {}", name(volume)),
+            Device::Disc(volume, _) => format!("disc {}", name(volume)),
             Device::Nic(nic) => format!("network card {} on {}", nic.mac, nic.bridge),
         }
     }
@@ -180,6 +199,7 @@ fn with(spec: &VmSpec, device: &Device) -> VmSpec {
     let mut spec = spec.clone();
     match device {
         Device::Disk(volume) => spec.disks.push(Disk::data(*volume)),
+        Device::Disc(volume, drive) => spec.disks.push(Disk::disc(*volume, *drive)),
         Device::Nic(nic) => spec.nics.push(nic.clone()),
     }
     spec.seated()
@@ -192,6 +212,7 @@ fn also_with(next: &VmSpec, device: &Device, now: &VmSpec) -> VmSpec {
         match device {
             Device::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
             Device::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
+            Device::Disc(..) => {}
         }
     }
     with(&next, device)
@@ -204,12 +225,22 @@ fn keep_port<D: Ord + Copy>(next: &mut BTreeMap<D, u8>, now: &BTreeMap<D, u8>, d
 }
 
 impl VmSpec {
+    /// The disk or the disc that a volume of this VM is.
+    #[must_use]
+    pub fn device_of(&self, volume: VolumeId) -> Option<Device> {
+        match self.disks.iter().find(|disk| disk.volume == volume)?.role {
+            DiskRole::Data => Some(Device::Disk(volume)),
+            DiskRole::Disc(drive) => Some(Device::Disc(volume, drive)),
+            DiskRole::Firmware => None,
+        }
+    }
+
     /// The same without a device. The others keep their ports.
     #[must_use]
     pub fn without(&self, device: &Device) -> Self {
         let mut spec = self.clone();
         match device {
-            Device::Disk(volume) => spec.disks.retain(|disk| disk.volume != *volume),
+            Device::Disk(volume) | Device::Disc(volume, _) => spec.disks.retain(|disk| disk.volume != *volume),
             Device::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
         }
         spec.seated()

@@ -8,7 +8,7 @@ use strum::VariantNames;
 use crate::{
     failover::{OutageParts, Silence},
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    level::{FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SUCCESSORS_SINCE, WATCHDOGS_SINCE},
+    level::{FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE, WATCHDOGS_SINCE},
     limits::CPU_MAX_BEFORE,
     operation::{Along, MoveReport, MoveWishes},
     vm::{Change, Desired, Device, Placement, Protection, StopCause, Terms},
@@ -359,6 +359,10 @@ impl VmCommand {
     /// The cluster level that the command needs.
     pub(crate) const fn level(&self) -> u32 {
         match self {
+            Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
+            Self::Plug { device: Device::Disc(..), .. } | Self::Unplug { device: Device::Disc(..), .. } => {
+                SCREENS_SINCE
+            }
             Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_BEFORE) => {
                 LONG_CPUS_SINCE
             }

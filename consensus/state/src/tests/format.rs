@@ -243,6 +243,7 @@ fn change() -> Change {
         cpu: Some(cpu),
         ports: None,
         watchdog: None,
+        screen: None,
         priority: None,
     }
 }
@@ -493,6 +494,7 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         uuid: Some(MachineUuid::of(OpId([0xff; 16]))),
         watchdog: Watchdog::Restart,
         priority: Priority::High,
+        screen: true,
         ..spec("web")
     };
     let phase = stopped(StopCause::QemuEnded(text()));

@@ -263,3 +263,30 @@ fn devices_come_and_go_in_lockstep_by_an_owner_that_knows_the_pair() {
     let refusal = world.refuse(N1, comes(nic));
     assert!(refusal.to_string().contains("it is in lockstep"), "{refusal}");
 }
+
+#[test]
+fn a_disc_needs_a_drive_and_no_port_and_goes_as_what_it_came() {
+    let mut blind = world();
+    let refusal = blind.refuse(N1, plug(Device::Disc(EXTRA, 0)));
+    assert!(refusal.to_string().contains("--screen yes"), "{refusal}");
+
+    let mut world = upgraded(World::with_data());
+    world.accept(N1, create_volume("extra", &[P1]));
+    world.accept(N1, extra_is_made());
+    let spec = VmSpec { disks: [Disk::disc(DATA, 0)].into(), screen: true, ..spec("web") };
+    world.accept(N1, Command::CreateVm { spec, home: N1, desired: Desired::Running });
+    world.accept(N1, claim(0, FIRST_LIFE));
+    for taken_or_missing in [0, 2] {
+        world.refuse(N1, plug(Device::Disc(EXTRA, taken_or_missing)));
+    }
+    world.accept(N1, plug(Device::Disc(EXTRA, 1)));
+    assert_eq!(extra(&world).user, Some(WEB));
+    world.refuse(
+        N1,
+        VmCommand::ChangeVm { vm: WEB, change: Change { screen: Some(false), ..Change::default() } }.into(),
+    );
+
+    world.refuse(N1, unplug(Device::Disc(EXTRA, 0)));
+    world.accept(N1, unplug(Device::Disc(EXTRA, 1)));
+    assert_eq!((extra(&world).user, world.web().spec.discs().collect::<Vec<_>>()), (None, [(DATA, 0)].into()));
+}

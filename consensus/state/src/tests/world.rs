@@ -292,6 +292,7 @@ pub(super) fn spec(name: &str) -> VmSpec {
         ports: None,
         uuid: None,
         watchdog: Watchdog::None,
+        screen: false,
         priority: Priority::Normal,
     }
 }

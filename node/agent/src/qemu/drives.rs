@@ -19,11 +19,11 @@ use std::{
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pollux_disk::BLOCK_BYTES;
-use pollux_qemu::{DiskFd, FirmwareFd, Uefi};
+use pollux_qemu::{DiscFd, DiskFd, FirmwareFd, Uefi};
 use pollux_replication::GuestError;
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
-    vm::DiskRole,
+    vm::{Disk, DiskRole},
 };
 use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, VolumeHandle};
 use pollux_wire::{limits::Limit, record};
@@ -93,7 +93,8 @@ struct State {
 #[derive(Clone)]
 struct Attached {
     volume: VolumeId,
-    /// Its place among the disks that the guest sees; `None`: it has the firmware's variables.
+    role: DiskRole,
+    /// Its place among the disks that the guest sees, if it is one.
     at: Option<usize>,
     drive: DriveHandle,
     /// The volume in use.
@@ -150,13 +151,18 @@ impl Drives {
         let mut prepared = None;
         let places: HashMap<VolumeId, usize> = order.spec.disk_places().collect();
         for disk in &order.spec.disks {
-            let (attached, drive, served, socket) = made.prepare(disk.volume, order.spec.name.clone())?;
+            let (attached, drive, served, socket) = made.prepare(disk, order.spec.name.clone())?;
             match disk.role {
                 DiskRole::Data => {
                     let at = places.get(&disk.volume).copied().unwrap_or_default();
                     made.served.spawn(served.disk(drive));
                     theirs.disks.push(DiskFd { at, serial: disk.volume.to_string(), socket });
                     made.state().drives.push(Attached { at: Some(at), ..attached });
+                }
+                DiskRole::Disc(number) => {
+                    made.served.spawn(served.disk(drive));
+                    theirs.discs.push(DiscFd { drive: number, socket });
+                    made.state().drives.push(attached);
                 }
                 DiskRole::Firmware => {
                     let uefi = uefi.as_ref().map_err(|why| GuestError(why.clone()))?;
@@ -179,14 +185,20 @@ impl Drives {
     }
 
     /// An empty drive for a volume, with both ends of its connection to QEMU.
-    fn prepare(&self, volume: VolumeId, vm: String) -> Result<(Attached, Drive, Served, OwnedFd), GuestError> {
+    fn prepare(
+        &self,
+        &Disk { volume, role }: &Disk,
+        vm: String,
+    ) -> Result<(Attached, Drive, Served, OwnedFd), GuestError> {
         let (drive, handle) = Drive::empty(self.disks()?.size(volume)?);
         let (ours, socket) = connection()?;
         let (again, more) = mpsc::channel(1);
         let (stop, over) = (self.stop.child_token(), CancellationToken::new());
-        let served = Served { ours, more, stop: stop.clone(), over: over.clone(), vm, volume: volume.to_string() };
+        let read_only = matches!(role, DiskRole::Disc(_));
+        let served =
+            Served { ours, more, stop: stop.clone(), over: over.clone(), vm, volume: volume.to_string(), read_only };
         Ok((
-            Attached { volume, at: None, drive: handle, used: None, is_let_go: false, again, stop, over },
+            Attached { volume, role, at: None, drive: handle, used: None, is_let_go: false, again, stop, over },
             drive,
             served,
             socket,
@@ -307,26 +319,27 @@ impl Drives {
     }
 
     /// The log has given the guest another volume, under `generation`: brings it into use. Returns QEMU's end of its
-    /// drive; `None`: the guest has it already.
+    /// drive; `None`: the guest has it already. A disk is `at` a place.
     pub(super) async fn add(
         &self,
         generation: Generation,
-        (volume, at): (VolumeId, usize),
-    ) -> Result<Option<DiskFd>, GuestError> {
+        disk: &Disk,
+        at: Option<usize>,
+    ) -> Result<Option<OwnedFd>, GuestError> {
         let _under = self.under.lock().await;
         if self.state().away {
             return Err(GuestError("it is moving".into()));
         }
-        if self.all().iter().any(|attached| attached.volume == volume) {
+        if self.all().iter().any(|attached| attached.volume == disk.volume) {
             return Ok(None);
         }
-        let (attached, drive, served, socket) = self.prepare(volume, self.vm.to_string())?;
+        let (attached, drive, served, socket) = self.prepare(disk, self.vm.to_string())?;
         // Before it is opened: that waits until the drive has accepted the volume.
         self.served.spawn(served.disk(drive));
         let used = self.open_one(generation, &attached, None).await?;
-        let attached = Attached { at: Some(at), used: Some(used), ..attached };
+        let attached = Attached { at, used: Some(used), ..attached };
         self.state().drives.push(attached);
-        Ok(Some(DiskFd { at, serial: volume.to_string(), socket }))
+        Ok(Some(socket))
     }
 
     /// The guest has let go of the disk of a volume: later epochs do not name that.
@@ -497,12 +510,12 @@ impl Drives {
 
     /// The volumes for which the guest waits, each with the reason, for people.
     pub(super) fn troubles(&self) -> Vec<(VolumeId, String)> {
-        let troubles = self.all().into_iter().filter_map(|Attached { volume, at, used, .. }| {
+        let troubles = self.all().into_iter().filter_map(|Attached { volume, role, used, .. }| {
             let status = used?.status();
             let status = status.borrow();
             let why = status.over.map(|over| over.to_string()).or_else(|| status.trouble.clone())?;
             // The guest does not wait for its firmware's.
-            at.map(|_| (volume, why))
+            (role != DiskRole::Firmware).then_some((volume, why))
         });
         let troubles: Vec<_> = troubles.collect();
         // The volumes know the reason better than QEMU.
@@ -524,7 +537,7 @@ impl Drives {
 
     /// The volume with the variables of its firmware.
     fn variables_of(&self) -> Option<VolumeId> {
-        self.state().drives.iter().find(|attached| attached.at.is_none()).map(|attached| attached.volume)
+        self.state().drives.iter().find(|attached| attached.role == DiskRole::Firmware).map(|attached| attached.volume)
     }
 
     /// The volume of the guest's disk at this place.
@@ -601,6 +614,7 @@ pub(super) fn cut_off() -> GuestError {
 #[derive(Default)]
 pub(super) struct Sockets {
     pub(super) disks: Vec<DiskFd>,
+    pub(super) discs: Vec<DiscFd>,
     pub(super) firmware: Option<FirmwareFd>,
 }
 
@@ -705,7 +719,7 @@ mod tests {
         let set = Set { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), going: [].into() };
         let node = Arc::new(Node { to, set: watch::Sender::new(set), opened: AtomicU64::new(0) });
         let drives = Drives::none(VmId(1), Some(node.clone()));
-        let (attached, drive, served, qemu) = drives.prepare(VolumeId(1), "web".into()).unwrap();
+        let (attached, drive, served, qemu) = drives.prepare(&Disk::data(VolumeId(1)), "web".into()).unwrap();
         drives.served.spawn(served.disk(drive));
         drives.state().drives.push(Attached { at: Some(0), ..attached });
         (drives, node, (directory, qemu))

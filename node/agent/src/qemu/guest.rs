@@ -20,7 +20,7 @@ use bytes::Bytes;
 use pollux_cgroup::{Group, Precedence};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
-use pollux_qemu::{GuestAgent, Machine, Processors, QmpError, Status};
+use pollux_qemu::{GuestAgent, Machine, Processors, QmpError, Screen, Status};
 use pollux_replication::{Compared, Cost, Costs, GuestError, GuestState, readers::Traces};
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
@@ -45,6 +45,7 @@ use super::{
     setups::Setups,
     tracking::Tracked,
     trial::Trial,
+    video::{self, VideoCopy},
 };
 
 /// Expected maximum time until a killed QEMU is gone, in milliseconds. If the kernel cannot end it, the wait continues,
@@ -63,6 +64,7 @@ pub(super) struct QemuGuest {
     vm: VmId,
     /// See [`Order::offloads`].
     offloads: bool,
+    has_screen: bool,
     maker: Arc<Maker>,
     machine: Machine,
     memory: Arc<GuestMemory>,
@@ -121,7 +123,9 @@ impl QemuGuest {
         ports: Vec<NicPort>,
         drives: Drives,
     ) -> Arc<Self> {
-        let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()));
+        let video = machine.video().filter(|_| order.from == Origin::Nothing);
+        let video = video.map(|video| VideoCopy::new(video.clone(), memory.clone()));
+        let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()), video);
         let precedence = match order.from {
             Origin::Nothing => None,
             Origin::Standby | Origin::Remnant | Origin::Left | Origin::Own => {
@@ -135,6 +139,7 @@ impl QemuGuest {
         Arc::new(Self {
             vm: order.vm,
             offloads: order.offloads,
+            has_screen: order.spec.screen,
             trial: Trial::of(maker.clone(), order),
             maker,
             cards: Cards::new(machine.name(), ports),
@@ -339,6 +344,7 @@ impl Guest for QemuGuest {
         self.drives.part(number).await;
         self.cards.let_go(number).await;
         self.machine.console().let_go(number);
+        self.machine.pictures().let_go(number);
     }
 
     fn renew_fence(&self) -> bool {
@@ -373,7 +379,12 @@ impl Guest for QemuGuest {
     async fn load(&self, state: Bytes) -> Result<(), GuestError> {
         let state = self.drives.receive(state)?;
         self.before_loading().await;
-        self.machine.load_state(state).await.map_err(|error| GuestError(in_words(&error)))
+        let state = if self.has_screen { video::completed(state, &self.memory) } else { state };
+        self.machine.load_state(state).await.map_err(|error| GuestError(in_words(&error)))?;
+        if let Some(video) = self.machine.video() {
+            self.tracker.lock().await.keep(VideoCopy::new(video.clone(), self.memory.clone()));
+        }
+        Ok(())
     }
 
     async fn leave(&self, generation: Generation) -> Result<(), GuestError> {
@@ -387,6 +398,8 @@ impl Guest for QemuGuest {
             None => self.save().await?,
         };
         *locked(&self.saved) = Some(state.clone());
+        let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
+        blocking(move || tracked.settle_video(pages)).await?;
         let memory = self.memory.fd().try_clone_to_owned().map_err(failed("its memory"))?;
         // Set this first: dropping this future does not stop the work, and the memory must not be freed under the next
         // incarnation.
@@ -495,8 +508,8 @@ impl Guest for QemuGuest {
         self.plug_in(generation, spec, device).await
     }
 
-    async fn unplug(&self, spec: &VmSpec, device: &Device) -> Result<(), GuestError> {
-        self.take_out(spec, device).await
+    async fn unplug(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
+        self.take_out(spec, device, force).await
     }
 
     async fn freeze(&self) -> bool {
@@ -525,6 +538,18 @@ impl Guest for QemuGuest {
 
     fn written(&self) -> watch::Receiver<u64> {
         self.machine.console().written()
+    }
+
+    async fn screen(&self) -> Result<Screen, GuestError> {
+        if !self.has_screen {
+            return Err(GuestError("it has no screen".into()));
+        }
+        self.machine.screen().await.map_err(failed("its screen"))
+    }
+
+    async fn give_input(&self, screen: &Screen, input: &[u8]) -> Result<bool, GuestError> {
+        let Some(_running) = self.run.without_halts().await else { return Ok(false) };
+        screen.give(input).await.map(|()| true).map_err(failed("its screen"))
     }
 
     fn type_in(&self, bytes: &[u8]) -> Typed {

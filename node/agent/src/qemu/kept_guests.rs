@@ -147,7 +147,7 @@ impl KeptGuests {
     /// it stands still.
     pub(super) async fn take(&self, order: &Order) -> Result<(GuestMemory, Bytes, Option<Duration>), GuestError> {
         let (kept, vm) = (self.clone(), order.vm);
-        let (called, bytes) = (order.spec.name.clone(), order.spec.memory_mib << 20);
+        let (called, bytes) = (order.spec.name.clone(), super::video::file_bytes(&order.spec));
         blocking(move || {
             let (left, state) = kept.read(vm)?;
             let file = kept.0.groups.held(&vm.to_string()).map_err(failed("its memory"))?;

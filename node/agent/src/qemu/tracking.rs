@@ -7,12 +7,13 @@ use pollux_replication::{
     readers::{Reader, Readers},
 };
 
-use super::failed;
+use super::{failed, video::VideoCopy};
 
 /// The tracker, and those who learn from it.
 pub(super) struct Tracked {
     tracker: Tracker,
     readers: Readers,
+    video: Option<VideoCopy>,
 }
 
 /// The state of the tracker.
@@ -28,9 +29,23 @@ enum Tracker {
 
 impl Tracked {
     /// For a machine whose writes can be tracked, or the reason why not.
-    pub(super) fn new(tracking: Result<Tracking, String>) -> Self {
+    pub(super) fn new(tracking: Result<Tracking, String>, video: Option<VideoCopy>) -> Self {
         let tracker = tracking.map_or_else(Tracker::Refused, Tracker::Unused);
-        Self { tracker, readers: Readers::default() }
+        Self { tracker, readers: Readers::default(), video }
+    }
+
+    /// A standby has got its guest: from now on each scan keeps the copy of its video memory.
+    pub(super) fn keep(&mut self, video: VideoCopy) {
+        self.video = Some(video);
+    }
+
+    /// Makes that copy exact for a paused guest, also if its writes are not tracked.
+    pub(super) fn settle_video(&mut self, pages: u64) -> Result<(), GuestError> {
+        match (&self.video, &self.tracker) {
+            (None, _) => Ok(()),
+            (Some(_), Tracker::Attached(_)) => self.scan(pages).map(drop),
+            (Some(video), Tracker::Unused(_) | Tracker::Refused(_)) => video.renew(),
+        }
     }
 
     /// Begins to track. `false`: that has begun before, or is impossible.
@@ -65,9 +80,12 @@ impl Tracked {
             Tracker::Unused(_) => return Err(GuestError("tracking has not begun".into())),
         };
         let mut found = PageSet::empty(pages);
-        let scanned = tracker.scan(&mut found).map(|_| found.len());
+        self.video.iter_mut().try_for_each(|video| video.track(tracker, &mut found))?;
+        let scanned = tracker.scan(&mut found).map_err(failed("tracking"));
         // Even after a failure, because the marks of these pages have been cleared.
+        let copied = self.video.iter().try_for_each(|video| video.follow(&mut found));
+        let count = found.len();
         self.readers.share(found);
-        scanned.map_err(failed("tracking"))
+        scanned.and(copied).map(|()| count)
     }
 }

@@ -18,7 +18,7 @@ use super::{
     Maker, Order,
     cards::card,
     drives::{Drives, locked},
-    end_group,
+    end_group, video,
 };
 
 /// Tries states of one VM's guest.
@@ -78,6 +78,7 @@ impl Maker {
             wires.push(wire);
             nics.push(card);
         }
+        let state = if order.spec.screen { video::completed(state, memory) } else { state };
         let (drives, sockets) = Drives::make(order, self.disks.get().cloned(), &self.uefi).await?;
         let loaded = match self.start(order, memory, Role::Trial, nics, sockets, group).await {
             Ok((machine, _agent)) => {

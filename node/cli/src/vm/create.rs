@@ -8,8 +8,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection, VCPUS_DEFAULT, VmView, Watchdog,
-    file::VmFile, size::memory_mib,
+    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection,
+    VCPUS_DEFAULT, VmView, Watchdog, file::VmFile, size::memory_mib,
 };
 use pollux_state::limits::NIC_MTU;
 use pollux_wire::id::MacAddr;
@@ -22,6 +22,7 @@ use super::{
         suggest,
     },
     first::First,
+    installer::Installer,
     place::Wishes,
     protect::Kind,
     spec, view, wait,
@@ -34,6 +35,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm create new --volume new-root --firmware uefi  # by UEFI
   pollux vm create web --file vm.toml --node n2 --wait
   pollux vm create web --file vm.toml --protect lockstep  # outlives its host
+
+From an installer, on its screen:
+  pollux vm create db --iso debian-13-netinst.iso --disk-size 64G --nic br0
+  pollux vm screen db
 
 From a distribution's cloud image, in one step; the image and the keys are files on this node:
   pollux vm create web --image debian-13-genericcloud-amd64.qcow2 \\
@@ -69,7 +74,7 @@ pub(crate) struct Create {
     /// TOML file with the definition of the VM; see below.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Guest memory, in MiB or with a unit [default: 256M].
+    /// Guest memory, in MiB or with a unit [default: 256M; with --iso 2G].
     #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
     memory: Option<u64>,
     /// Processors [default: 1].
@@ -121,6 +126,9 @@ pub(crate) struct Create {
     /// Its rank: VMs of a higher one get a place first when hosts die or are drained, and start first on a node [default: normal].
     #[arg(long, value_enum, value_name = "RANK")]
     priority: Option<PriorityKind>,
+    /// Give it a screen, a pointer, and two drives for discs.
+    #[arg(long)]
+    screen: bool,
     /// Keep its volumes and network cards as they are while it runs.
     #[arg(long)]
     no_hotplug: bool,
@@ -207,10 +215,14 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
         // It boots from the volume that the image becomes.
         verb.volumes = vec![name];
     }
+    let First { isos, disk_size, pools, .. } = &verb.first;
+    let installer = Installer { discs: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
     let mut request = request(verb, file, &here)?;
     let created = if let Some(disks) = disks {
         request.volumes.clear();
         disks.carry_out(context, request.clone()).await?
+    } else if !installer.discs.is_empty() {
+        installer.carry_out(context, request.clone()).await?
     } else {
         match context.client.create_vm(&request).await {
             Ok(vm) => vm,
@@ -237,7 +249,9 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
     }
     show(context.format, &created, |vm| {
         let will = if request.start { "is to run" } else { "is stopped" };
-        format!("VM {} is created and {will} on {}\n", vm.name, vm.home)
+        let next =
+            if vm.discs.is_empty() { String::new() } else { format!("; watch it with `pollux vm screen {}`", vm.name) };
+        format!("VM {} is created and {will} on {}{next}\n", vm.name, vm.home)
     })
 }
 
@@ -269,12 +283,13 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
     }
     let volumes = if flags.volumes.is_empty() { file.volumes } else { flags.volumes };
     let kernel = path(flags.kernel, file.kernel, "--kernel")?.filter(|kernel| !kernel.is_empty());
-    if kernel.is_none() && volumes.is_empty() {
+    let installs = !flags.first.isos.is_empty();
+    if kernel.is_none() && volumes.is_empty() && !installs {
         let todo = match flags.file {
             Some(_) => "add `kernel = \"...\"` or `volumes = [...]` to the file, or use --kernel or --volume",
             None => {
-                "give --image FILE for a distribution's cloud image, --volume NAME for an existing volume, or --kernel FILE for a kernel; \
-                 `pollux vm create --help` shows examples"
+                "give --iso FILE for an installer, --image FILE for a distribution's cloud image, --volume NAME for an existing volume, or \
+                 --kernel FILE for a kernel; `pollux vm create --help` shows examples"
             }
         };
         return Err(Failure::usage("the VM has nothing to boot from").todo(todo));
@@ -287,13 +302,19 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
             Failure::usage("the file gives the VM no name")
                 .todo("add `name = \"...\"` to it, or put the name after `create`")
         })?,
-        memory_mib: flags.memory.or(file.memory).unwrap_or(MEMORY_MIB_DEFAULT),
+        memory_mib: flags.memory.or(file.memory).unwrap_or(if installs {
+            INSTALL_MEMORY_MIB_DEFAULT
+        } else {
+            MEMORY_MIB_DEFAULT
+        }),
         vcpus: flags.vcpus.or(file.vcpus).unwrap_or(VCPUS_DEFAULT),
         kernel: kernel.unwrap_or_default(),
         initrd: path(flags.initrd, file.initrd, "--initrd")?.unwrap_or_default(),
         append: flags.append.or(file.append).unwrap_or_default(),
         nics,
         volumes,
+        screen: flags.screen || file.screen.unwrap_or_default(),
+        discs: if installs { Vec::new() } else { file.discs },
         firmware,
         firmware_vars,
         machine: flags.machine.or(file.machine).unwrap_or_default(),

@@ -16,7 +16,7 @@ use super::super::{
 pub(crate) struct Delete {
     /// Name of the VM.
     name: String,
-    /// Delete its volumes as well, with all their data: its disks, the one for cloud-init, and its firmware's variables.
+    /// Delete its volumes as well, with all their data: its disks and discs, the one for cloud-init, and its firmware's variables.
     #[arg(long)]
     volumes: bool,
     /// Skip the confirmation.
@@ -55,7 +55,8 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
 
 /// The names of all its volumes.
 fn volumes(vm: &VmView) -> Vec<String> {
-    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).cloned().collect()
+    let discs = vm.discs.iter().map(|disc| &disc.volume);
+    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(discs).cloned().collect()
 }
 
 /// The message about a deleted VM whose volumes stay.

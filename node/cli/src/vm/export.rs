@@ -43,6 +43,8 @@ fn file(vm: VmView) -> VmFile {
         append: some(next.append.unwrap_or(vm.append)),
         nic: next.nics.unwrap_or_else(|| now.collect()),
         volumes: vm.disks.into_iter().map(|disk| disk.volume).collect(),
+        screen: next.screen.unwrap_or(vm.screen).then_some(true),
+        discs: vm.discs.into_iter().map(|disc| disc.volume).collect(),
         firmware: vm.firmware.as_ref().map(|_| Firmware::Uefi),
         firmware_vars: vm.firmware,
         machine: Some(next.machine.unwrap_or(vm.machine)),

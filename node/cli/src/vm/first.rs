@@ -7,7 +7,8 @@ use std::{fs, io::Write as _, path::PathBuf};
 
 use clap::Args;
 use pollux_api::{
-    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, VmImage, VmView, size::size,
+    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, TransferView, VmImage, VmView,
+    size::size,
 };
 use pollux_http::client::Client;
 
@@ -28,17 +29,21 @@ use super::{
 #[derive(Debug, Default, Args)]
 pub(crate) struct First {
     /// Disk image on this node (raw, qcow2, VMDK, VHD, OVA), such as a distribution's cloud image. It becomes the first volume, with the VM's name.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "volumes"])]
+    #[arg(long, value_name = "FILE", group = "medium", conflicts_with_all = ["kernel", "volumes"])]
     image: Option<PathBuf>,
+    /// ISO image of an installer on this node, or a volume with one; twice for a disc with drivers. The VM gets a screen, and an empty volume with
+    /// its name.
+    #[arg(long = "iso", value_name = "FILE|VOLUME", group = "medium", conflicts_with = "kernel")]
+    pub(super) isos: Vec<String>,
     /// Format of the image: raw, qcow2 or vmdk [default: detected from its content].
     #[arg(long, value_name = "FORMAT", value_parser = image_format, requires = "image")]
     format: Option<ImageFormat>,
-    /// Size of that volume, if larger than the disk in the image. Most cloud images grow their file system to it at the first boot.
-    #[arg(long, value_name = "SIZE", value_parser = size, requires = "image")]
-    disk_size: Option<u64>,
+    /// Size of that volume, if larger than the disk in the image. Most cloud images grow their file system to it at the first boot [default with --iso: 32G].
+    #[arg(long, value_name = "SIZE", value_parser = size, requires = "medium")]
+    pub(super) disk_size: Option<u64>,
     /// Pool for a replica of it; up to three [default: the pools with the most free space, on two nodes]. `fast` means the pools of that name.
-    #[arg(long = "pool", value_name = "NODE:POOL", requires = "image")]
-    pools: Vec<String>,
+    #[arg(long = "pool", value_name = "NODE:POOL", requires = "medium")]
+    pub(super) pools: Vec<String>,
     /// User data for cloud-init in the guest: a file that begins with `#cloud-config`, or a script.
     #[arg(long, value_name = "FILE", requires = "image")]
     cloud_init: Option<PathBuf>,
@@ -109,29 +114,31 @@ impl Plan {
         let request = ImportVm { vm, image: self.image, seed: Some(absolute(seed.path())?) };
         let begun = match client.import_vm(&request).await {
             Ok(begun) => begun,
-            Err(error) => return Err(wrong_name(client, &request, error).await),
+            Err(error) => return Err(wrong_name(client, &request.vm, &request.image.pools, error).await),
         };
         // The daemon has opened it.
         drop(seed);
-        let Some(error) = follow(client, begun).await?.error else { return Ok(client.vm(&name).await?) };
-        // It may be there without its protection, or nobody knows.
-        if error.kind == ErrorKind::Unknown || client.vm(&name).await.is_ok() {
-            return Err(error.into());
-        }
-        Err(Failure::new(
-            Exit::Failed,
-            format!("VM {name} was not created, and nothing is left of it: {}", error.message),
-        )
-        .todo(error.todo))
+        created(client, &name, begun).await
     }
 }
 
+/// Follows the making of a VM and its volumes to its end.
+pub(super) async fn created(client: &Client, name: &str, begun: TransferView) -> Result<VmView, Failure> {
+    let Some(error) = follow(client, begun).await?.error else { return Ok(client.vm(name).await?) };
+    // It may be there without its protection, or nobody knows.
+    if error.kind == ErrorKind::Unknown || client.vm(name).await.is_ok() {
+        return Err(error.into());
+    }
+    Err(Failure::new(Exit::Failed, format!("VM {name} was not created, and nothing is left of it: {}", error.message))
+        .todo(error.todo))
+}
+
 /// Suggests a name for the node or the pool that does not exist. The lists of names tell which of the two it is.
-async fn wrong_name(client: &Client, request: &ImportVm, error: ApiError) -> Failure {
-    match &request.vm.node {
+pub(super) async fn wrong_name(client: &Client, vm: &CreateVm, pools: &[String], error: ApiError) -> Failure {
+    match &vm.node {
         Some(node) if error.kind == ErrorKind::NotFound && client.node(node).await.is_err() => {
             suggest::for_node(client, node, error).await
         }
-        Some(_) | None => suggest::for_pools(client, &request.image.pools, error).await,
+        Some(_) | None => suggest::for_pools(client, pools, error).await,
     }
 }

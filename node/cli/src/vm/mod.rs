@@ -3,9 +3,11 @@
 mod console;
 mod create;
 mod delete;
+mod disc;
 mod export;
 mod failover;
 mod first;
+mod installer;
 mod keys;
 mod log;
 mod login;
@@ -15,6 +17,7 @@ mod place;
 mod protect;
 mod release;
 mod replicas;
+mod screen;
 mod seed;
 mod set;
 mod spec;
@@ -82,6 +85,15 @@ pub(crate) enum Vm {
     /// Open a VM's serial console from any node. It stays open while the VM moves.
     #[command(after_help = console::EXAMPLES)]
     Console(console::Console),
+    /// Show a VM's screen in a VNC viewer, save a picture of it, or press keys.
+    #[command(after_help = screen::EXAMPLES)]
+    Screen(screen::Screen),
+    /// Put an ISO image into a drive of a VM, also while it runs.
+    #[command(after_help = disc::EXAMPLES)]
+    Insert(disc::Insert),
+    /// Take discs out of a VM, also while it runs.
+    #[command(after_help = disc::EXAMPLES)]
+    Eject(disc::Eject),
     /// Explain why a VM is on its node, and for each other node whether it could run there.
     #[command(after_help = why::NOTE)]
     Why {
@@ -160,6 +172,9 @@ pub(crate) async fn run(context: &Context, verb: Vm) -> Result<(), Failure> {
         Vm::Log { name, follow } => log::run(context, &name, follow).await,
         Vm::Why { name } => why::run(context, &name).await,
         Vm::Console(verb) => console::run(context, &verb).await,
+        Vm::Screen(verb) => Box::pin(screen::run(context, verb)).await,
+        Vm::Insert(verb) => Box::pin(disc::insert(context, verb)).await,
+        Vm::Eject(verb) => Box::pin(disc::eject(context, verb)).await,
         Vm::Migrate(verb) => migrate::run(context, verb).await,
         Vm::Delete(verb) => Box::pin(delete::run(context, verb)).await,
         Vm::Place(verb) => place::run(context, verb).await,

@@ -82,6 +82,9 @@ struct Wishes {
     /// Let volumes and network cards come and go while it runs. Its network cards get other names in the guest.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     hotplug: Option<bool>,
+    /// Give it a screen, a pointer, and two drives for discs.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    screen: Option<bool>,
     /// Restart it if its guest hangs, from its next start on. The guest must drive its watchdog, such as by systemd's RuntimeWatchdogSec.
     #[arg(long, value_enum, value_name = "REACTION")]
     watchdog: Option<WatchdogKind>,
@@ -178,6 +181,7 @@ fn request(wishes: Wishes) -> Result<SetVm, Failure> {
         hotplug: wishes.hotplug,
         watchdog: wishes.watchdog.map(Watchdog::from),
         priority: wishes.priority.map(Priority::from),
+        screen: wishes.screen,
     })
 }
 

@@ -168,6 +168,12 @@ pub(crate) fn single(vm: &VmView, now: u64) -> String {
         let name = format!("in the guest /dev/disk/by-id/virtio-{}", disk.serial);
         ("disk", format!("volume {}, {}, {name}", disk.volume, bytes(disk.size_bytes)))
     }));
+    rows.extend(
+        vm.discs.iter().map(|disc| {
+            ("disc", format!("volume {}, {}, in drive {}", disc.volume, bytes(disc.size_bytes), disc.drive))
+        }),
+    );
+    rows.extend(vm.screen.then(|| ("screen", format!("yes: `pollux vm screen {}`", vm.name))));
     rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("UEFI, its variables in volume {volume}"))));
     if vm.protection != Protection::None {
         rows.push(("protection", protection(vm, now)));
@@ -225,7 +231,7 @@ pub(crate) fn rank(vm: &VmView) -> Option<&'static str> {
 
 /// Changes that a VM gets at its next start.
 pub(crate) fn differences(next: &SetVm) -> String {
-    let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, .. } = next;
+    let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, screen, .. } = next;
     let path = |what: &str, path: &Option<String>| {
         path.as_ref().map(|path| if path.is_empty() { format!("no {what}") } else { format!("{what} {path}") })
     };
@@ -243,6 +249,7 @@ pub(crate) fn differences(next: &SetVm) -> String {
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
         cards,
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
+        screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
         watchdog.map(|watchdog| match watchdog {
             Watchdog::None => "no watchdog".to_owned(),
             Watchdog::Restart => "a watchdog".to_owned(),
@@ -347,6 +354,8 @@ pub(crate) mod tests {
             uuid: None,
             hotplug: true,
             watchdog: Watchdog::None,
+            screen: false,
+            discs: Vec::new(),
             priority: Priority::Normal,
             autostart: true,
             since: 1_700_000_000_000,

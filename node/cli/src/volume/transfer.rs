@@ -59,7 +59,7 @@ pub(crate) struct Import {
     /// Image, a regular file on this node.
     #[arg(long, value_name = "FILE")]
     from: PathBuf,
-    /// Format of the image: raw, qcow2 or vmdk [default: detected from its content].
+    /// Format of the image: raw, qcow2, vmdk or iso [default: detected from its content].
     #[arg(long, value_name = "FORMAT", value_parser = image_format)]
     format: Option<ImageFormat>,
     /// File with changes since that image, written by `volume export --since`; repeatable, oldest first.
@@ -104,7 +104,8 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, String> {
         "raw" => Ok(ImageFormat::Raw),
         "qcow2" => Ok(ImageFormat::Qcow2),
         "vmdk" => Ok(ImageFormat::Vmdk),
-        _ => Err(format!("{text} is not a supported format; give raw, qcow2 or vmdk")),
+        "iso" => Ok(ImageFormat::Iso),
+        _ => Err(format!("{text} is not a supported format; give raw, qcow2, vmdk or iso")),
     }
 }
 

@@ -24,7 +24,13 @@ fn in_sync(volume: &VolumeView) -> usize {
 /// The VM that has it, with a remark if it is for the firmware.
 fn user(volume: &VolumeView) -> String {
     let vm = volume.vm.as_deref().unwrap_or_default();
-    if volume.firmware { format!("{vm} (firmware)") } else { vm.to_owned() }
+    if volume.firmware {
+        format!("{vm} (firmware)")
+    } else if volume.disc {
+        format!("{vm} (disc)")
+    } else {
+        vm.to_owned()
+    }
 }
 
 /// All volumes, one a line.

@@ -25,8 +25,8 @@ use std::{
 use async_trait::async_trait;
 use pollux_api::{
     AddPool, AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ExportVolume, GrowVolume, ImportVm,
-    ImportVolume, MoveVolume, OperationView, PoolView, ProgressView, TransferView, VerificationView, VerifyVolume,
-    VolumeView,
+    ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView, VerificationView,
+    VerifyVolume, VolumeView,
 };
 use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
@@ -40,6 +40,7 @@ use super::{forward, plugs};
 use crate::{
     api::{Api, Down, down_in},
     lookup::{no_such, node_named, vm_named},
+    question::Way,
     question::ask,
 };
 
@@ -148,7 +149,7 @@ impl Storage for Api {
         }
         let (volume, expect) = (volume.id, volume.generation);
         if plugs::is_plugged_live(&state, vm) && !request.boot {
-            self.change_device(vm, Device::Disk(volume), true).await?;
+            self.change_device(vm, Device::Disk(volume), Way::Comes).await?;
             return self.volume(name).await;
         }
         self.propose(Command::Volume(VolumeCommand::AttachVolume { vm: vm.id, volume, expect, boot: request.boot }))
@@ -162,7 +163,8 @@ impl Storage for Api {
         let vm = volume.user.ok_or_else(|| ApiError::conflict(format!("volume {name} is not attached to a VM")))?;
         let (volume, expect) = (volume.id, volume.generation);
         if let Some(vm) = state.vms.get(&vm).filter(|vm| plugs::is_plugged_live(&state, vm)) {
-            self.change_device(vm, Device::Disk(volume), false).await?;
+            let device = vm.spec.device_of(volume).unwrap_or(Device::Disk(volume));
+            self.change_device(vm, device, Way::Goes).await?;
             return self.volume(name).await;
         }
         self.propose(Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect })).await?;
@@ -213,6 +215,10 @@ impl Storage for Api {
 
     async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
         self.import(name, request).await
+    }
+
+    async fn install_vm(&self, request: InstallVm) -> Result<TransferView, ApiError> {
+        Box::pin(self.create_with_installer(request)).await
     }
 
     async fn import_vm(&self, request: ImportVm) -> Result<TransferView, ApiError> {

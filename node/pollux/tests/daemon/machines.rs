@@ -306,7 +306,7 @@ impl Guest for Machine {
         Ok(())
     }
 
-    async fn unplug(&self, _: &VmSpec, _: &Device) -> Result<(), GuestError> {
+    async fn unplug(&self, _: &VmSpec, _: &Device, _: bool) -> Result<(), GuestError> {
         self.stage.change(|rules| rules.unplugged += 1);
         let mut rules = self.stage.rules.subscribe();
         let lets_go = rules.wait_for(|rules| !rules.clings);

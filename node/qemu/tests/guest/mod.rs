@@ -88,6 +88,8 @@ impl World {
             ports: false,
             uuid: None,
             watchdog: false,
+            screen: false,
+            discs: Vec::new(),
             virtio: VirtioOptions::default(),
             nics: Vec::new(),
             disks: Vec::new(),

@@ -59,6 +59,7 @@ fn creates(request: CreateVm) {
         ports: None,
         uuid: None,
         watchdog: Watchdog::None,
+        screen: false,
         priority: Priority::Normal,
     };
     match spec.validate() {

@@ -265,6 +265,7 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         ports: None,
         uuid: None,
         watchdog: Watchdog::None,
+        screen: false,
         priority: Priority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {

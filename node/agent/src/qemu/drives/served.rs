@@ -46,6 +46,7 @@ pub(super) struct Served {
     pub(super) over: CancellationToken,
     pub(super) vm: String,
     pub(super) volume: String,
+    pub(super) read_only: bool,
 }
 
 impl Served {
@@ -90,8 +91,8 @@ impl Served {
     }
 
     async fn serve(self, disk: &mut impl Disk) {
-        let Self { mut ours, mut more, stop, vm, volume, .. } = self;
-        let options = ServeOptions { name: String::new(), read_only: false };
+        let Self { mut ours, mut more, stop, vm, volume, read_only, .. } = self;
+        let options = ServeOptions { name: String::new(), read_only };
         let end = loop {
             let replaced = stop.child_token();
             let mut next = None;

@@ -1,17 +1,20 @@
-//! Disks and network cards of a guest that come and go while it runs.
+//! Disks, discs and network cards of a guest that come and go while it runs.
 //!
 //! The log has a device for as long as the machine may have it (`pollux_state`, `apply/plugs`). In lockstep a volume belongs to the epochs
 //! before the guest gets its disk, and a device is kept until the secondary has an epoch without it (safety rule 27).
 
-use std::time::Duration;
+use std::{os::fd::OwnedFd, time::Duration};
 
-use pollux_qemu::{Plugged, QmpError};
+use pollux_qemu::{DiscFd, DiskFd, Plugged, QmpError};
 use pollux_replication::GuestError;
 use pollux_state::{
-    id::{Generation, VolumeId},
-    vm::{Device, Nic, VmSpec},
+    id::Generation,
+    vm::{Device, Disk, Nic, VmSpec},
 };
-use tokio::sync::MutexGuard;
+use tokio::{
+    sync::MutexGuard,
+    time::{Instant, sleep},
+};
 
 use super::{super::failed, QemuGuest};
 use crate::host::PlugError;
@@ -20,6 +23,9 @@ use crate::host::PlugError;
 const LET_GO_MAX: Duration = Duration::from_secs(8);
 /// Number of times that it is asked within that time: a guest misses requests until its kernel has come far enough.
 const ASKS: u32 = 4;
+/// Maximum time for a guest to open a tray that it has locked, and the pause between two looks at that.
+const TRAY_MAX: Duration = Duration::from_secs(4);
+const TRAY_LOOK: Duration = Duration::from_millis(100);
 /// Maximum time until the secondary has the next epoch, or the log has ended the pair.
 const EPOCH_MAX: Duration = Duration::from_secs(4);
 
@@ -35,7 +41,12 @@ impl QemuGuest {
         match device {
             Device::Disk(volume) => {
                 let at = spec.disk_places().find(|(of, _)| of == volume).ok_or_else(without)?.1;
-                self.plug_disk(generation, (*volume, at)).await
+                let plug = |socket| self.machine.plug_disk(DiskFd { at, serial: volume.to_string(), socket });
+                self.plug_volume(generation, Disk::data(*volume), Some(at), plug).await
+            }
+            Device::Disc(volume, drive) => {
+                let insert = |socket| self.machine.insert(DiscFd { drive: *drive, socket });
+                self.plug_volume(generation, Disk::disc(*volume, *drive), None, insert).await
             }
             Device::Nic(nic) => {
                 let (nic, at) = spec.nic_places().find(|(of, _)| of.mac == nic.mac).ok_or_else(without)?;
@@ -44,19 +55,26 @@ impl QemuGuest {
         }
     }
 
-    async fn plug_disk(&self, generation: Generation, disk: (VolumeId, usize)) -> Result<(), PlugError> {
-        let drive = self.drives.add(generation, disk).await.map_err(PlugError::Without)?;
-        let Some(drive) = drive else { return Ok(()) };
+    /// Brings a volume into use, and has QEMU `plug` its socket in.
+    async fn plug_volume<F: Future<Output = Result<(), QmpError>>>(
+        &self,
+        generation: Generation,
+        disk: Disk,
+        at: Option<usize>,
+        plug: impl FnOnce(OwnedFd) -> F,
+    ) -> Result<(), PlugError> {
+        let socket = self.drives.add(generation, &disk, at).await.map_err(PlugError::Without)?;
+        let Some(socket) = socket else { return Ok(()) };
         let plugged = async {
             self.until_covered().await.map_err(PlugError::Without)?;
             let _running = self.runs_on().await?;
-            self.machine.plug_disk(drive).await.map_err(|error| known(error, "a disk"))
+            plug(socket).await.map_err(|error| known(error, "a volume"))
         };
         let plugged = plugged.await;
         if matches!(plugged, Err(PlugError::Without(_))) {
-            self.drives.is_let_go(disk.0);
+            self.drives.is_let_go(disk.volume);
             let covered = self.until_covered().await;
-            self.drives.remove(disk.0).await;
+            self.drives.remove(disk.volume).await;
             // The secondary may go on with an epoch that names the volume.
             covered.map_err(PlugError::Unknown)?;
         }
@@ -83,8 +101,15 @@ impl QemuGuest {
     }
 
     /// Has the guest let go of a device. Does nothing if it has none.
-    pub(super) async fn take_out(&self, spec: &VmSpec, device: &Device) -> Result<(), GuestError> {
+    pub(super) async fn take_out(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
         match device {
+            Device::Disc(volume, drive) => {
+                self.eject(*drive, force).await?;
+                self.drives.is_let_go(*volume);
+                self.until_covered().await?;
+                self.machine.drop_disc(*drive).await;
+                self.drives.remove(*volume).await;
+            }
             Device::Disk(volume) => {
                 let Some(at) = self.drives.place(*volume) else { return Ok(()) };
                 self.have_let_go(Plugged::Disk(at)).await?;
@@ -103,6 +128,23 @@ impl QemuGuest {
             }
         }
         Ok(())
+    }
+
+    /// Empties a drive.
+    async fn eject(&self, drive: u8, force: bool) -> Result<(), GuestError> {
+        let (until, mut was_asked) = (Instant::now() + TRAY_MAX, false);
+        while Instant::now() < until {
+            let running = self.runs_on().await.map_err(|error| GuestError(error.to_string()))?;
+            if !std::mem::replace(&mut was_asked, true) {
+                self.machine.open_tray(drive, force).await.map_err(failed("its drive"))?;
+            }
+            if self.machine.take_disc(drive).await.map_err(failed("its drive"))? {
+                return Ok(());
+            }
+            drop(running);
+            sleep(TRAY_LOOK).await;
+        }
+        Err(GuestError("the guest uses the disc, and has locked the tray".into()))
     }
 
     async fn have_let_go(&self, device: Plugged) -> Result<(), GuestError> {

@@ -124,6 +124,7 @@ impl GuestState for QemuGuest {
         self.lockstep().compared.send_replace(None);
         self.cards.hold(number).await;
         self.machine.console().hold(number);
+        self.machine.pictures().hold(number);
         // The pair may have ended meanwhile, before there was anything to release.
         if self.lockstep().parted >= number {
             self.let_go(number).await;
@@ -191,6 +192,7 @@ impl GuestState for QemuGuest {
         let sealing = async {
             self.cards.seal().await;
             self.machine.console().seal();
+            self.machine.pictures().seal();
         };
         let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
         self.drives.end_epoch(epoch, state.map_err(|error| GuestError(in_words(&error)))?).await
@@ -241,6 +243,7 @@ impl GuestState for QemuGuest {
         fault_points::at(Place::Releasing).await;
         let waited = self.cards.release(epoch).await;
         self.machine.console().release(epoch);
+        self.machine.pictures().release(epoch);
         let mut lockstep = self.lockstep();
         lockstep.waited = waited;
         lockstep.traces.keep_last();
@@ -272,7 +275,7 @@ impl GuestState for QemuGuest {
             return tokio::time::sleep(Duration::from_millis(PAIR_FENCE_MS / 4)).await;
         }
         let mut held = self.cards.held().await;
-        held.push(self.machine.console().held());
+        held.extend([self.machine.console().held(), self.machine.pictures().held()]);
         let mut waiting: FuturesUnordered<_> =
             held.into_iter().map(|mut held| async move { held.wait_for(|bytes| *bytes > 0).await.is_ok() }).collect();
         while let Some(waits) = waiting.next().await {

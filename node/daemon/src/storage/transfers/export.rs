@@ -65,7 +65,7 @@ fn written(path: &str, wished: Option<ImageFormat>) -> Result<Written, ApiError>
             let why = format!("{path} cannot be written: exported images are not compressed");
             Err(ApiError::invalid(why).todo("leave out the last part of the name, and compress the file afterwards"))
         }
-        (Some(ImageFormat::Raw), _) | (None, _) => Ok(Written::Raw),
+        (Some(ImageFormat::Raw | ImageFormat::Iso), _) | (None, _) => Ok(Written::Raw),
     }
 }
 

@@ -169,12 +169,15 @@ impl Api {
 
     async fn inspected(&self, request: &ImportVolume) -> Result<Inspected, ApiError> {
         let path = absolute(&request.path)?.to_owned();
-        let format = request.format.map(|format| match format {
-            ImageFormat::Raw => Format::Raw,
-            ImageFormat::Qcow2 => Format::Qcow2,
-            ImageFormat::Vmdk => Format::Vmdk,
-        });
-        let source = blocking(move || Source::open(Path::new(&path), format)).await?;
+        let format = request.format;
+        let source = blocking(move || match format {
+            None => Source::open(Path::new(&path), None),
+            Some(ImageFormat::Raw) => Source::open(Path::new(&path), Some(Format::Raw)),
+            Some(ImageFormat::Qcow2) => Source::open(Path::new(&path), Some(Format::Qcow2)),
+            Some(ImageFormat::Vmdk) => Source::open(Path::new(&path), Some(Format::Vmdk)),
+            Some(ImageFormat::Iso) => Source::open_disc(Path::new(&path)),
+        })
+        .await?;
         let source = source.map_err(|error| not_converted(&error.into()))?;
         Inspected::inspect(&self.0.image_tool, source, request.bytes_max).await.map_err(|error| not_converted(&error))
     }

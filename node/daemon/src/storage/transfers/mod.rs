@@ -4,6 +4,7 @@
 
 mod export;
 mod import;
+mod install;
 mod new_file;
 pub(crate) mod note;
 mod vm;

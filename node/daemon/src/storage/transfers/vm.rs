@@ -28,14 +28,17 @@ use crate::{
 /// Nodes on which the disk is kept unless the user names pools.
 const REPLICAS: usize = 2;
 
-/// Everything that is to be made, checked.
-struct Parts {
-    vm: CreateVm,
-    disk: Prepared,
-    seed: Option<Prepared>,
-    /// The volume for the variables of its firmware: its name, and the command that creates it.
-    firmware: Option<(String, Command)>,
+/// The volumes that are to be made for a VM, checked.
+#[derive(Default)]
+pub(super) struct Parts {
+    pub(super) empty: Option<Command>,
+    /// It takes a moment, and is no progress of the images.
+    pub(super) seed: Option<Prepared>,
+    pub(super) images: Vec<Prepared>,
 }
+
+/// The volume for the variables of its firmware: its name, and the command that creates it.
+type Firmware = Option<(String, Command)>;
 
 impl Api {
     pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
@@ -61,30 +64,39 @@ impl Api {
             }
             None => None,
         };
-
-        // The VM is checked as if its volumes were there.
-        let volumes: Vec<Command> = [Some(&disk), seed.as_ref()].into_iter().flatten().map(Prepared::create).collect();
-        let then = try_out(&self.0, &state, &volumes)?;
         let further = std::mem::take(&mut vm.volumes);
-        vm.volumes = [name.clone()].into_iter().chain(seed_name).chain(further).collect();
+        vm.volumes = [name].into_iter().chain(seed_name).chain(further).collect();
+        Box::pin(self.begin_vm(&state, vm, Parts { empty: None, seed, images: vec![disk] }, &path)).await
+    }
+
+    /// Checks a VM as if its volumes were there, and begins to make all of it. `path` names its images for people.
+    pub(super) async fn begin_vm(
+        &self,
+        state: &ClusterState,
+        vm: CreateVm,
+        parts: Parts,
+        path: &str,
+    ) -> Result<TransferView, ApiError> {
+        let imported = parts.images.iter().chain(&parts.seed).map(Prepared::create);
+        let volumes: Vec<Command> = parts.empty.clone().into_iter().chain(imported).collect();
+        let then = try_out(&self.0, state, &volumes)?;
         let new = Box::pin(self.check_new(&then, vm.clone())).await?;
         self.can_start_new(&new).await?;
         let firmware = new.firmware.map(NewFirmware::create);
 
-        let now = self.0.wall.now();
-        let teller = self.0.transfers.begin(TransferKind::Import, &name, &path, disk.file_bytes(), now)?;
-        teller.send_modify(|view| view.vm = Some(name));
+        let (now, bytes) = (self.0.wall.now(), parts.images.first().map(Prepared::file_bytes).unwrap_or_default());
+        let teller = self.0.transfers.begin(TransferKind::Import, &vm.name, path, bytes, now)?;
+        teller.send_modify(|view| view.vm = Some(vm.name.clone()));
         let view = teller.borrow().clone();
         let api = Self(Arc::clone(&self.0));
-        let parts = Parts { vm, disk, seed, firmware };
-        self.worker()?.work(async move { end(&teller, Box::pin(api.make_all(parts, &teller)).await) });
+        self.worker()?.work(async move { end(&teller, Box::pin(api.make_all(vm, parts, firmware, &teller)).await) });
         Ok(view)
     }
 
     /// Makes the volumes and the VM, or nothing.
-    async fn make_all(&self, parts: Parts, teller: &Teller) -> Result<(), ApiError> {
-        let mut note = Note::new(&self.0.dir, self.0.minter().mint(), &parts.vm.name);
-        let Err(error) = self.make_each(parts, &mut note, teller).await else {
+    async fn make_all(&self, vm: CreateVm, parts: Parts, firmware: Firmware, teller: &Teller) -> Result<(), ApiError> {
+        let mut note = Note::new(&self.0.dir, self.0.minter().mint(), &vm.name);
+        let Err(error) = self.make_each(vm, parts, firmware, &mut note, teller).await else {
             note.end();
             return Ok(());
         };
@@ -95,15 +107,27 @@ impl Api {
         Err(error)
     }
 
-    async fn make_each(&self, parts: Parts, note: &mut Note, teller: &Teller) -> Result<(), ApiError> {
-        let Parts { mut vm, disk, seed, firmware } = parts;
+    async fn make_each(
+        &self,
+        mut vm: CreateVm,
+        parts: Parts,
+        firmware: Firmware,
+        note: &mut Note,
+        teller: &Teller,
+    ) -> Result<(), ApiError> {
+        let Parts { empty, seed, images } = parts;
         if let Some(seed) = seed {
-            // It takes a moment, and is no progress of the image.
             let quiet = Teller::new(teller.borrow().clone());
             Box::pin(self.read_in(seed, Some(&mut *note), &quiet)).await?;
         }
-        Box::pin(self.read_in(disk, Some(&mut *note), teller)).await?;
+        for image in images {
+            teller.send_modify(|view| (view.read_bytes, view.total_bytes) = (0, image.file_bytes()));
+            Box::pin(self.read_in(image, Some(&mut *note), teller)).await?;
+        }
         teller.send_modify(|view| "creating".clone_into(&mut view.phase));
+        if let Some(create) = empty {
+            self.new_volume(create, Some(&mut *note)).await?;
+        }
         if let Some((name, create)) = firmware {
             self.new_volume(create, Some(note)).await?;
             vm.firmware_vars = Some(name);
@@ -115,7 +139,7 @@ impl Api {
 }
 
 /// Refuses the name of a VM if a VM or a volume has it.
-fn is_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
+pub(super) fn is_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     check_name("name", name).map_err(|refusal| refused(&refusal))?;
     if state.vms.values().any(|vm| vm.spec.name == name) {
         return Err(
@@ -127,7 +151,7 @@ fn is_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     Err(ApiError::conflict(why).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
         Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
         None => format!(
-            "choose another name, or delete it: `pollux volume delete {name}`; or boot from it: `--volume {name}` instead of --image"
+            "choose another name, or delete it: `pollux volume delete {name}`; or boot from it: `--volume {name}`, without --image"
         ),
     }))
 }
@@ -149,7 +173,7 @@ fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
 }
 
 /// The pools with most room, on different nodes.
-fn roomiest(mut pools: Vec<PoolView>) -> Result<Vec<String>, ApiError> {
+pub(super) fn roomiest(mut pools: Vec<PoolView>) -> Result<Vec<String>, ApiError> {
     pools.retain(|pool| pool.state == PoolState::Ready);
     pools.sort_by_key(|pool| (Reverse(pool.free_bytes), pool.place.clone()));
     let mut nodes = BTreeSet::new();

@@ -1,0 +1,83 @@
+//! The copy of a guest's video memory in the last pages of its memory file (docs/adr/0039).
+//!
+//! ```text
+//!   QEMU's video memory --- each scan: the pages that differ ---> the copy --- as any page ---> another node
+//!                       <-- as part of a device state ----------- the copy
+//! ```
+//! So the copy is as old as the last scan, and that of a paused guest is exact after one.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
+use pollux_qemu::{VIDEO_BYTES, VideoMemory};
+use pollux_replication::GuestError;
+use pollux_state::vm::VmSpec;
+use pollux_wire::limits::PAGE_BYTES;
+
+use super::failed;
+
+const PAGES: u64 = VIDEO_BYTES / PAGE_BYTES as u64;
+
+/// The size of a VM's memory file.
+pub(super) fn file_bytes(spec: &VmSpec) -> u64 {
+    (spec.memory_mib << 20) + if spec.screen { VIDEO_BYTES } else { 0 }
+}
+
+fn pages_in(memory: &GuestMemory) -> Range<u64> {
+    memory.pages() - PAGES..memory.pages()
+}
+
+/// The device state of a guest with a screen as QEMU loads it: with the video memory whose copy is in `memory`.
+pub(super) fn completed(state: Bytes, memory: &GuestMemory) -> Bytes {
+    let pages = pages_in(memory);
+    let mut video = vec![0; pages.clone().count() * PAGE_BYTES];
+    memory.copy_pages(pages, &mut video);
+    pollux_qemu::with_video(state, &video)
+}
+
+/// Keeps the copy. Only for a machine that has its guest: the video memory of a standby is empty.
+pub(super) struct VideoCopy {
+    video: Arc<VideoMemory>,
+    memory: Arc<GuestMemory>,
+    is_tracked: bool,
+}
+
+impl VideoCopy {
+    pub(super) fn new(video: Arc<VideoMemory>, memory: Arc<GuestMemory>) -> Self {
+        Self { video, memory, is_tracked: false }
+    }
+
+    /// Has the tracker report writes to the video memory. The first time, any page of it may differ, and is added to `written`.
+    pub(super) fn track(&mut self, tracker: &mut DirtyTracker, written: &mut PageSet) -> Result<(), GuestError> {
+        if !self.is_tracked {
+            tracker.also_track(self.video.address(), pages_in(&self.memory)).map_err(failed("its video memory"))?;
+            written.insert_range(pages_in(&self.memory));
+            self.is_tracked = true;
+        }
+        Ok(())
+    }
+
+    /// Copies the `written` pages of the video memory, and takes those out of the set that the copy had already.
+    pub(super) fn follow(&self, written: &mut PageSet) -> Result<(), GuestError> {
+        let (pages, mut now, mut copy) = (pages_in(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);
+        for page in pages.clone() {
+            if !written.contains(page) {
+                continue;
+            }
+            self.video.read((page - pages.start) * PAGE_BYTES as u64, &mut now).map_err(failed("its video memory"))?;
+            self.memory.read_page(page, &mut copy);
+            if now == copy {
+                written.remove(page);
+            } else {
+                self.memory.write_page(page, &now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies all of it.
+    pub(super) fn renew(&self) -> Result<(), GuestError> {
+        self.follow(&mut PageSet::full(self.memory.pages()))
+    }
+}

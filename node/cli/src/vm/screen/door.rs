@@ -1,0 +1,128 @@
+//! A socket on this machine at which VNC viewers find a VM's screen. The screen has no password, so by default only this user can reach it.
+
+use std::{
+    env,
+    ffi::OsString,
+    io,
+    net::Ipv4Addr,
+    os::unix::fs::{PermissionsExt, chown},
+    path::Path,
+    process::Stdio,
+};
+
+use pollux_http::{client::Client, console::Duplex};
+use tokio::{
+    net::{TcpListener, UnixListener},
+    process::{Child, Command},
+    signal::unix::{SignalKind, signal},
+    task::JoinSet,
+};
+
+use crate::{
+    exit::{Exit, Failure},
+    output::note,
+};
+
+/// Viewers that take the path of a socket.
+const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
+
+enum Door {
+    Socket(UnixListener),
+    Port(TcpListener),
+}
+
+impl Door {
+    async fn accept(&self) -> io::Result<Box<dyn Duplex>> {
+        Ok(match self {
+            Self::Socket(listener) => Box::new(listener.accept().await?.0),
+            Self::Port(listener) => {
+                let (stream, _) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+        })
+    }
+}
+
+/// Serves viewers until Ctrl-C, or until the one that was started here is closed.
+pub(super) async fn open(client: &Client, name: &str, port: Option<u16>) -> Result<(), Failure> {
+    serve(client, name, port).await.map_err(|error| {
+        Failure::new(Exit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
+    })
+}
+
+async fn serve(client: &Client, name: &str, port: Option<u16>) -> io::Result<()> {
+    let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
+    let path = private.path().join("screen");
+    let (door, mut own) = match port {
+        Some(port) => {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+            note(&format!(
+                "the screen of VM {name} is at {}, for every user of this machine; Ctrl-C ends that",
+                listener.local_addr()?
+            ));
+            (Door::Port(listener), None)
+        }
+        None => (Door::Socket(bind(&path)?), start_viewer(&path)?),
+    };
+    if port.is_none() && own.is_none() {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let user = env::var("SUDO_USER").or_else(|_| env::var("USER")).unwrap_or_else(|_| "root".into());
+        note(&format!(
+            "the screen of VM {name} waits for a VNC viewer, until Ctrl-C. On your own machine run\n  ssh -N -L 5900:{} {user}@{host}\nand connect \
+             the viewer to localhost:5900",
+            path.display()
+        ));
+    }
+    // The directory goes, however this ends.
+    let (mut hung_up, mut ended) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
+    let mut viewers = JoinSet::new();
+    loop {
+        let closed = async {
+            match &mut own {
+                Some(viewer) => viewer.wait().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            viewer = door.accept() => drop(viewers.spawn(pass_on(client.clone(), name.to_owned(), viewer?))),
+            Some(_) = viewers.join_next() => {}
+            status = closed => return match status? {
+                status if status.success() => Ok(()),
+                status => Err(io::Error::other(format!("the viewer ended with {status}; `--port 5900` serves any other"))),
+            },
+            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = hung_up.recv() => return Ok(()),
+            _ = ended.recv() => return Ok(()),
+        }
+    }
+}
+
+fn bind(path: &Path) -> io::Result<UnixListener> {
+    let listener = UnixListener::bind(path)?;
+    // Their ssh connection has their own rights.
+    if let Some(user) = env::var("SUDO_UID").ok().and_then(|user| user.parse().ok())
+        && rustix::process::geteuid().is_root()
+    {
+        path.ancestors().take(2).try_for_each(|part| chown(part, Some(user), None))?;
+    }
+    Ok(listener)
+}
+
+/// Starts a viewer, if there is one and a desktop for it.
+fn start_viewer(path: &Path) -> io::Result<Option<Child>> {
+    let start = |program: OsString| Command::new(program).arg(path).stdin(Stdio::null()).kill_on_drop(true).spawn();
+    if let Some(chosen) = env::var_os("POLLUX_VIEWER") {
+        return start(chosen).map(Some).map_err(|error| io::Error::other(format!("POLLUX_VIEWER: {error}")));
+    }
+    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| env::var_os(name).is_some());
+    Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))
+}
+
+async fn pass_on(client: Client, name: String, mut viewer: Box<dyn Duplex>) {
+    match client.screen(&name).await {
+        // Either side may end it at any time.
+        Ok(mut screen) => drop(tokio::io::copy_bidirectional(&mut viewer, &mut screen).await),
+        Err(error) => note(&format!("a viewer was turned away: {}", error.message)),
+    }
+}

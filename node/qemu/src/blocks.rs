@@ -1,0 +1,240 @@
+//! The first part of a whole device state: QEMU's own blocks of memory, such as firmware and video memory, page by page.
+//!
+//! ```text
+//!   01 <id> 03 "ram" <instance> <version>   total|SIZES { name, length, address }   END  7e <id>
+//!   02 <id>                                 { offset|flags [name] content }         END  7e <id>     any number of these
+//!   03 <id>                                 the same, for the last time
+//! ```
+//! A guest chooses the content of its video memory, so nothing may be searched for in this part. QEMU keeps the form for
+//! migration between its versions (`migration/ram.c`).
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use memchr::memmem;
+use pollux_wire::limits::PAGE_BYTES;
+
+/// The head of the first section, after its mark and id: name, instance and version.
+const HEAD: &[u8] = b"\x03ram\0\0\0\0\0\0\0\x04";
+/// It is within so many bytes of the beginning, after the machine type and capabilities.
+const HEAD_WITHIN: usize = 1024;
+/// Marks of a further section, the last one, and a command to the loader between them.
+const PART: u8 = 0x02;
+const LAST: u8 = 0x03;
+const COMMAND: u8 = 0x08;
+const FOOTER: u8 = 0x7e;
+/// Flags in the low bits of an offset.
+const ZERO: u64 = 0x02;
+const SIZES: u64 = 0x04;
+const PAGE: u64 = 0x08;
+const END: u64 = 0x10;
+const SAME_BLOCK: u64 = 0x20;
+const FLAGS: u64 = PAGE_BYTES as u64 - 1;
+
+/// The end of the name of the block with the video memory, after the address of its card.
+pub(crate) const VIDEO: &str = "/vga.vram";
+
+/// The places of things in a state.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Blocks<'a> {
+    id: [u8; 4],
+    /// The name of the block with the video memory.
+    video: Option<&'a [u8]>,
+    /// The end of the first section.
+    pages_begin: usize,
+    /// Records with pages of the video memory.
+    video_pages: Vec<Range<usize>>,
+    /// The end of the last section: the devices follow.
+    pub(crate) end: usize,
+}
+
+impl<'a> Blocks<'a> {
+    /// `None`: the state has only devices, is cut short, or has an unknown form.
+    pub(crate) fn of(state: &'a [u8]) -> Option<Self> {
+        let head = memmem::find(&state[..state.len().min(HEAD_WITHIN)], HEAD)?;
+        let id = *state[..head].last_chunk()?;
+        let mut reader = Reader { state, at: head + HEAD.len() };
+        let video = reader.sizes()?;
+        reader.footer(id)?;
+        let mut blocks = Self { id, video, pages_begin: reader.at, video_pages: Vec::new(), end: 0 };
+        let mut block = &[][..];
+        loop {
+            let [mark] = reader.array()?;
+            if mark == COMMAND {
+                let [_, _, length @ ..] = reader.array::<4>()?;
+                reader.take(u16::from_be_bytes(length).into())?;
+                continue;
+            }
+            ([PART, LAST].contains(&mark) && reader.array()? == id).then_some(())?;
+            while let Some(record) = reader.page(&mut block)? {
+                match blocks.video_pages.last_mut() {
+                    _ if Some(block) != video => {}
+                    Some(last) if last.end == record.start => last.end = record.end,
+                    Some(_) | None => blocks.video_pages.push(record),
+                }
+            }
+            reader.footer(id)?;
+            if mark == LAST {
+                return Some(Self { end: reader.at, ..blocks });
+            }
+        }
+    }
+}
+
+/// The same state without the pages of its video memory. `None`: it has an unknown form.
+pub(crate) fn without_video(state: &[u8]) -> Option<Bytes> {
+    let (mut rest, mut from) = (BytesMut::new(), 0);
+    for record in Blocks::of(state)?.video_pages {
+        rest.put_slice(&state[from..record.start]);
+        from = record.end;
+    }
+    rest.put_slice(&state[from..]);
+    Some(rest.freeze())
+}
+
+/// The same state with `video` as its video memory, unless it has the pages of that. For a machine whose video memory is still empty.
+#[must_use]
+pub fn with_video(state: Bytes, video: &[u8]) -> Bytes {
+    let Some(Blocks { id, video: Some(name), pages_begin, video_pages, .. }) = Blocks::of(&state) else { return state };
+    let (Ok(length), true) = (u8::try_from(name.len()), video_pages.is_empty()) else { return state };
+    let mut whole = BytesMut::with_capacity(state.len() + video.len());
+    whole.put_slice(&state[..pages_begin]);
+    whole.put_u8(PART);
+    whole.put_slice(&id);
+    let pages = (0..).step_by(PAGE_BYTES).zip(video.chunks_exact(PAGE_BYTES));
+    for (offset, page) in pages.filter(|(_, page)| *page != [0; PAGE_BYTES]) {
+        whole.put_u64(offset | PAGE);
+        whole.put_u8(length);
+        whole.put_slice(name);
+        whole.put_slice(page);
+    }
+    whole.put_u64(END);
+    whole.put_u8(FOOTER);
+    whole.put_slice(&id);
+    whole.put_slice(&state[pages_begin..]);
+    whole.freeze()
+}
+
+struct Reader<'a> {
+    state: &'a [u8],
+    at: usize,
+}
+
+impl<'a> Reader<'a> {
+    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+        let taken = self.state.get(self.at..)?.get(..bytes)?;
+        self.at += bytes;
+        Some(taken)
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.take(N)?.try_into().ok()
+    }
+
+    fn number(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn name(&mut self) -> Option<&'a [u8]> {
+        let [length] = self.array()?;
+        self.take(length.into())
+    }
+
+    fn footer(&mut self, id: [u8; 4]) -> Option<()> {
+        (self.array()? == [FOOTER] && self.array()? == id).then_some(())
+    }
+
+    /// Reads the list of blocks, and returns the name of the video memory if there is any.
+    fn sizes(&mut self) -> Option<Option<&'a [u8]>> {
+        let total = self.number().filter(|total| total & FLAGS == SIZES)?;
+        let (mut left, mut video) = (total & !FLAGS, None);
+        while left > 0 {
+            let (name, length, _address) = (self.name()?, self.number()?, self.number()?);
+            left = left.checked_sub(length)?;
+            video = video.or(name.ends_with(VIDEO.as_bytes()).then_some(name));
+        }
+        (self.number()? == END).then_some(video)
+    }
+
+    /// Reads the record of a page, which may name another `block`. `Some(None)`: the section ends.
+    fn page(&mut self, block: &mut &'a [u8]) -> Option<Option<Range<usize>>> {
+        let (start, flags) = (self.at, self.number()? & FLAGS);
+        if flags == END {
+            return Some(None);
+        }
+        if flags & SAME_BLOCK == 0 {
+            *block = self.name()?;
+        }
+        match flags & !SAME_BLOCK {
+            ZERO => self.take(1)?,
+            PAGE => self.take(PAGE_BYTES)?,
+            _ => return None,
+        };
+        Some(Some(start..self.at))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    const CARD: &str = "0000:00:01.0/vga.vram";
+    const ID: [u8; 4] = [0, 0, 0, 2];
+
+    /// The beginning of a state with a page of firmware and these pages of video memory, of which it has room for two.
+    pub(crate) fn beginning(video: &[&[u8]]) -> Vec<u8> {
+        let name = |state: &mut Vec<u8>, name: &str| {
+            state.put_u8(u8::try_from(name.len()).unwrap());
+            state.put_slice(name.as_bytes());
+        };
+        let end = [&END.to_be_bytes()[..], &[FOOTER], &ID].concat();
+        let mut state = [b"QEVM\0\0\0\x03\x01", &ID[..], HEAD].concat();
+        state.put_u64((3 * PAGE_BYTES as u64) | SIZES);
+        for (block, pages) in [(CARD, 2), ("pc.bios", 1)] {
+            name(&mut state, block);
+            state.put_u64(pages * PAGE_BYTES as u64);
+            state.put_u64(0);
+        }
+        state.extend([&end[..], &[PART], &ID].concat());
+        for (offset, page) in (0..).step_by(PAGE_BYTES).zip(video) {
+            state.put_u64(offset | if page.is_empty() { ZERO } else { PAGE } | if offset > 0 { SAME_BLOCK } else { 0 });
+            if offset == 0 {
+                name(&mut state, CARD);
+            }
+            state.put_slice(page);
+            state.put_bytes(0, if page.is_empty() { 1 } else { PAGE_BYTES - page.len() });
+        }
+        state.put_u64(PAGE);
+        name(&mut state, "pc.bios");
+        state.put_bytes(0xf4, PAGE_BYTES);
+        state.extend([&end[..], &[COMMAND, 0, 11, 0, 0, LAST], &ID, &end].concat());
+        state
+    }
+
+    #[test]
+    fn video_memory_is_taken_out_and_put_back() {
+        let whole = [beginning(&[b"", b"picture"]), b"devices".to_vec()].concat();
+        assert_eq!(&whole[Blocks::of(&whole).unwrap().end..], b"devices");
+        let without = without_video(&whole).unwrap();
+        assert_eq!(without, [beginning(&[]), b"devices".to_vec()].concat());
+
+        let mut video = vec![0; 2 * PAGE_BYTES];
+        video[PAGE_BYTES..][..5].copy_from_slice(b"later");
+        let again = with_video(without, &video);
+        let [page] = &Blocks::of(&again).unwrap().video_pages[..] else { panic!("one page is not empty") };
+        assert_eq!(again[page.clone()][..8], (PAGE_BYTES as u64 | PAGE).to_be_bytes());
+        assert!(again[page.clone()].ends_with(&video[PAGE_BYTES..]) && again.ends_with(b"devices"));
+        assert_eq!(with_video(whole.clone().into(), &video), whole, "a state that has its picture keeps it");
+    }
+
+    #[test]
+    fn a_state_that_is_cut_short_or_damaged_ends_the_reading() {
+        let whole = beginning(&[b"picture", b""]);
+        for at in 0..whole.len() {
+            assert_eq!(Blocks::of(&whole[..at]), None, "{at} of {} bytes", whole.len());
+            let mut damaged = whole.clone();
+            damaged[at] ^= 0xff;
+            assert!(Blocks::of(&damaged).is_none_or(|blocks| blocks.end <= damaged.len()));
+        }
+    }
+}

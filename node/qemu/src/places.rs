@@ -1,0 +1,79 @@
+//! The places of QEMU's blocks of memory in its process.
+
+use std::{fs::File, time::Duration};
+
+use serde_json::json;
+
+use crate::Qmp;
+
+/// Time within which QEMU must list them.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// A block of memory.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) name: String,
+    pub(crate) address: u64,
+    pub(crate) bytes: usize,
+}
+
+/// The memory of the process for reading, and the blocks in it. The error is the reason in words.
+pub(crate) async fn of(qmp: &Qmp, pid: i32) -> Result<(File, Vec<Place>), String> {
+    let told = qmp.execute("human-monitor-command", json!({ "command-line": "info ramblock" }), DEADLINE).await;
+    let places = places(told.map_err(|error| error.to_string())?.as_str().unwrap_or_default())?;
+    let memory = File::open(format!("/proc/{pid}/mem"));
+    Ok((memory.map_err(|error| format!("QEMU's memory cannot be read: {error}"))?, places))
+}
+
+/// Reads what `info ramblock` prints:
+///
+/// ```text
+///   Block Name    PSize              Offset               Used              Total                HVA  RO
+///          ram    4 KiB  0x0000000000000000 0x0000000004000000 0x0000000004000000 0x00007f59c3fff000  rw
+///      pc.bios    4 KiB  0x0000000004000000 0x0000000000040000 0x0000000000040000 0x00007f5a0c200000  ro
+/// ```
+fn places(table: &str) -> Result<Vec<Place>, String> {
+    let mut lines = table.lines();
+    let title = lines.next().unwrap_or_default();
+    if title.split_whitespace().rev().nth(1) != Some("HVA") {
+        return Err("this QEMU does not report the addresses of its memory".to_owned());
+    }
+    let unknown = |line: &str| format!("cannot read QEMU's description of a block of its memory: `{}`", line.trim());
+    lines.filter(|line| !line.trim().is_empty()).map(|line| place(line).ok_or_else(|| unknown(line))).collect()
+}
+
+fn place(line: &str) -> Option<Place> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [name @ .., _, _, _, used, _, address, _] = words.as_slice() else { return None };
+    let number = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
+    let (address, bytes) = (number(address)?, usize::try_from(number(used)?).ok()?);
+    (!name.is_empty()).then(|| Place { name: name.join(" "), address, bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: &str = "              Block Name    PSize              Offset               Used              Total                HVA  RO\r
+                     ram    4 KiB  0x0000000000000000 0x0000000004000000 0x0000000004000000 0x00007f59c3fff000  rw\r
+    /rom@etc/acpi/tables    4 KiB  0x0000000004080000 0x0000000000020000 0x0000000000200000 0x00007f59c3a00000  ro\r
+                 pc.bios    4 KiB  0x0000000004000000 0x0000000000040000 0x0000000000040000 0x00007f5a0c200000  ro\r
+\r\n";
+
+    #[test]
+    fn each_block_has_its_address_and_the_size_that_is_used() {
+        let places = places(TABLE).unwrap();
+        assert_eq!(
+            places.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(),
+            ["ram", "/rom@etc/acpi/tables", "pc.bios"]
+        );
+        assert_eq!((places[1].address, places[1].bytes), (0x7f59_c3a0_0000, 0x2_0000));
+    }
+
+    #[test]
+    fn a_table_that_is_not_understood_has_no_blocks() {
+        assert!(places("").is_err());
+        assert!(places(&TABLE.replace("HVA", "???")).is_err(), "QEMU 7.2 has no such column");
+        assert!(places(&TABLE.replace("0x00007f5a0c200000", "nowhere")).is_err());
+    }
+}

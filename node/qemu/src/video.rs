@@ -1,0 +1,43 @@
+//! The video memory of a machine with a screen.
+//!
+//! It is QEMU's own, so a device state has all of it, and a guest that changes one pixel would cost an epoch of lockstep megabytes. Where the daemon
+//! can read it, states leave it out, and their user carries the pages that changed as those of the guest's memory (docs/adr/0039).
+
+use std::{fs::File, io, os::unix::fs::FileExt};
+
+use crate::{Qmp, blocks::VIDEO, places};
+
+/// Size of the video memory: enough for 1920 by 1080 pixels.
+pub const VIDEO_BYTES: u64 = 8 << 20;
+
+/// The video memory of a QEMU, for reading.
+#[derive(Debug)]
+pub struct VideoMemory {
+    process: File,
+    address: u64,
+}
+
+impl VideoMemory {
+    /// The error is the reason why it cannot be read, in words.
+    pub(crate) async fn find(qmp: &Qmp, pid: i32) -> Result<Self, String> {
+        let (process, places) = places::of(qmp, pid).await?;
+        let found = places.iter().find(|place| place.name.ends_with(VIDEO) && place.bytes as u64 == VIDEO_BYTES);
+        let video = Self { process, address: found.ok_or("QEMU does not list it")?.address };
+        video.read(0, &mut [0]).map_err(|error| format!("QEMU's memory cannot be read: {error}"))?;
+        Ok(video)
+    }
+
+    /// Its address in QEMU.
+    #[must_use]
+    pub fn address(&self) -> u64 {
+        self.address
+    }
+
+    /// Reads from this offset on.
+    ///
+    /// # Errors
+    /// QEMU has ended.
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.process.read_exact_at(into, self.address + offset)
+    }
+}
