@@ -243,7 +243,7 @@ mod tests {
         let entry = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 9 });
         means(&json!({ "last_log": entry }), &Standing { last_log });
         let command = Command::Cancel { op: OpId([4; 16]) };
-        let proposal = Proposal { id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
+        let proposal = Proposal { user: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
         means(
             &json!({ "proposal": cancel, "wait_ms": 2000 }),

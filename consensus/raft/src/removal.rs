@@ -83,6 +83,7 @@ impl Consensus {
             | Command::Vm(_)
             | Command::Volume(_)
             | Command::Chaos(_)
+            | Command::Access(_)
             | Command::Found { .. }
             | Command::AddToken { .. }
             | Command::Join { .. }

@@ -4,6 +4,7 @@
 //! repeated proposals, passes the command to the file of its theme and records the outcome. Each handler checks everything
 //! before it changes anything, so a refusal leaves the state untouched.
 
+mod access;
 mod along;
 mod changes;
 mod chaos;
@@ -42,6 +43,7 @@ use alloc::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    access::Access,
     chaos::Chaos,
     command::{Applied, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
     event::Event,
@@ -109,6 +111,9 @@ pub struct ClusterState {
     /// Faults on purpose.
     #[serde(default)]
     pub chaos: Chaos,
+    /// The users from afar.
+    #[serde(default, skip_serializing_if = "Access::is_unused")]
+    pub access: Access,
 }
 
 /// A cluster that was recovered ([`crate::Recovery`]).
@@ -339,6 +344,7 @@ impl Step<'_> {
             Command::Vm(command) => self.change_vm(command),
             Command::Volume(command) => self.change_volume(command),
             Command::Chaos(command) => self.change_chaos(command),
+            Command::Access(command) => self.change_access(command),
             Command::Found { cluster, name, address, key } => self.found(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
@@ -582,7 +588,8 @@ impl Step<'_> {
         state.last_event += 1;
         let About { node, vm, op, volume } = about;
         let (number, at) = (state.last_event, self.proposal.at);
-        state.events.push_back(Event { number, at, node, vm, op, volume, text: plain(text.as_ref()) });
+        let user = self.proposal.user.as_deref().map(|user| clip(user, NAME_MAX));
+        state.events.push_back(Event { number, at, node, vm, op, volume, user, text: plain(text.as_ref()) });
     }
 }
 

@@ -1,5 +1,6 @@
 //! Proposals to the log, and their outcomes.
 
+mod access;
 mod chaos;
 mod flat;
 mod vm;
@@ -11,6 +12,7 @@ use core::{mem, net::SocketAddr};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    access::AccessCommand,
     chaos::ChaosCommand,
     vm::VmCommand,
     volume::{Comparison, VolumeCommand},
@@ -35,6 +37,9 @@ pub struct Proposal {
     pub by: NodeId,
     /// The time, by the proposer's clock.
     pub at: UnixMs,
+    /// The user who asked for it from afar, as the proposer knows them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// The change.
     pub command: Command,
 }
@@ -52,6 +57,9 @@ pub enum Command {
     /// Faults on purpose.
     #[serde(skip)]
     Chaos(ChaosCommand),
+    /// Users.
+    #[serde(skip)]
+    Access(AccessCommand),
     /// The first entry of a cluster's log. Outcome: [`Outcome::Joined`] with the first node.
     Found {
         /// The cluster's identity.
@@ -248,6 +256,7 @@ impl Command {
             (Self::Vm(one), Self::Vm(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Volume(one), Self::Volume(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Chaos(one), Self::Chaos(two)) => mem::discriminant(one) == mem::discriminant(two),
+            (Self::Access(one), Self::Access(two)) => mem::discriminant(one) == mem::discriminant(two),
             (one, two) => mem::discriminant(one) == mem::discriminant(two),
         }
     }
@@ -302,6 +311,12 @@ impl From<VmCommand> for Command {
 impl From<VolumeCommand> for Command {
     fn from(command: VolumeCommand) -> Self {
         Self::Volume(command)
+    }
+}
+
+impl From<AccessCommand> for Command {
+    fn from(command: AccessCommand) -> Self {
+        Self::Access(command)
     }
 }
 

@@ -31,4 +31,7 @@ pub struct Event {
     pub text: String,
     /// The volume that it is about.
     pub volume: Option<VolumeId>,
+    /// The user who asked for it from afar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }

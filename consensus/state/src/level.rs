@@ -70,6 +70,8 @@ pub const REMNANTS_SINCE: u32 = 6;
 pub const EXPOSURE_SINCE: u32 = 6;
 /// The level from which VMs have screens and discs.
 pub const SCREENS_SINCE: u32 = 6;
+/// The level from which there are users.
+pub const USERS_SINCE: u32 = 6;
 
 impl Command {
     /// The cluster level that this entry needs.
@@ -78,6 +80,7 @@ impl Command {
         match self {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
+            Self::Access(_) => USERS_SINCE,
             // Below level 4, sizes are whole blocks.
             Self::CreateVolume { size, .. } | Self::Volume(VolumeCommand::GrowVolume { size, .. })
                 if size.is_multiple_of(SECTOR_BYTES) && !size.is_multiple_of(VOLUME_BLOCK_BYTES) =>

@@ -30,6 +30,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+pub mod access;
 pub mod apply;
 pub mod chaos;
 pub mod command;
@@ -57,7 +58,9 @@ pub mod volume;
 mod tests;
 
 pub use apply::{ClusterState, Former, Place, Replace, Rules, View, recovery::Recovery};
-pub use command::{Applied, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand, VolumeCommand};
+pub use command::{
+    AccessCommand, Applied, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand, VolumeCommand,
+};
 pub use pollux_wire::id;
 
 /// Milliseconds since 1970-01-01T00:00:00Z by the writer's clock. For display, for the expiry of tokens and to tell a

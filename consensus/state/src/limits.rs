@@ -117,6 +117,11 @@ pub const BRIDGES_MAX: usize = 256;
 /// Facts a node reports under [`crate::node::Facts::extra`]. Further ones are left out.
 pub const EXTRA_FACTS_MAX: usize = 16;
 
+/// Users of a cluster.
+pub const USERS_MAX: usize = 250;
+/// Length of a certificate, in bytes.
+pub const CERTIFICATE_MAX: usize = 1024;
+
 /// Number of labels of a node, and of VMs, nodes or labels in each kind of placement wish.
 pub const WISHES_MAX: usize = 8;
 /// VMs that may stay on a node that is being drained.

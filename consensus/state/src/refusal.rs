@@ -27,6 +27,9 @@ pub enum Refusal {
     /// No such operation (or it is older than the cluster remembers).
     #[error("there is no operation {0}; `pollux op list` shows those there are")]
     NoSuchOperation(OpId),
+    /// No such user.
+    #[error("there is no user {0}; `pollux user list` shows those there are")]
+    NoSuchUser(String),
     /// The name is taken.
     #[error("the name {0} is taken; choose another")]
     NameTaken(String),
@@ -275,6 +278,7 @@ impl Refusal {
             | Self::Removed(_)
             | Self::NodeInUse { .. }
             | Self::NoSuchPool(_)
+            | Self::NoSuchUser(_)
             | Self::NoSuchVolume(_)
             | Self::NoSuchReplica { .. }
             | Self::PoolInUse { .. }

@@ -30,6 +30,10 @@ pub enum ErrorKind {
     Unavailable,
     /// The change may or may not have happened. Check before you repeat it.
     Unknown,
+    /// The request has no key or session that the cluster knows. Nothing changed.
+    Unauthorized,
+    /// The user's role does not allow it, or it comes from another site. Nothing changed.
+    Forbidden,
     /// Internal error or a broken host; see the daemon's log.
     #[serde(other)]
     Internal,
@@ -41,6 +45,8 @@ impl ErrorKind {
     pub const fn status(self) -> u16 {
         match self {
             Self::Invalid => 400,
+            Self::Unauthorized => 401,
+            Self::Forbidden => 403,
             Self::NotFound => 404,
             Self::Conflict => 409,
             Self::Internal => 500,
@@ -53,6 +59,8 @@ impl ErrorKind {
     #[must_use]
     pub const fn from_status(status: u16) -> Self {
         match status {
+            401 => Self::Unauthorized,
+            403 => Self::Forbidden,
             404 => Self::NotFound,
             409 => Self::Conflict,
             400..=499 => Self::Invalid,

@@ -17,6 +17,9 @@ pub struct EventView {
     pub operation: Option<String>,
     /// Description, in one sentence.
     pub text: String,
+    /// User who asked for it from afar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// Events after a given one.

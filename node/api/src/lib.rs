@@ -18,6 +18,7 @@
 //! `If-None-Match`, the answer comes when it differs from that one, or is `304 Not Modified` after N milliseconds. Level-triggered:
 //! whoever polls sees the newest value, and a lost answer costs nothing.
 
+mod access;
 mod change;
 mod chaos;
 mod check;
@@ -44,6 +45,10 @@ mod verification;
 mod vm;
 mod volume;
 
+pub use access::{
+    AccessView, AddUser, BeginUpload, KeyView, PortView, SetUser, UPLOAD_PREFIX, UploadView, UserRole, UserView,
+    WEB_PORT,
+};
 pub use change::{AcceptReplica, RenameVolume, RestartVm, SetVm};
 pub use chaos::{
     AbortFaults, AllowFaults, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay, FaultyStorage, InjectFault,

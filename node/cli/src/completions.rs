@@ -5,7 +5,6 @@
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::shells;
-use pollux_http::client::Client;
 
 use super::{Cli, Context, candidates, exit::Failure, output};
 
@@ -65,7 +64,7 @@ complete -c pollux -n '__pollux_names > /dev/null' -f -a '(__pollux_names)'
 pub(crate) struct Completions {
     /// The shell.
     #[arg(required_unless_present = "names")]
-    shell: Option<Shell>,
+    pub(super) shell: Option<Shell>,
     /// Print the names that may stand at the end of this command line.
     #[arg(long, value_name = "LINE", hide = true, allow_hyphen_values = true, conflicts_with = "shell")]
     names: Option<String>,
@@ -73,7 +72,7 @@ pub(crate) struct Completions {
 
 /// Supported shells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Shell {
+pub(super) enum Shell {
     Bash,
     Zsh,
     Fish,
@@ -84,7 +83,7 @@ pub(crate) async fn run(context: &Context, verb: &Completions) -> Result<(), Fai
         return output::emit(&script(shell));
     }
     // What the node knew last is good enough, and there without a quorum.
-    let client = Client::new(context.client.socket()).stale();
+    let client = context.client.clone().stale();
     match candidates::at_end_of(verb.names.as_deref().unwrap_or_default(), &client).await {
         Some(names) => output::emit(&names),
         None => Err(Failure::usage("no name of a VM, node, pool or volume belongs there")),

@@ -96,7 +96,8 @@ fn told(format: Format, found: &EventsView, after: Option<u64>) -> Result<String
 }
 
 fn line(event: &EventView) -> String {
-    format!("{:>6}  {}  {}\n", event.number, moment(event.at), event.text)
+    let by = event.user.as_ref().map(|user| format!(" (by {user})")).unwrap_or_default();
+    format!("{:>6}  {}  {}{by}\n", event.number, moment(event.at), event.text)
 }
 
 #[cfg(test)]
@@ -105,7 +106,15 @@ mod tests {
 
     fn event(number: u64) -> EventView {
         let text = format!("VM web starts on n{number}");
-        EventView { number, at: 1_700_000_000_000, node: None, vm: Some("web".into()), operation: None, text }
+        EventView {
+            user: None,
+            number,
+            at: 1_700_000_000_000,
+            node: None,
+            vm: Some("web".into()),
+            operation: None,
+            text,
+        }
     }
 
     /// A cluster that remembers events 8 to 10.

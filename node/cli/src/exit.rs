@@ -23,11 +23,12 @@ pub(crate) enum Exit {
     Differs = 10,
     Broken = 11,
     Inconclusive = 12,
+    Denied = 13,
     Interrupted = 130,
 }
 
 impl Exit {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 15] = [
         Self::Ok,
         Self::Internal,
         Self::Usage,
@@ -41,6 +42,7 @@ impl Exit {
         Self::Differs,
         Self::Broken,
         Self::Inconclusive,
+        Self::Denied,
         Self::Interrupted,
     ];
 
@@ -66,6 +68,9 @@ impl Exit {
             Self::Differs => "compared, and the copies differ; the differences are on standard output",
             Self::Broken => "FAIL: a cluster that was broken on purpose did not hold; the report says how",
             Self::Inconclusive => "INCONCLUSIVE: too little was seen to tell whether it held",
+            Self::Denied => {
+                "from afar: a wrong key, a role that does not allow it, or a node that is not trusted; nothing changed"
+            }
             Self::Interrupted => "interrupted with Ctrl-C; the request stands",
         }
     }
@@ -98,6 +103,7 @@ impl From<ErrorKind> for Exit {
             ErrorKind::Conflict => Self::Conflict,
             ErrorKind::Unavailable => Self::Unavailable,
             ErrorKind::Unknown => Self::Unknown,
+            ErrorKind::Unauthorized | ErrorKind::Forbidden => Self::Denied,
             ErrorKind::Internal => Self::Internal,
         }
     }
@@ -158,6 +164,7 @@ mod tests {
            10  compared, and the copies differ; the differences are on standard output
            11  FAIL: a cluster that was broken on purpose did not hold; the report says how
            12  INCONCLUSIVE: too little was seen to tell whether it held
+           13  from afar: a wrong key, a role that does not allow it, or a node that is not trusted; nothing changed
           130  interrupted with Ctrl-C; the request stands
         ");
     }

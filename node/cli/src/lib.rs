@@ -15,6 +15,7 @@
 //! It must never depend on the daemon's packages, such as VMs, the log or QEMU: whatever a person can do, a program can do by
 //! the API, too.
 
+mod afar;
 mod candidates;
 mod chaos;
 mod choosing;
@@ -47,6 +48,7 @@ mod terminal;
 mod tests;
 mod text;
 mod top;
+mod user;
 mod vm;
 mod volume;
 
@@ -85,6 +87,7 @@ Only one machine? `pollux lab --help`
 
 Files and environment:
   POLLUX_SOCKET, --socket   the daemon's socket (for root and the group pollux)
+  POLLUX_CLUSTER, --cluster nodes to use from another machine, with POLLUX_KEY
   POLLUX_DIR, --dir         the node's state directory: identity, log and keys
   POLLUX_QEMU, --qemu       the QEMU binary for its guests
   POLLUX_LOG                the daemon's log filter, such as info,pollux=debug
@@ -109,6 +112,8 @@ struct Cli {
     /// Show the last state that the node knew, even without a quorum; the output gives its age.
     #[arg(long, global = true, help_heading = GLOBAL)]
     stale: bool,
+    #[command(flatten)]
+    afar: afar::Afar,
     #[command(subcommand)]
     noun: Noun,
 }
@@ -133,6 +138,9 @@ enum Noun {
     /// Snapshots of disks: take, list, roll back, clone.
     #[command(subcommand, arg_required_else_help = true)]
     Snapshot(snapshot::Snapshot),
+    /// Users: keys and roles for other machines.
+    #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
+    User(user::User),
     /// Operations: long-running changes such as moves.
     #[command(subcommand, arg_required_else_help = true)]
     Op(op::Op),
@@ -163,6 +171,27 @@ enum Noun {
     /// Write the manual pages, one for each verb.
     #[command(after_help = man::INSTALL)]
     Man(man::Man),
+}
+
+impl Noun {
+    /// True if it asks a daemon. Refuses a verb that works on this machine, which somebody with `--cluster` does not mean.
+    fn asks_from_afar(&self) -> Result<bool, Failure> {
+        use {chaos::Chaos, cluster::Cluster, node::Node};
+        let is_local = matches!(
+            self,
+            Self::Cluster(Cluster::Init(_) | Cluster::Recover(_))
+                | Self::Node(Node::Check(_) | Node::Join(_) | Node::Run(_) | Node::Readdress(_))
+                | Self::Chaos(Chaos::Run(_))
+                | Self::Debug(_)
+                | Self::Lab(_)
+        );
+        if is_local {
+            return Err(Failure::usage("this command works on the machine on which it runs, and not with --cluster")
+                .todo("run it on the host, without --cluster and POLLUX_CLUSTER"));
+        }
+        Ok(!matches!(self, Self::ExitCodes | Self::Man(_))
+            && !matches!(self, Self::Completions(verb) if verb.shell.is_some()))
+    }
 }
 
 /// Services for a verb: whom it asks, and how it prints the answer.
@@ -219,7 +248,10 @@ async fn dispatch(cli: Cli, daemon: &'static dyn Daemon) -> Result<(), Failure> 
     if cli.stale {
         stale::check(&cli.noun)?;
     }
-    let client = Client::new(&cli.socket).advising(nobody::todo);
+    let mut client = Client::new(&cli.socket).advising(nobody::todo);
+    if cli.afar.is_wanted() && cli.noun.asks_from_afar()? {
+        client = client.from_afar(cli.afar.remote()?);
+    }
     let context = Context { client: if cli.stale { client.stale() } else { client }, format, daemon };
     match cli.noun {
         Noun::Cluster(verb) => Box::pin(cluster::run(&context, verb)).await,
@@ -228,6 +260,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn Daemon) -> Result<(), Failure> 
         Noun::Pool(verb) => pool::run(&context, verb).await,
         Noun::Volume(verb) => volume::run(&context, verb).await,
         Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
+        Noun::User(verb) => Box::pin(user::run(&context, verb)).await,
         Noun::Op(verb) => op::run(&context, verb).await,
         Noun::Events(verb) => events::run(&context, &verb).await,
         Noun::Top(verb) => top::run(&context, verb).await,

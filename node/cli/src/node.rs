@@ -43,7 +43,7 @@ pub(crate) enum Node {
     #[command(after_help = "Example:\n  pollux node join --token pollux1.eyJ... --listen 192.0.2.12:7700")]
     Join(Join),
     /// Run the daemon in the foreground, until SIGTERM or Ctrl-C. By default its VMs end with it.
-    Run(Run),
+    Run(Box<Run>),
     /// Change the address of this host's node. Its daemon must be stopped.
     #[command(after_help = readdress::EXAMPLES)]
     Readdress(readdress::Readdress),
@@ -100,7 +100,7 @@ pub(crate) async fn run(context: &Context, verb: Node) -> Result<(), Failure> {
     match verb {
         Node::Check(verb) => check::run(context, verb).await,
         Node::Join(verb) => join(context.format, verb).await,
-        Node::Run(verb) => Ok(context.daemon.run(context.client.socket(), verb).await?),
+        Node::Run(verb) => Ok(context.daemon.run(context.client.socket(), *verb).await?),
         Node::Readdress(verb) => readdress::run(context.format, verb),
         Node::List => all(context).await,
         Node::Show { name } => one(context, &name).await,

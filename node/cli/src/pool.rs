@@ -53,6 +53,9 @@ pub(crate) struct Add {
 pub(crate) async fn run(context: &Context, verb: Pool) -> Result<(), Failure> {
     let client = &context.client;
     match verb {
+        Pool::Add(verb) if client.is_afar() && !verb.name.contains(':') => {
+            Err(Failure::usage("with --cluster any node may answer").todo(format!("name the node: NODE:{}", verb.name)))
+        }
         Pool::Add(verb) => {
             let request = request(verb)?;
             let added = match client.add_pool(&request).await {

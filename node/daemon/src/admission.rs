@@ -38,7 +38,7 @@ pub(super) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> 
         address: request.address,
         key: key_hash(&key),
     };
-    let proposal = Proposal { id: daemon.minter().mint(), by: daemon.identity.node(), at, command };
+    let proposal = Proposal { user: None, id: daemon.minter().mint(), by: daemon.identity.node(), at, command };
     let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
     let applied = applied.map_err(|error| undecided(&error))?;
     let index = applied.index;

@@ -1,23 +1,25 @@
 //! This daemon's answers to others, and to itself: see [`Question`].
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_agent::Reach;
+use pollux_api::UserView;
+use pollux_http::caller;
 use pollux_link::{Fault, Role, To};
 use pollux_pools::Volumes;
 use pollux_replication::{ConsoleLog, forecast::Epochs};
 use pollux_state::id::{NodeId, VmId, VolumeId};
 use pollux_vm::convergence::Sample;
-use pollux_wire::{fault, limits::Limit, record};
+use pollux_wire::{fault, limits::Limit, method::FORWARD_FOR, record};
 
 use crate::{
     ca_key, chaos,
     daemon::Daemon,
     plugs,
     question::{Ask, Doing, Question, Troubles, Way, ask},
-    remnants, snapshots, storage, views,
+    remnants, snapshots, storage, views, web_authority,
 };
 
 /// Longest time for a node to confirm that it knows the cluster's current state, in milliseconds.
@@ -30,14 +32,17 @@ const ADDRESSES_MAX: usize = 16;
 const STARTING: &str = "the daemon is starting";
 
 /// Answers another daemon, whose certificate says `role`.
-pub(super) async fn answer(daemon: &Daemon, role: Role, body: &[u8]) -> Result<Bytes, Fault> {
-    let question: Question = record::decode(body, Limit::Control)
-        .map_err(|error| Fault { code: fault::MALFORMED, text: error.to_string() })?;
+pub(super) async fn answer(daemon: &Daemon, role: Role, method: u16, body: &[u8]) -> Result<Bytes, Fault> {
+    let read = match method {
+        FORWARD_FOR => record::decode::<(UserView, Question)>(body, Limit::Control).map(|(user, it)| (Some(user), it)),
+        _ => record::decode(body, Limit::Control).map(|question| (None, question)),
+    };
+    let (user, question) = read.map_err(|error| Fault { code: fault::MALFORMED, text: error.to_string() })?;
     // A witness that leads asks hosts about VMs. The CA's key is none of its business.
-    if role != Role::Member && matches!(question, Question::GiveKey(_) | Question::TakeKey(_)) {
+    if role != Role::Member && matches!(question, Question::GiveKey(_) | Question::TakeKey(_) | Question::SignPort(_)) {
         return Err(Fault::new(fault::ROLE, "only members may ask for the cluster's CA key"));
     }
-    reply(daemon, question).await.map_err(|text| Fault { code: fault::INTERNAL, text })
+    caller::work_for(user, reply(daemon, question)).await.map_err(|text| Fault { code: fault::INTERNAL, text })
 }
 
 /// Answers a question, whoever asks.
@@ -82,6 +87,9 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(remnants::here(daemon, vm)).await),
         Question::Inject(order) => json::<ask::Inject>(&chaos::begin_here(daemon, order).await),
         Question::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
+        Question::WebAuthority => json::<ask::WebAuthority>(&web_authority::certificate_here(daemon)),
+        Question::SignPort(request) => json::<ask::SignPort>(&web_authority::sign_here(daemon, &request)),
+        Question::Port => json::<ask::Port>(&daemon.port.lock().unwrap_or_else(PoisonError::into_inner)),
         Question::TakeKey(key) => json::<ask::TakeKey>(&ca_key::take_here(daemon, &key)),
     };
     answer.map(Bytes::from)

@@ -7,7 +7,8 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{ApiError, ErrorKind, Health, NodeView, Problem};
+use pollux_api::{ApiError, ErrorKind, Health, NodeView, Problem, UserRole};
+use pollux_http::caller;
 use pollux_raft::{Consensus, NodeHealth, ProposeError, View};
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, Refusal,
@@ -88,7 +89,7 @@ pub(super) async fn caught_up(daemon: &Daemon, index: u64) {
 pub(super) fn proposal(daemon: &Daemon, id: OpId, command: Command) -> Proposal {
     // Faults on purpose go by a clock that none of them changes.
     let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
-    Proposal { id, by: daemon.identity.node(), at, command }
+    Proposal { id, by: daemon.identity.node(), at, user: caller::current().map(|user| user.name), command }
 }
 
 /// Returns the state after these commands, none of which is put to the log, or the first refusal.
@@ -148,6 +149,14 @@ pub(super) fn reaches_hosts(daemon: &Daemon, what: &str) -> Result<(), ApiError>
         .todo("nothing was done; run the command on a node that runs VMs (`pollux node list`)"))
 }
 
+/// Refuses a user from afar who is no admin and gives one of these paths: the daemon reads any file.
+pub(super) fn may_name_files<'a>(paths: impl IntoIterator<Item = &'a String>) -> Result<(), ApiError> {
+    if paths.into_iter().all(String::is_empty) {
+        return Ok(());
+    }
+    caller::needs(UserRole::Admin, "name a file of a host")
+}
+
 /// The nodes that the leader counts as down; none when it cannot be asked.
 pub(super) type Down = BTreeSet<NodeId>;
 
@@ -167,6 +176,7 @@ pub(super) fn refused(refusal: &Refusal) -> ApiError {
         | Refusal::NoSuchVm(_)
         | Refusal::NoSuchOperation(_)
         | Refusal::NoSuchPool(_)
+        | Refusal::NoSuchUser(_)
         | Refusal::NoSuchVolume(_)
         | Refusal::NoSuchReplica { .. } => ErrorKind::NotFound,
         Refusal::Invalid { .. } => ErrorKind::Invalid,

@@ -156,6 +156,18 @@ impl Backend for Api {
         super::screen::open(&self.0, vm_named(&self.applied(), name)?)
     }
 
+    async fn fill_upload(
+        &self,
+        id: &str,
+        content: futures::stream::BoxStream<'static, Result<bytes::Bytes, String>>,
+    ) -> Result<pollux_api::UploadView, ApiError> {
+        self.0.uploads.fill(id, content).await
+    }
+
+    fn user_with(&self, key: &[u8; 32]) -> Option<pollux_api::UserView> {
+        self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
+    }
+
     async fn metrics(&self) -> Result<String, ApiError> {
         Ok(super::measure::render(&self.0).await)
     }
@@ -475,7 +487,12 @@ impl Cluster for Api {
     }
 
     async fn cancel_operation(&self, id: &str) -> Result<OperationView, ApiError> {
-        let op = operation_named(&*self.state().await, id)?.id;
+        let state = self.state().await;
+        let operation = operation_named(&state, id)?;
+        if matches!(operation.kind, pollux_state::operation::OperationKind::Drain { .. }) {
+            pollux_http::caller::needs(pollux_api::UserRole::Admin, "end a drain")?;
+        }
+        let op = operation.id;
         self.propose(Command::Cancel { op }).await?;
         let state = self.applied();
         let operation = operation_named(&state, id)?;

@@ -119,7 +119,7 @@ mod tests {
         let address = endpoint.local_address();
         let consensus = Consensus::start(Config::new(FIRST, Store::Memory(Arc::default())), endpoint).await.unwrap();
         let command = Command::Found { cluster: CLUSTER, name: "n1".to_owned(), address, key: [1; 32] };
-        found(&consensus, &Proposal { id: minter.mint(), by: FIRST, at: 1, command }).await.unwrap();
+        found(&consensus, &Proposal { user: None, id: minter.mint(), by: FIRST, at: 1, command }).await.unwrap();
         (consensus, address)
     }
 
@@ -128,7 +128,7 @@ mod tests {
     async fn the_start_of_a_removed_node_neither_succeeds_nor_fails() {
         let minter = Minter::random();
         let (consensus, address) = founded(&minter).await;
-        let proposal = |command| Proposal { id: minter.mint(), by: FIRST, at: 1, command };
+        let proposal = |command| Proposal { user: None, id: minter.mint(), by: FIRST, at: 1, command };
         let begin = |node| begin_incarnation(&consensus, node, (address, Facts::default()), proposal);
         assert_eq!(begin(FIRST).await.unwrap(), Incarnation(1));
         assert!(matches!(begin(NodeId(2)).await, Err(RunError::Refused(_))), "a node that never was");

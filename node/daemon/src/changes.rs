@@ -21,7 +21,7 @@ use super::{
     },
 };
 use crate::{
-    api::{Api, refused},
+    api::{Api, may_name_files, refused},
     lookup::vm_named,
     problems::lost_host,
     question::Way,
@@ -30,6 +30,7 @@ use crate::{
 #[async_trait]
 impl Changes for Api {
     async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
+        may_name_files(request.kernel.iter().chain(&request.initrd))?;
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let now = vm.next.as_deref().unwrap_or(&vm.spec);

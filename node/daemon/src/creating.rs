@@ -18,7 +18,7 @@ use super::{
     },
 };
 use crate::{
-    api::{Api, Down, down_in, refused, try_out},
+    api::{Api, Down, down_in, may_name_files, refused, try_out},
     lookup::{takes_vms, vm_named},
     question::ask,
 };
@@ -47,6 +47,7 @@ impl NewVm {
 impl Api {
     /// Checks a request for a new VM against everything that the log has.
     pub(super) async fn check_new(&self, state: &ClusterState, request: CreateVm) -> Result<NewVm, ApiError> {
+        may_name_files([&request.kernel, &request.initrd])?;
         let wanted = request.node.as_deref().map(|name| takes_vms(state, name)).transpose()?;
         let place = request.placement.clone();
         let placement = hosts::placement(state, place.clone())?;

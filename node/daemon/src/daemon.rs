@@ -1,8 +1,9 @@
 //! The shared state of a running daemon. Its parts are made in `run`; everybody else finds them here.
 
 use std::{
+    net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, Mutex, OnceLock, Weak},
 };
 
 use bytes::Bytes;
@@ -18,9 +19,12 @@ use pollux_state::{ClusterState, id::NodeId};
 use tokio::sync::watch;
 
 use super::{
-    jobs::{Faults, Transfers, Verifications},
+    jobs::{Faults, Transfers, Uploads, Verifications},
     question::Question,
 };
+
+/// The first reason why the port for users is shut.
+pub(super) const NO_USERS: &str = "the cluster has no users";
 
 /// A function that answers a question about the daemon's node.
 pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, String>>;
@@ -40,6 +44,9 @@ pub(super) struct Daemon {
     pub(super) metrics: PrometheusHandle,
     pub(super) image_tool: Tool,
     pub(super) transfers: Transfers,
+    pub(super) uploads: Uploads,
+    /// The address of its port for users, or the reason why that is shut.
+    pub(super) port: Mutex<Result<SocketAddr, String>>,
     pub(super) verifications: Verifications,
     /// Its fault on purpose, if it has one.
     pub(super) faults: Faults,

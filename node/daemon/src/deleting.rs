@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use pollux_api::{ApiError, DeleteVm, VmView};
+use pollux_http::caller::carry;
 use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
 
 use super::storage;
@@ -33,7 +34,7 @@ impl Api {
         let volumes: Vec<VolumeId> = volumes.into_iter().map(|it| it.id).collect();
         let api = Self(Arc::clone(&self.0));
         let deleting = Box::pin(async move { api.delete_each(delete, volumes).await });
-        let deleted = self.worker()?.finish(deleting).await;
+        let deleted = self.worker()?.finish(carry(deleting)).await;
         let unheard = || {
             ApiError::unknown(format!("the daemon is stopping; it is unknown what is deleted of VM {name}"))
                 .todo("check with `pollux vm list` and `pollux volume list`")

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pollux_agent::Reach;
 use pollux_api::{ApiError, FaultView, VerificationView};
+use pollux_http::caller;
 use pollux_link::{CallError, Class, To};
 use pollux_replication::ConsoleLog;
 use pollux_state::{
@@ -13,7 +14,11 @@ use pollux_state::{
     level::REACH_SINCE,
     vm::{Device, VmSpec},
 };
-use pollux_wire::{limits::Limit, method::FORWARD, record};
+use pollux_wire::{
+    limits::Limit,
+    method::{FORWARD, FORWARD_FOR},
+    record,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -200,11 +205,16 @@ async fn put(daemon: &Daemon, node: NodeId, question: Question) -> Result<Bytes,
         let address = daemon.applied().nodes.get(&node).map(|node| node.address);
         let address = address.ok_or_else(|| Silence::NotAsked(format!("{node} is not in the cluster")))?;
         let to = To { node, address };
-        let body = record::encode(&question, Limit::Control).map_err(|error| Silence::NotAsked(error.to_string()))?;
+        // There are users only where all daemons know the second method.
+        let (method, body) = match caller::current() {
+            None => (FORWARD, record::encode(&question, Limit::Control)),
+            Some(user) => (FORWARD_FOR, record::encode(&(user, question), Limit::Control)),
+        };
+        let body = body.map_err(|error| Silence::NotAsked(error.to_string()))?;
         let (body, until) = (Bytes::from(body), Instant::now() + deadline);
         let call = || {
             let left = until.saturating_duration_since(Instant::now());
-            daemon.endpoint.call(&to, Class::Bulk, FORWARD, body.clone(), left)
+            daemon.endpoint.call(&to, Class::Bulk, method, body.clone(), left)
         };
         // The first may meet the connection of a daemon that has been started again since.
         let asked = match call().await {

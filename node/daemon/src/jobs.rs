@@ -2,8 +2,10 @@
 
 mod faults;
 mod transfers;
+mod uploads;
 mod verifications;
 
 pub(crate) use faults::{Faults, Suffered};
 pub(crate) use transfers::{Teller, Transfers};
+pub(crate) use uploads::Uploads;
 pub(crate) use verifications::Verifications;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pollux_agent::{MTU, NETWORK, host::PlugError};
 use pollux_api::{ApiError, ErrorKind};
+use pollux_http::caller::carry;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{NodeId, VmId},
@@ -52,7 +53,7 @@ pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, way: 
         if way == Way::Comes { plug(&here, vm, device).await } else { unplug(&here, vm, device, way).await }
     };
     // Whoever waits may be gone, and the log must learn what the guest has.
-    let changed = volumes.finish(Box::pin(changed)).await;
+    let changed = volumes.finish(carry(Box::pin(changed))).await;
     changed.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))
 }
 

@@ -120,6 +120,12 @@ questions! {
     GiveKey(to: NodeId) -> Result<(), String>, CHECK_MS_MAX, Again;
     /// Keep it.
     TakeKey(key: CaKey) -> Result<(), String>, ANSWER_MS_MAX, Again;
+    /// Make a certificate of the authority for the nodes' ports.
+    WebAuthority -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
+    /// Sign a certificate for a port.
+    SignPort(request: pollux_trust::Request) -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
+    /// Where is your port for users, or why is it shut?
+    Port -> Result<std::net::SocketAddr, String>, ANSWER_MS_MAX, Again;
     /// Take a snapshot of the disks of this VM, which you run.
     Snapshot(taking: Taking) -> Result<Taken, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// This volume of a VM that you run has grown: tell the guest.

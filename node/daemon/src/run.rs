@@ -31,16 +31,18 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     address, beginning, chaos,
     ending::{self, Told},
-    facts, measure, remnants, removal,
+    facts, measure,
+    port::{self, PortSettings},
+    remnants, removal,
     service::Reception,
     storage,
 };
 use crate::{
     answers,
     api::Api,
-    daemon::Daemon,
+    daemon::{Daemon, NO_USERS},
     error::RunError,
-    jobs::{Faults, Transfers, Verifications},
+    jobs::{Faults, Transfers, Uploads, Verifications},
     log::ClusterLog,
     metrics::{self, MetricsError},
 };
@@ -68,6 +70,8 @@ pub struct RunConfig {
     pub bulk_bandwidth: Option<u64>,
     /// Address at which metrics are served to anyone, in addition to the API's socket. `None`: only on the socket.
     pub metrics: Option<SocketAddr>,
+    /// The port for users from afar, which is open while there are any. `None`: it stays shut.
+    pub port: Option<PortSettings>,
     /// The users that VMs run as.
     pub users: Users,
     /// Virtio devices are notified by an eventfd, or not; `None`: as suits the host.
@@ -129,6 +133,7 @@ pub async fn run_with(
     let (served, lived, ..) = tokio::join!(
         run.serve(),
         run.live(),
+        run.serve_users(),
         run.count_events(),
         run.lead(),
         run.break_on_purpose(),
@@ -159,6 +164,18 @@ impl Run {
         let served = server::serve(api, &self.config.socket, self.api_over.clone()).await;
         self.told.once.cancel();
         served.map_err(|error| RunError::Api(error.to_string()))
+    }
+
+    /// Serves the API to users from afar.
+    async fn serve_users(&self) {
+        let (daemon, settings, stop) = (self.daemon.clone(), self.config.port.clone(), self.api_over.clone());
+        // A task of its own: neither strangers nor the files of its certificate hold up the rest.
+        let served = TaskTracker::new().spawn(async move {
+            let port = Box::pin(port::keep(&daemon, settings.as_ref(), &stop));
+            tokio::join!(port, stop.run_until_cancelled(daemon.uploads.sweep()));
+        });
+        // A panic ends the process.
+        let _ = served.await;
     }
 
     /// Looks after this node's guests until the daemon is to end, and parts with them.
@@ -239,7 +256,8 @@ impl Run {
             facts::gather(&*daemon.host, daemon.authority.is_some()).await
         };
         let (consensus, node) = (&daemon.consensus, daemon.identity.node());
-        let proposal = |command| Proposal { id: daemon.minter.mint(), by: node, at: daemon.wall.now(), command };
+        let proposal =
+            |command| Proposal { user: None, id: daemon.minter.mint(), by: node, at: daemon.wall.now(), command };
         let incarnation = beginning::begin_incarnation(consensus, node, (self.node.listen, facts), proposal).await?;
         dir.forget_founding()?;
         consensus.announce_incarnation(incarnation);
@@ -390,6 +408,8 @@ async fn begin(
             limits: ToolLimits::default(),
         },
         transfers: Transfers::default(),
+        uploads: Uploads::new(dir.uploads()),
+        port: Err(NO_USERS.to_owned()).into(),
         verifications: Verifications::default(),
         faults: Faults::default(),
         reset_by: config.reset_by.clone(),

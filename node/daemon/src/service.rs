@@ -15,7 +15,7 @@ use pollux_wire::{
     fault,
     join::{JoinReply, JoinRequest},
     limits::Limit,
-    method::{CONSENSUS, CONSOLE, FORWARD, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
+    method::{CONSENSUS, CONSOLE, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
     record,
 };
 
@@ -45,6 +45,7 @@ impl Service for Reception {
     fn allowed(&self, method: u16) -> Roles {
         match method {
             FORWARD => Roles::All,
+            FORWARD_FOR => Roles::Members,
             method if CONSENSUS.contains(&method) => Roles::All,
             _ => Roles::None,
         }
@@ -65,7 +66,7 @@ impl Service for Reception {
     async fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> Result<Bytes, Fault> {
         let daemon = self.daemon()?;
         match method {
-            FORWARD => answers::answer(daemon, peer.role, &body).await,
+            FORWARD | FORWARD_FOR => answers::answer(daemon, peer.role, method, &body).await,
             method => daemon.consensus.serve(peer, method, body).await,
         }
     }

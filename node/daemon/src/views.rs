@@ -357,6 +357,7 @@ impl Sight<'_> {
             vm: event.vm.map(|vm| self.vm_name(vm)),
             operation: event.op.map(|op| op.to_string()),
             text: self.state.in_names(&event.text),
+            user: event.user.clone(),
         }
     }
 }

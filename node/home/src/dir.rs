@@ -240,6 +240,18 @@ impl Dir {
         self.0.join("pools")
     }
 
+    /// The key and the certificate of its port for users.
+    #[must_use]
+    pub fn credential(&self) -> PathBuf {
+        self.join("port.json")
+    }
+
+    /// Files that clients have sent, until they are imported.
+    #[must_use]
+    pub fn uploads(&self) -> PathBuf {
+        self.join("uploads")
+    }
+
     /// True if the directory belongs to a node. A log alone is enough, because its node has voted.
     #[must_use]
     pub fn is_used(&self) -> bool {

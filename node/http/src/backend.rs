@@ -1,6 +1,8 @@
 //! The API's interface to the daemon.
 
 use async_trait::async_trait;
+use axum::body::Bytes;
+use futures::stream::BoxStream;
 use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::Start};
 use tokio::sync::watch;
 
@@ -12,7 +14,7 @@ use super::{
 /// Makes a trait of each part of the table, with a method for each verb.
 macro_rules! parts {
     ($($about:literal $part:ident { $(
-        $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
+        $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => { $(
         #[doc = $about]
         #[async_trait]
@@ -29,7 +31,7 @@ verbs!(parts);
 /// [`pollux_api::REQUEST_MS_MAX`]: a change returns when it is committed, not when its effect is there. Waiting is the server's
 /// business: it calls a read again whenever [`Backend::changes`] moves.
 #[async_trait]
-pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Chaos {
+pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Users + Chaos {
     /// Moves whenever something that a view shows may have changed on this node: the applied state, a VM's runtime, progress.
     /// Changes on other nodes are found by looking again, every [`super::REREAD_MS`] milliseconds of a wait.
     fn changes(&self) -> watch::Receiver<u64>;
@@ -60,6 +62,16 @@ pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Chaos {
 
     /// Attaches to the VM's screen, which then speaks RFB for as long as the client likes, whether or not the VM runs.
     async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError>;
+
+    /// Takes the content of an upload, however long that takes.
+    async fn fill_upload(
+        &self,
+        id: &str,
+        content: BoxStream<'static, Result<Bytes, String>>,
+    ) -> Result<UploadView, ApiError>;
+
+    /// The user whose key has this hash, as far as this node knows.
+    fn user_with(&self, key: &[u8; 32]) -> Option<UserView>;
 
     /// The metrics of this node, in the text form of Prometheus.
     async fn metrics(&self) -> Result<String, ApiError>;

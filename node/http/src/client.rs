@@ -1,4 +1,4 @@
-//! The other end of the API's socket: typed calls for the CLI, the lab and tests.
+//! The other end of the API's socket or port: typed calls for the CLI, the lab and tests.
 //!
 //! One connection per request, so that a daemon that was started again in between is nothing special. A call ends with an
 //! answer, or with an [`ApiError`] that says whether the change can have happened.
@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use futures::{StreamExt, future::BoxFuture};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::{HeaderMap, Method, Request, StatusCode, client::conn::http1, header, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use pollux_api::{
@@ -24,14 +24,18 @@ use pollux_api::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
-    io::{AsyncWriteExt, ReadHalf, WriteHalf},
+    io::{AsyncRead, AsyncWriteExt, ReadHalf, WriteHalf},
     net::UnixStream,
     time,
 };
-use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+use tokio_util::{
+    codec::{FramedRead, LengthDelimitedCodec},
+    io::ReaderStream,
+};
 
 use super::{
-    console,
+    console::{self, Duplex},
+    remote::Remote,
     verbs::{types::*, verbs},
 };
 
@@ -42,10 +46,12 @@ pub const START: &str = "start it with `systemctl start pollux` or `pollux node 
 /// Name of the host in requests; a Unix socket has none.
 const HOST: &str = "pollux";
 
-/// Speaks to the daemon on one socket.
+/// Speaks to the daemon on one socket, or to a cluster from afar.
 #[derive(Debug, Clone)]
 pub struct Client {
     socket: PathBuf,
+    /// If it is there, the socket is not used.
+    remote: Option<Arc<Remote>>,
     /// Reads are content with what the node knew last.
     stale: bool,
     age: Arc<Mutex<Option<Age>>>,
@@ -121,7 +127,7 @@ macro_rules! after {
 /// Makes a call of each line of the table.
 macro_rules! calls {
     ($($about:literal $part:ident { $(
-        $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
+        $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {
         /// The verbs of the table. A call fails with the daemon's error, or with one that says what became of the request.
         impl Client { $($(
@@ -141,7 +147,19 @@ impl Client {
     /// A client of the daemon that serves `socket`. Connects with each call, not now.
     #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), stale: false, age: Arc::default(), advice: || START.to_owned() }
+        Self { socket: socket.into(), remote: None, stale: false, age: Arc::default(), advice: || START.to_owned() }
+    }
+
+    /// The same, which speaks to a cluster from afar instead.
+    #[must_use]
+    pub fn from_afar(self, remote: Remote) -> Self {
+        Self { remote: Some(Arc::new(remote)), ..self }
+    }
+
+    /// True if it does that: the daemon then has other files than this program.
+    #[must_use]
+    pub fn is_afar(&self) -> bool {
+        self.remote.is_some()
     }
 
     /// The same, with other advice than [`START`] where no daemon answers.
@@ -237,25 +255,43 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::cluster`].
-    pub async fn screen(&self, name: &str) -> Result<Box<dyn console::Duplex>, ApiError> {
+    pub async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError> {
         let upgraded = self.attach(&format!("/v1/vms/{}/screen", segment(name)), SCREEN_PROTOCOL).await?;
         Ok(Box::new(TokioIo::new(upgraded)))
     }
 
     async fn attach(&self, path: &str, protocol: &str) -> Result<Upgraded, ApiError> {
-        let request = Request::get(path)
-            .header(header::HOST, HOST)
+        let stream = self.connect().await?;
+        let request = self
+            .request(Method::GET, path)
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, protocol)
-            .body(Full::new(Bytes::new()))
+            .body(Body::empty())
             .map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?;
         let patience = Duration::from_millis(REQUEST_MS_MAX + PATIENCE_MS);
         let upgraded = time::timeout(patience, upgrade(stream, request))
             .await
             .map_err(|_| self.no_answer(false, "no answer in time"))?
             .map_err(|error| self.no_answer(false, &error))?;
         upgraded.map_err(|reply| self.refusal(path, &reply))
+    }
+
+    /// Sends the content of an upload, however long that takes.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn fill_upload(
+        &self,
+        upload: &UploadView,
+        content: impl AsyncRead + Send + 'static,
+    ) -> Result<UploadView, ApiError> {
+        let (path, stream) = (format!("/v1/uploads/{}", segment(&upload.id)), self.connect().await?);
+        let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
+        let request = request.body(Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)));
+        let request =
+            request.map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
+        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_answer(false, &error))?;
+        if reply.status.is_success() { parse(&reply) } else { Err(self.refusal(&path, &reply)) }
     }
 
     /// The node's metrics, in the text form of Prometheus.
@@ -293,7 +329,8 @@ impl Client {
         let changes = method != Method::GET;
         let content = self.stale && !changes;
         let path = if content { with_query(&path, "stale=true") } else { path };
-        let mut request = Request::builder().method(method).uri(&path).header(header::HOST, HOST);
+        let stream = self.connect().await?;
+        let mut request = self.request(method, &path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
@@ -301,10 +338,9 @@ impl Client {
             request = request.header(header::IF_NONE_MATCH, tag);
         }
         let request = request
-            .body(Full::new(Bytes::from(body)))
+            .body(Body::from(body))
             .map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
 
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?;
         let patience = wait + Duration::from_millis(REQUEST_MS_MAX + PATIENCE_MS);
         let reply = time::timeout(patience, exchange(stream, request))
             .await
@@ -319,10 +355,33 @@ impl Client {
         Err(self.refusal(&path, &reply))
     }
 
+    async fn connect(&self) -> Result<Box<dyn Duplex>, ApiError> {
+        match &self.remote {
+            Some(remote) => remote.connect().await,
+            None => Ok(Box::new(UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?)),
+        }
+    }
+
+    /// The head of a request to the daemon that was connected last.
+    fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
+        let request = Request::builder().method(method).uri(path);
+        match &self.remote {
+            Some(remote) => {
+                request.header(header::HOST, remote.host()).header(header::AUTHORIZATION, &remote.authorization)
+            }
+            None => request.header(header::HOST, HOST),
+        }
+    }
+
+    /// That daemon, for people.
+    fn place(&self) -> String {
+        self.remote.as_ref().map_or_else(|| self.socket.display().to_string(), |remote| remote.address().to_string())
+    }
+
     fn refusal(&self, path: &str, reply: &Reply) -> ApiError {
         serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
             let kind = ErrorKind::from_status(reply.status.as_u16());
-            ApiError::new(kind, format!("{} answered {path} with {}", self.socket.display(), reply.status))
+            ApiError::new(kind, format!("{} answered {path} with {}", self.place(), reply.status))
         })
     }
 
@@ -337,8 +396,7 @@ impl Client {
 
     /// The request went out, the answer did not come.
     fn no_answer(&self, changes: bool, why: &str) -> ApiError {
-        let message =
-            format!("the daemon on {} accepted the request, but did not respond: {why}", self.socket.display());
+        let message = format!("the daemon on {} accepted the request, but did not respond: {why}", self.place());
         if changes {
             ApiError::unknown(format!("{message}; the change may or may not have happened"))
                 .todo("check the state (`pollux vm show`, `pollux op list`) before you try again")
@@ -386,7 +444,7 @@ impl Attachment {
 }
 
 /// A request that turns the connection into something else; the answer if the server would not.
-async fn upgrade(stream: UnixStream, request: Request<Full<Bytes>>) -> Result<Result<Upgraded, Reply>, String> {
+async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, Reply>, String> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let mut answer = pin!(async move {
         let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
@@ -405,7 +463,7 @@ async fn upgrade(stream: UnixStream, request: Request<Full<Bytes>>) -> Result<Re
 }
 
 /// Drive the connection and the request on it together: there is nothing to leave behind when the answer is there.
-async fn exchange(stream: UnixStream, request: Request<Full<Bytes>>) -> Result<Reply, String> {
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Reply, String> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let mut answer = pin!(async move {
         let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();

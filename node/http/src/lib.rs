@@ -1,4 +1,4 @@
-//! The local API on the wire: HTTP/JSON on the daemon's Unix socket, its server and its client.
+//! The API on the wire: HTTP/JSON on the daemon's Unix socket, its server and its client.
 //!
 //! Any node answers. The daemon implements [`Backend`], which speaks in types of the API's own: the cluster's state can
 //! change its shape without a user's script noticing. They are in [`pollux_api`], and `verbs.rs` has the table of what can be asked.
@@ -9,7 +9,7 @@
 //!      <- VmView | ApiError ---------- JSON, or {kind, message, todo} ----------- Result<_, ApiError>
 //! ```
 //!
-//! Access to it is decided by the socket's mode and group.
+//! Access to it is decided by the socket's mode and group. The same routes are served to users from afar on a [`port`].
 //!
 //! **In:** requests of people and programs. **Out:** calls of a [`Backend`], and its answers as JSON; the OpenAPI document.
 //!
@@ -17,18 +17,21 @@
 
 mod answering;
 mod backend;
+pub mod caller;
 pub mod client;
 pub mod console;
 mod listener;
 mod openapi;
+pub mod port;
+pub mod remote;
 mod routes;
 pub mod server;
 #[cfg(test)]
 mod tests;
 mod verbs;
 
-pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, Snapshots, Storage};
-pub use routes::{described, table};
+pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, Snapshots, Storage, Users};
+pub use routes::{described, rights, table};
 
 /// Default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/pollux/api.sock";

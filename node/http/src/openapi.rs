@@ -1,7 +1,7 @@
 //! The API's description for programs that make clients of it: OpenAPI 3.0, from the same types that it takes and answers.
 
 use axum::routing::MethodRouter;
-use pollux_api::{ApiError, request::ReadQuery};
+use pollux_api::{ApiError, UserRole, request::ReadQuery};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
@@ -14,6 +14,8 @@ type Describe = fn(&mut SchemaGenerator) -> Schema;
 pub(crate) struct Route {
     pub(crate) method: &'static str,
     pub(crate) path: &'static str,
+    /// The least user who may call it from afar.
+    pub(crate) least: UserRole,
     /// Its purpose, in the words of whoever calls it.
     pub(crate) what: &'static str,
     pub(crate) query: Option<Describe>,
@@ -54,12 +56,13 @@ pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
         "info": {
             "title": "Pollux",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Served by each node on its socket, /run/pollux/api.sock. Within /v1 fields are only added; clients ignore those they do not know.",
+            "description": "Served by each node on its socket, /run/pollux/api.sock, and to users with a key on port 7443; `x-pollux-role` has the role that each call needs there. Within /v1 fields are only added; clients ignore those they do not know.",
             "license": { "name": "Apache-2.0" },
         },
         "servers": [{ "url": "http://pollux" }],
         "paths": paths,
-        "components": { "schemas": schemas },
+        "components": { "schemas": schemas, "securitySchemes": { "key": { "type": "http", "scheme": "bearer" } } },
+        "security": [{}, { "key": [] }],
     })
 }
 
@@ -84,12 +87,17 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let mut operation = json!({
         "operationId": id(route.method, route.path),
         "summary": route.what,
+        "x-pollux-role": route.least,
         "parameters": parameters,
         "responses": { status: { "description": "Done, or accepted", "content": good }, "4XX": failure, "5XX": failure },
     });
     for takes in route.takes {
         operation["requestBody"] =
             json!({ "required": true, "content": { "application/json": { "schema": takes(generator) } } });
+    }
+    if route.method == "PUT" {
+        let bytes = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
+        operation["requestBody"] = json!({ "required": true, "content": bytes });
     }
     operation
 }

@@ -7,12 +7,13 @@ use axum::{
     extract::{DefaultBodyLimit, Path, Query, Request, State, rejection::QueryRejection},
     http::{HeaderName, HeaderValue, Method, StatusCode, header},
     response::IntoResponse,
-    routing::{MethodFilter, delete, get, on},
+    routing::{MethodFilter, delete, get, on, put},
 };
+use futures::StreamExt;
 use hyper_util::rt::TokioIo;
 use pollux_api::{
     ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, EventsView, LOG_NEXT_HEADER, SCREEN_PROTOCOL,
-    VmLog,
+    UserRole, VmLog,
     console::PROTOCOL,
     request::{ConsoleQuery, ReadQuery, SeenGeneration},
 };
@@ -23,6 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Backend, METRICS_TYPE,
     answering::{Answer, Asked, Body, Context, Refused, Role, encode, json, read, write},
+    caller::Revoked,
     console::Duplex,
     openapi::{self, Answers, Route, of},
     verbs::{types::*, verbs},
@@ -38,11 +40,12 @@ macro_rules! text {
 /// Makes a [`Route`] of each line of the table.
 macro_rules! routes {
     ($($about:literal $part:ident { $(
-        $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
+        $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
     )* })*) => {
         &[$($(Route {
             method: stringify!($method),
             path: $path,
+            least: UserRole::$least,
             what: $what,
             query: openapi::query(Role::$role),
             takes: &[$(of::<$takes>)?],
@@ -71,6 +74,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/events",
+        least: UserRole::Viewer,
         what: "Events",
         query: Some(of::<ReadQuery>),
         takes: &[],
@@ -80,6 +84,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "DELETE",
         path: "/v1/vms/{name}",
+        least: UserRole::Admin,
         what: "Delete a stopped VM, and its volumes if they are named",
         query: Some(of::<DeleteVm>),
         takes: &[],
@@ -90,6 +95,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "DELETE",
         path: "/v1/volumes/{name}",
+        least: UserRole::Admin,
         what: "Delete a volume and its data",
         query: Some(of::<DeleteVolume>),
         takes: &[],
@@ -99,6 +105,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/vms/{name}/log",
+        least: UserRole::Operator,
         what: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
         query: Some(of::<ReadQuery>),
         takes: &[],
@@ -108,6 +115,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/vms/{name}/console",
+        least: UserRole::Operator,
         what: "Open a guest's serial console; needs `Upgrade: pollux-console`",
         query: Some(of::<ConsoleQuery>),
         takes: &[],
@@ -117,6 +125,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/vms/{name}/screen",
+        least: UserRole::Operator,
         what: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`",
         query: None,
         takes: &[],
@@ -124,8 +133,19 @@ const OTHERS: &[Route] = &[
         serve: || get(screen),
     },
     Route {
+        method: "PUT",
+        path: "/v1/uploads/{id}",
+        least: UserRole::Operator,
+        what: "Send the content of an upload",
+        query: None,
+        takes: &[],
+        answers: Answers::Json(of::<UploadView>),
+        serve: || put(fill_upload),
+    },
+    Route {
         method: "GET",
         path: "/metrics",
+        least: UserRole::Viewer,
         what: "The node's metrics in the Prometheus text format",
         query: None,
         takes: &[],
@@ -135,6 +155,7 @@ const OTHERS: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/openapi.json",
+        least: UserRole::Viewer,
         what: "This description",
         query: None,
         takes: &[],
@@ -150,6 +171,18 @@ fn all() -> impl Iterator<Item = &'static Route> {
 /// All of the API.
 pub(crate) fn router(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
     served().with_state(Context { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
+}
+
+/// The least user who may call a route. One that says nothing is for admins.
+pub(crate) fn least_user(method: &Method, path: &str) -> UserRole {
+    let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+    all().find(|route| route.method == method && route.path == path).map_or(UserRole::Admin, |route| route.least)
+}
+
+/// Each route, with the least user who may call it.
+#[must_use]
+pub fn rights() -> Vec<(&'static str, &'static str, UserRole)> {
+    all().map(|route| (route.method, route.path, route.least)).collect()
 }
 
 /// The table of routes, as a debugger shows it: the record of promises is compared with it.
@@ -228,6 +261,12 @@ async fn delete_volume(
     json(StatusCode::OK, &write(context.backend.delete_volume(&name, request)).await?)
 }
 
+async fn fill_upload(State(context): State<Context>, Path(id): Path<String>, request: Request) -> Answer {
+    let content = request.into_body().into_data_stream().map(|piece| piece.map_err(|error| error.to_string()));
+    let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
+    json(StatusCode::OK, &filled.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))?)
+}
+
 async fn vm_log(asked: Asked, Path(name): Path<String>) -> Answer {
     let query = asked.query()?;
     let nothing_new = |log: &VmLog| log.bytes.is_empty();
@@ -271,12 +310,17 @@ async fn attach(
             .todo("detach one of them, or use another node")
     })?;
     let mut console = read(opening).await?;
+    let revoked = request.extensions_mut().remove::<Revoked>().unwrap_or_default();
     let upgraded = hyper::upgrade::on(&mut request);
     context.tasks.spawn(context.stop.run_until_cancelled_owned(async move {
         // A client that went away before it had its answer wants no console.
         if let Ok(client) = upgraded.await {
-            // Either side may end it at any time; there is nothing to be said about how.
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut console).await;
+            let mut client = TokioIo::new(client);
+            tokio::select! {
+                // Either side may end it at any time; there is nothing to be said about how.
+                _ = tokio::io::copy_bidirectional(&mut client, &mut console) => {}
+                () = revoked.wait() => {}
+            }
         }
         drop(place);
     }));

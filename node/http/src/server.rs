@@ -32,9 +32,9 @@ const SCRAPES_MAX: usize = 8;
 /// A client gets this many milliseconds to send a request's head, its first as well as its next.
 const HEAD_MS_MAX: u64 = 60_000;
 /// Requests that are being answered when the daemon stops get this many milliseconds to end.
-const GRACE_MS: u64 = 2_000;
+pub(crate) const GRACE_MS: u64 = 2_000;
 /// After a failed accept (too many open files), the next try waits this many milliseconds.
-const ACCEPT_PAUSE_MS: u64 = 100;
+pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 
 /// Serve `backend` on a Unix socket at `socket` until `stop` is cancelled.
 ///
@@ -139,7 +139,7 @@ pub async fn serve_metrics(backend: Arc<dyn Backend>, listener: TcpListener, sto
 }
 
 /// One connection, to its end: the request under way when the daemon stops is still answered, no further one is taken.
-async fn converse<S>(stream: S, router: Router, stop: CancellationToken)
+pub(crate) async fn converse<S>(stream: S, router: Router, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {

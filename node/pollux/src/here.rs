@@ -51,6 +51,10 @@ fn config(socket: &Path, verb: Run) -> RunConfig {
         firmware: verb.firmware,
         bulk_bandwidth: verb.bulk_bandwidth,
         metrics: verb.metrics,
+        port: verb
+            .web
+            .0
+            .map(|listen| daemon::PortSettings { listen, certificate: verb.web_certificate.zip(verb.web_key) }),
         users: Users { first, count: last - first + 1 },
         ioeventfd: verb.ioeventfd,
         cgroup: verb.cgroup,

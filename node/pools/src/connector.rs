@@ -114,7 +114,8 @@ impl Volumes {
 
     /// Proposes a command until the log has answered.
     pub(super) async fn propose(&self, command: Command) -> Outcome {
-        let proposal = Proposal { id: self.0.minter.mint(), by: self.0.me.node, at: self.0.wall.now(), command };
+        let proposal =
+            Proposal { user: None, id: self.0.minter.mint(), by: self.0.me.node, at: self.0.wall.now(), command };
         self.0.consensus.insist(proposal).await.outcome
     }
 }

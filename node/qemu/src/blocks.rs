@@ -92,21 +92,25 @@ pub(crate) fn without_video(state: &[u8]) -> Option<Bytes> {
     Some(rest.freeze())
 }
 
-/// The same state with `video` as its video memory, unless it has the pages of that. For a machine whose video memory is still empty.
+/// The same state with these `pages` of video memory, unless it has its own. `read` gets the number of each, and room for it. For a machine
+/// whose video memory is still empty.
 #[must_use]
-pub fn with_video(state: Bytes, video: &[u8]) -> Bytes {
+pub fn with_video(state: Bytes, pages: &[u64], read: impl Fn(u64, &mut [u8; PAGE_BYTES])) -> Bytes {
     let Some(Blocks { id, video: Some(name), pages_begin, video_pages, .. }) = Blocks::of(&state) else { return state };
     let (Ok(length), true) = (u8::try_from(name.len()), video_pages.is_empty()) else { return state };
-    let mut whole = BytesMut::with_capacity(state.len() + video.len());
+    let mut whole = BytesMut::with_capacity(state.len() + pages.len() * (PAGE_BYTES + name.len() + 16) + 32);
     whole.put_slice(&state[..pages_begin]);
     whole.put_u8(PART);
     whole.put_slice(&id);
-    let pages = (0..).step_by(PAGE_BYTES).zip(video.chunks_exact(PAGE_BYTES));
-    for (offset, page) in pages.filter(|(_, page)| *page != [0; PAGE_BYTES]) {
-        whole.put_u64(offset | PAGE);
-        whole.put_u8(length);
-        whole.put_slice(name);
-        whole.put_slice(page);
+    let mut page = [0; PAGE_BYTES];
+    for number in pages {
+        read(*number, &mut page);
+        if page != [0; PAGE_BYTES] {
+            whole.put_u64((number * PAGE_BYTES as u64) | PAGE);
+            whole.put_u8(length);
+            whole.put_slice(name);
+            whole.put_slice(&page);
+        }
     }
     whole.put_u64(END);
     whole.put_u8(FOOTER);
@@ -218,13 +222,12 @@ pub(crate) mod tests {
         let without = without_video(&whole).unwrap();
         assert_eq!(without, [beginning(&[]), b"devices".to_vec()].concat());
 
-        let mut video = vec![0; 2 * PAGE_BYTES];
-        video[PAGE_BYTES..][..5].copy_from_slice(b"later");
-        let again = with_video(without, &video);
+        let read = |number, page: &mut [u8; PAGE_BYTES]| page.fill(if number == 1 { 7 } else { 0 });
+        let again = with_video(without, &[0, 1], read);
         let [page] = &Blocks::of(&again).unwrap().video_pages[..] else { panic!("one page is not empty") };
         assert_eq!(again[page.clone()][..8], (PAGE_BYTES as u64 | PAGE).to_be_bytes());
-        assert!(again[page.clone()].ends_with(&video[PAGE_BYTES..]) && again.ends_with(b"devices"));
-        assert_eq!(with_video(whole.clone().into(), &video), whole, "a state that has its picture keeps it");
+        assert!(again[page.clone()].ends_with(&[7; PAGE_BYTES]) && again.ends_with(b"devices"));
+        assert_eq!(with_video(whole.clone().into(), &[1], read), whole, "a state that has its picture keeps it");
     }
 
     #[test]

@@ -25,7 +25,10 @@ use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
-use crate::{Machine, QmpError, SaveError, launch::MEMORY_ID, places, qmp::Pending, state::STATE_DEADLINE, virtio};
+use crate::{
+    Machine, QmpError, SaveError, blocks::Blocks, launch::MEMORY_ID, places, qmp::Pending, state::STATE_DEADLINE,
+    virtio,
+};
 
 /// QEMU's command for the devices alone.
 const SAVE_DEVICES: &str = "xen-save-devices-state";
@@ -225,7 +228,9 @@ impl Machine {
     async fn learn(&self, whole: &Bytes, file: &mut Option<SharedFile>) -> Result<Rest, String> {
         let _one_at_a_time = self.state_lock.lock().await;
         let (memory, mut places) = places::of(self.qmp(), self.child().pid()).await?;
-        places.retain(|place| place.name != MEMORY_ID && self.video().is_none_or(|it| it.address() != place.address));
+        // A state in an unknown form has kept its picture.
+        let video = self.video().filter(|_| Blocks::of(whole).is_some());
+        places.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
         if places.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(format!("QEMU has more than {BLOCKS_BYTES_MAX} bytes of memory of its own"));
         }

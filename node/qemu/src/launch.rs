@@ -324,8 +324,9 @@ impl Launch {
 
     fn add_screen(&self, line: &mut Line, boots_by_firmware: bool) {
         use std::os::fd::AsRawFd;
-        // Keys that wait in QEMU are in no device state, so it must not space them out.
-        line.with("-vnc", "none,share=ignore,key-delay-ms=0");
+        // Keys that wait in QEMU are in no device state, so it must not space them out. Nor is its idea of Caps Lock, by which
+        // it would press that.
+        line.with("-vnc", "none,share=ignore,key-delay-ms=0,lock-key-sync=off");
         if boots_by_firmware {
             line.with("-boot", format!("menu=on,splash-time={BOOT_MENU_MS}"));
         }

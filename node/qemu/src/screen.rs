@@ -145,6 +145,11 @@ impl Screen {
         Ok(())
     }
 
+    /// Waits until the guest would still have the input so far after a failover.
+    pub async fn covered(&self) {
+        self.pictures.pass().await;
+    }
+
     /// Sends keys or a movement, and waits a moment until QEMU has read that. It drops input while the guest stands still, so nobody may halt
     /// the guest meanwhile.
     ///

@@ -26,7 +26,9 @@ async fn a_state_has_no_picture_until_one_is_added() {
     until("the BIOS to write on the screen", || video_of(&source)[..4096] != [0; 4096]).await;
     source.stop().await.unwrap();
     let (state, picture) = (source.checkpoint().await.unwrap(), video_of(&source));
-    let whole = with_video(state.clone(), &picture);
+    let pages: Vec<u64> = (0..VIDEO_BYTES / 4096).collect();
+    let whole =
+        with_video(state.clone(), &pages, |page, into| *into = picture.as_chunks().0[usize::try_from(page).unwrap()]);
     assert_eq!(Outline::of(&whole), Outline::of(&state));
 
     for (state, has_picture) in [(whole, true), (state, false)] {

@@ -97,6 +97,33 @@ impl Input {
         }
     }
 
+    /// The keys that may be down once all that waits has arrived, or only some of it.
+    fn modifiers(&self) -> Vec<Key> {
+        let waiting = self.waiting.iter().filter_map(|event| match event {
+            Event::Modifier { key, .. } => Some(*key),
+            Event::Stroke(_) | Event::Pointer(_) => None,
+        });
+        let mut all = Vec::new();
+        for key in self.held.iter().copied().chain(waiting) {
+            if all.len() < HELD_MAX && !all.contains(&key) {
+                all.push(key);
+            }
+        }
+        all
+    }
+
+    pub(crate) fn release_all(&mut self) {
+        let keys = self.modifiers().into_iter().map(|key| Event::Modifier { key, down: false });
+        self.waiting.extend(keys.chain(self.pointer.map(|it| Event::Pointer(Pointer { buttons: 0, ..it }))));
+    }
+
+    /// Nothing waits for a later guest, except that it learns which keys are up: it may be the same one.
+    pub(crate) fn forget(&mut self) {
+        let strokes =
+            self.modifiers().into_iter().flat_map(|key| [true, false].map(|down| Event::Modifier { key, down }));
+        *self = Self { waiting: strokes.collect(), ..Self::default() };
+    }
+
     /// The next machine has not seen what is held. A stroke that was under way is given to it unless it `may_have_arrived`.
     pub(crate) fn begin_again(&mut self, may_have_arrived: bool) {
         if std::mem::take(&mut self.is_sent) && may_have_arrived {

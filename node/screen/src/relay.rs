@@ -215,10 +215,15 @@ impl Relay {
     /// There is no machine for now: the viewer gets a black screen with this title, and nothing that it types waits for a later guest.
     pub fn darken(&mut self, title: &str) {
         self.lacks_all |= !std::mem::replace(&mut self.is_dark, true);
-        self.input = Input::default();
+        self.input.forget();
         self.entitle(title);
         self.tell_size();
         self.renew();
+    }
+
+    /// The viewer has gone: no key and no button stays down.
+    pub fn release_all(&mut self) {
+        self.input.release_all();
     }
 
     fn machine_size(&self) -> Option<Size> {

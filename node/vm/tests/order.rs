@@ -25,7 +25,7 @@ struct Log {
 impl Log {
     fn accept(&mut self, command: Command) -> Outcome {
         self.index += 1;
-        let proposal = Proposal { id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
+        let proposal = Proposal { user: None, id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
         self.state.apply(self.index, &proposal).outcome.done().expect("it is accepted")
     }
 

@@ -117,7 +117,14 @@ impl User {
         let (now, mut histories) = (self.began.elapsed(), lock(&self.histories));
         match outcome.map_err(|error| error.kind) {
             Ok(_) => histories.of(&register).written(value, now),
-            Err(ErrorKind::Invalid | ErrorKind::NotFound | ErrorKind::Conflict | ErrorKind::Unavailable) => {
+            Err(
+                ErrorKind::Invalid
+                | ErrorKind::NotFound
+                | ErrorKind::Conflict
+                | ErrorKind::Unavailable
+                | ErrorKind::Unauthorized
+                | ErrorKind::Forbidden,
+            ) => {
                 histories.of(&register).refused(value);
             }
             Err(ErrorKind::Unknown | ErrorKind::Internal) => {}

@@ -11,7 +11,8 @@ link: wire
 state: wire
 raft: link state wire
 api:
-http: api
+trust:
+http: api trust
 home: link state
 hooks: state
 mirror: wire
@@ -29,11 +30,11 @@ replication: hooks link memory state vm wire
 agent: api cgroup disk hooks image link memory net qemu replication state vm volume wire
 pools: agent disk hooks link mirror raft replication state volume
 leader: raft state
-daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state vm volume wire
+daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state trust vm volume wire
 lab: cgroup
 probe:
 chaos: api http lab probe state
-cli: api chaos home http lab link screen seed state wire
+cli: api chaos home http lab link screen seed state trust wire
 pollux: api cli daemon home wire
 ";
 

@@ -242,7 +242,7 @@ impl World {
     }
 
     fn proposal(&self, by: usize, id: OpId, command: Command) -> Proposal {
-        Proposal { id, by: id_of(by), at: self.now + self.nodes[by].ahead, command }
+        Proposal { user: None, id, by: id_of(by), at: self.now + self.nodes[by].ahead, command }
     }
 
     fn propose(&mut self, by: usize, command: ChaosCommand) -> OpId {

@@ -208,6 +208,16 @@ impl Authority {
         Fingerprint::of(&self.certificate)
     }
 
+    /// A secret for one purpose that every holder of this authority has, and nobody else.
+    ///
+    /// # Errors
+    /// The key does not sign.
+    pub fn secret_for(&self, purpose: &str) -> Result<[u8; 32], AuthorityError> {
+        // Ed25519 signs a text in one way only, and no certificate begins like this one.
+        let signed = rcgen::SigningKey::sign(&*self.key.0, format!("pollux secret for {purpose}").as_bytes());
+        Ok(blake3::derive_key("pollux secret of an authority", &signed.map_err(KeyError::from)?))
+    }
+
     fn node_params(&self, node: NodeId, name: &str, role: Role) -> Result<CertificateParams, AuthorityError> {
         if !is_node_name(name) {
             return Err(AuthorityError::Name(name.to_owned()));

@@ -48,6 +48,8 @@ pub const CONSOLE: u16 = 66;
 pub const REPLICA: u16 = 67;
 /// Daemon session: a guest's screen, for a user at another node.
 pub const SCREEN: u16 = 68;
+/// Daemon: the same as [`FORWARD`], with the name of the user who asks from afar.
+pub const FORWARD_FOR: u16 = 69;
 
 /// The largest request body of a method, and the largest answer to it.
 #[must_use]

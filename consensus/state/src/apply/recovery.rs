@@ -66,10 +66,13 @@ impl ClusterState {
         state.former.push(Former { cluster, last_replica, skipped: state.last_replica });
         // They name the CA of the cluster that is no more.
         state.tokens.clear();
+        state.access.authority.clear();
+        // The lost nodes may have known that a key was withdrawn. No secret has this hash.
+        state.access.users.values_mut().for_each(|user| user.key = [0; 32]);
         // Faults were permitted in a cluster that was well.
         state.chaos = Chaos::default();
         let command = Command::SetHealing { healing: Healing::default() };
-        let proposal = Proposal { id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
+        let proposal = Proposal { user: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();
         let text = format!("{operator} made a new cluster of the survivors, with what {founder} knew");
         let mut step = Step { state: &mut state, rules: &Rules::default(), place, proposal: &proposal };

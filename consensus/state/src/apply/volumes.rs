@@ -139,6 +139,9 @@ impl Step<'_> {
     fn can_grow_in_use(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let name = &vm.spec.name;
+        if vm.spec.discs().any(|(disc, _)| disc == volume.id) {
+            return Err(Refusal::volume(volume, format!("it is a disc of VM {name}, and those do not grow")));
+        }
         if vm.pair.is_some() && self.state.level < GROWS_IN_LOCKSTEP_SINCE {
             let why = format!(
                 "VM {name} is in lockstep, and its second node has a disk of the old size; run `pollux vm protect {name} none`, grow the volume, \

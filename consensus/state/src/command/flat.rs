@@ -11,7 +11,7 @@ use serde::{
 };
 use strum::VariantNames;
 
-use super::{ChaosCommand, Command, VmCommand, VolumeCommand};
+use super::{AccessCommand, ChaosCommand, Command, VmCommand, VolumeCommand};
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -22,6 +22,9 @@ impl Serialize for Command {
             return command.serialize(serializer);
         }
         if let Self::Chaos(command) = self {
+            return command.serialize(serializer);
+        }
+        if let Self::Access(command) = self {
             return command.serialize(serializer);
         }
         Self::serialize(self, serializer)
@@ -53,6 +56,8 @@ impl<'de> Visitor<'de> for ByKind {
             VolumeCommand::deserialize(Named { kind, content }).map(Command::Volume)
         } else if of(ChaosCommand::VARIANTS) {
             ChaosCommand::deserialize(Named { kind, content }).map(Command::Chaos)
+        } else if of(AccessCommand::VARIANTS) {
+            AccessCommand::deserialize(Named { kind, content }).map(Command::Access)
         } else {
             Command::deserialize(Named { kind, content })
         }

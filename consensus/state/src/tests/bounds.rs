@@ -50,7 +50,7 @@ fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     for number in 0..OUTCOMES_MAX {
         // Straight to the state: checking each of these steps would take longer than it tells.
         let id = op_id(1_000_000 + number as u64);
-        let chatter = crate::Proposal { id, by: N2, at: NOON, command: set_desired(Desired::Running) };
+        let chatter = crate::Proposal { user: None, id, by: N2, at: NOON, command: set_desired(Desired::Running) };
         world.state.apply(1, &chatter);
     }
     assert_eq!(world.state.outcomes.len(), OUTCOMES_MAX);

@@ -15,7 +15,8 @@ use pollux_wire::{
 
 use super::world::*;
 use crate::{
-    ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
+    AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
+    access::{Access, Role, User},
     chaos::{Chaos, FAULTS_MAX, Fault, FaultKind, Permission},
     command::Return,
     event::Event,
@@ -141,6 +142,13 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         VmCommand::Regroup { vm: WEB, op, expect: Generation(4) }.into(),
         VmCommand::CallOff { vm: WEB, op, expect: Generation(4), reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm: WEB, expect: Generation(4) }.into(),
+        VmCommand::Plug { vm: WEB, expect: Generation(4), incarnation: FIRST_LIFE, device: Device::Disc(DATA, 1) }
+            .into(),
+        AccessCommand::AddUser { name: "backup".into(), role: Role::Viewer, key: [7; 32] }.into(),
+        AccessCommand::SetRole { name: "backup".into(), role: Role::Operator }.into(),
+        AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
+        AccessCommand::RemoveUser { name: "backup".into() }.into(),
+        AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
     ];
     for command in &commands {
         match command {
@@ -210,12 +218,18 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
             | Command::Chaos(ChaosCommand::BeginFault { .. })
             | Command::Chaos(ChaosCommand::EndFault { .. })
             | Command::Chaos(ChaosCommand::AbortFaults { .. })
+            | Command::Access(AccessCommand::AddUser { .. })
+            | Command::Access(AccessCommand::SetRole { .. })
+            | Command::Access(AccessCommand::SetKey { .. })
+            | Command::Access(AccessCommand::RemoveUser { .. })
+            | Command::Access(AccessCommand::OfferAuthority { .. })
             | Command::SetHealing { .. }
             | Command::LabelNode { .. }
             | Command::DrainNode { .. } => {}
         }
     }
-    let number = |(at, command): (usize, Command)| Proposal { id: op_id(at as u64), by: N1, at: NOON, command };
+    let number =
+        |(at, command): (usize, Command)| Proposal { user: None, id: op_id(at as u64), by: N1, at: NOON, command };
     commands.into_iter().enumerate().map(number).collect()
 }
 
@@ -542,7 +556,16 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     operation.ended = Some((NOON, OperationResult::Failed { reason: text() }));
     state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
-    let event = Event { number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op: Some(op_id(1)), text: text(), volume };
+    let user = |number| {
+        (alloc::format!("{number:u<NAME_MAX$}"), User { role: Role::Operator, key: [0xff; 32], since: u64::MAX })
+    };
+    state.access = Access {
+        users: (0..crate::limits::USERS_MAX).map(user).collect(),
+        authority: vec![0xff; crate::limits::CERTIFICATE_MAX],
+    };
+    let user = Some("u".repeat(NAME_MAX));
+    let event =
+        Event { user, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op: Some(op_id(1)), text: text(), volume };
     state.events = vec![event; EVENTS_MAX].into();
     let token = JoinToken {
         node_name: "n".repeat(NAME_MAX),

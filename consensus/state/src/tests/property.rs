@@ -19,7 +19,8 @@ use pollux_wire::{limits::Limit, record};
 
 use super::world::*;
 use crate::{
-    ChaosCommand, ClusterState, Command, Outcome, Proposal, Rules, VmCommand, VolumeCommand,
+    AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Rules, VmCommand, VolumeCommand,
+    access::Role,
     chaos::FaultKind,
     command::{Comparison, Return},
     failover::Silence,
@@ -83,6 +84,8 @@ const OF_VMS: u8 = 24;
 const DEEDS: u8 = 65;
 /// From `DEEDS` on it is about faults on purpose, up to here.
 const FAULTS: u8 = 72;
+/// From `FAULTS` on it is about users, up to here.
+const USERS: u8 = 77;
 /// From this on it is about VMs that are started elsewhere.
 const RESTARTS: u8 = 60;
 /// From this on it is about lockstep.
@@ -106,8 +109,12 @@ fn about_faults() -> impl Strategy<Value = Vec<Deed>> {
     prop::collection::vec(deed(prop_oneof![1 => 0..OF_VMS, 4 => DEEDS..FAULTS]), 1..160)
 }
 
+fn about_users() -> impl Strategy<Value = Vec<Deed>> {
+    prop::collection::vec(deed(prop_oneof![1 => 0..OF_VMS, 4 => FAULTS..USERS]), 1..60)
+}
+
 fn deeds() -> impl Strategy<Value = Vec<Deed>> {
-    let mixed = prop::collection::vec(deed(0..FAULTS), 1..240);
+    let mixed = prop::collection::vec(deed(0..USERS), 1..240);
     prop_oneof![about_vms(), about_disks(), about_pairs(), about_faults(), mixed]
 }
 
@@ -176,10 +183,11 @@ impl Drive {
             ..OF_VMS => self.of_vms(deed),
             OF_VMS..PAIRS => self.of_disks(deed),
             PAIRS..DEEDS => self.of_pairs(deed),
-            DEEDS.. => self.of_faults(deed),
+            DEEDS..FAULTS => self.of_faults(deed),
+            FAULTS.. => of_users(deed),
         };
         let id = op_id(1_000_000 + self.past.len() as u64);
-        Proposal { id, by, at: NOON + u64::from(deed.variant), command }
+        Proposal { user: None, id, by, at: NOON + u64::from(deed.variant), command }
     }
 
     /// The time of a deed is little more than noon, so faults of a second keep others away until they are ended.
@@ -655,6 +663,19 @@ impl Drive {
 }
 
 /// A daemon of this version starts.
+fn of_users(deed: &Deed) -> (NodeId, Command) {
+    let (name, key) = (format!("user{}", deed.vm), [deed.variant % 8; 32]);
+    let role = [Role::Viewer, Role::Operator, Role::Admin][usize::from(deed.variant % 3)];
+    let command = match deed.what - FAULTS {
+        0 => AccessCommand::AddUser { name, role, key },
+        1 => AccessCommand::SetRole { name, role },
+        2 => AccessCommand::SetKey { name, key },
+        3 => AccessCommand::RemoveUser { name },
+        _ => AccessCommand::OfferAuthority { certificate: key.into() },
+    };
+    (NodeId(deed.meddler.unwrap_or(deed.node)), command.into())
+}
+
 fn start(node: NodeId, after: Incarnation) -> Command {
     start_with(node, after, Facts::default().with_level(LEVEL))
 }
@@ -728,6 +749,7 @@ fn the_random_deeds_reach_every_command_both_ways() {
 
     fixed_runner(128).run(&about_pairs(), |deeds| drive(&Rules::default(), &deeds, &tally)).expect("all allowed");
     fixed_runner(128).run(&about_faults(), |deeds| drive(&Rules::default(), &deeds, &tally)).expect("all allowed");
+    fixed_runner(32).run(&about_users(), |deeds| drive(&Rules::default(), &deeds, &tally)).expect("all allowed");
 
     let tally = tally.into_inner();
     let missing: Vec<_> = super::format::one_of_each()

@@ -160,7 +160,7 @@ impl World {
     /// A new proposal, so a new id.
     pub(super) fn proposal(&mut self, by: NodeId, command: Command) -> Proposal {
         self.proposals += 1;
-        Proposal { id: op_id(self.proposals), by, at: self.now, command }
+        Proposal { user: None, id: op_id(self.proposals), by, at: self.now, command }
     }
 
     /// The next entry of the log, with everything checked that must hold.

@@ -29,7 +29,8 @@ impl Actor {
             report.parts = self.stopwatch.parts();
             self.arrival = Some((ticket, *op));
         }
-        let proposal = Proposal { id: self.shared.mint(), by: self.me.node, at: self.shared.wall.now(), command };
+        let proposal =
+            Proposal { user: None, id: self.shared.mint(), by: self.me.node, at: self.shared.wall.now(), command };
         let cancel = CancellationToken::new();
         self.asks.insert(ticket, cancel.clone());
         let (log, post) = (self.shared.log.clone(), self.post.clone());
@@ -63,7 +64,7 @@ impl Actor {
                 return;
             };
             let command = Command::HeardAgain { op, silence_ms: silence.until_ms(heard) };
-            let proposal = Proposal { id, by, at: wall.now(), command };
+            let proposal = Proposal { user: None, id, by, at: wall.now(), command };
             // Nobody waits for it, so there is a single attempt.
             if tokio::time::timeout(Duration::from_millis(ATTEMPT_MS), log.insist(proposal)).await.is_err() {
                 tracing::debug!(%op, "the time of the guest's first frame may be missing in the log");
@@ -92,7 +93,8 @@ impl Actor {
                 return;
             };
             tracing::info!(%parts, "an outage is over");
-            let proposal = Proposal { id, by, at: wall.now(), command: VmCommand::Survived { vm, parts }.into() };
+            let proposal =
+                Proposal { user: None, id, by, at: wall.now(), command: VmCommand::Survived { vm, parts }.into() };
             // Another host may have died, and with it the leader.
             if tokio::time::timeout(Duration::from_millis(SURVIVED_MS_MAX), log.insist(proposal)).await.is_err() {
                 tracing::warn!("the log may not know of this failover");

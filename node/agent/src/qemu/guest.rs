@@ -549,6 +549,10 @@ impl Guest for QemuGuest {
 
     async fn give_input(&self, screen: &Screen, input: &[u8]) -> Result<bool, GuestError> {
         let Some(_running) = self.run.without_halts().await else { return Ok(false) };
+        // QEMU stops a guest whose disk has failed by itself.
+        if !self.drives.troubles().is_empty() && !matches!(self.machine.status().await, Ok(Status::Running)) {
+            return Ok(false);
+        }
         screen.give(input).await.map(|()| true).map_err(failed("its screen"))
     }
 

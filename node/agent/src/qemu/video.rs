@@ -6,7 +6,7 @@
 //! ```
 //! So the copy is as old as the last scan, and that of a paused guest is exact after one.
 
-use std::{ops::Range, sync::Arc};
+use std::{iter::successors, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
@@ -30,10 +30,11 @@ fn pages_in(memory: &GuestMemory) -> Range<u64> {
 
 /// The device state of a guest with a screen as QEMU loads it: with the video memory whose copy is in `memory`.
 pub(super) fn completed(state: Bytes, memory: &GuestMemory) -> Bytes {
-    let pages = pages_in(memory);
-    let mut video = vec![0; pages.clone().count() * PAGE_BYTES];
-    memory.copy_pages(pages, &mut video);
-    pollux_qemu::with_video(state, &video)
+    let Range { start, end } = pages_in(memory);
+    // A hole would be filled by reading it, and the guest waits.
+    let first = |from: u64| Some(memory.next_data(from)).filter(|page| *page < end);
+    let pages: Vec<u64> = successors(first(start), |page| first(page + 1)).map(|page| page - start).collect();
+    pollux_qemu::with_video(state, &pages, |page, into| memory.read_page(start + page, into))
 }
 
 /// Keeps the copy. Only for a machine that has its guest: the video memory of a standby is empty.
@@ -66,7 +67,11 @@ impl VideoCopy {
                 continue;
             }
             self.video.read((page - pages.start) * PAGE_BYTES as u64, &mut now).map_err(failed("its video memory"))?;
-            self.memory.read_page(page, &mut copy);
+            if self.memory.next_data(page) == page {
+                self.memory.read_page(page, &mut copy);
+            } else {
+                copy.fill(0);
+            }
             if now == copy {
                 written.remove(page);
             } else {

@@ -39,6 +39,15 @@ pub struct Run {
     /// TCP address for Prometheus metrics, read-only and without authentication. Without it, only the daemon's socket serves them.
     #[arg(long, value_name = "ADDRESS:PORT", env = "POLLUX_METRICS")]
     pub metrics: Option<SocketAddr>,
+    /// TCP address for users from afar, over TLS; `off`: none. It is open only while the cluster has users (`pollux user add`).
+    #[arg(long, value_name = "ADDRESS:PORT", env = "POLLUX_WEB", default_value = "[::]:7443", value_parser = web)]
+    pub web: Web,
+    /// PEM file with your own certificate for that port, followed by its chain. It is read again each minute [default: one of the cluster].
+    #[arg(long, value_name = "FILE", env = "POLLUX_WEB_CERTIFICATE", requires = "web_key")]
+    pub web_certificate: Option<PathBuf>,
+    /// PEM file with the key of that certificate.
+    #[arg(long, value_name = "FILE", env = "POLLUX_WEB_KEY", requires = "web_certificate")]
+    pub web_key: Option<PathBuf>,
     /// Rate of the background scrub, which compares the replicas of each volume in use on this node, per second.
     // A twentieth of the read rate of a single hard disk, so that its guests do not notice. A terabyte takes a day and a half.
     #[arg(long, env = "POLLUX_SCRUB_RATE", value_name = "RATE", default_value = "8MB", value_parser = rate)]
@@ -71,6 +80,17 @@ pub struct Run {
     /// Format of the log on standard error. POLLUX_LOG sets its filter, such as `info` or `pollux=debug`.
     #[arg(long, value_enum, default_value_t)]
     pub log_format: LogFormat,
+}
+
+/// The address of the port for users, if there is to be one.
+#[derive(Debug, Clone, Copy)]
+pub struct Web(pub Option<SocketAddr>);
+
+fn web(text: &str) -> Result<Web, String> {
+    match text {
+        "off" | "no" | "" => Ok(Web(None)),
+        _ => text.parse().map(Some).map(Web).map_err(|_| "give an address such as 192.0.2.11:7443, or off".to_owned()),
+    }
 }
 
 /// Name of one directory in the cgroup hierarchy.

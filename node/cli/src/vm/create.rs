@@ -218,6 +218,11 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
     let First { isos, disk_size, pools, .. } = &verb.first;
     let installer = Installer { discs: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
     let mut request = request(verb, file, &here)?;
+    // The images would be sent first.
+    if context.client.is_afar() && context.client.vm(&request.name).await.is_ok() {
+        return Err(Failure::new(Exit::Conflict, format!("VM {} already exists", request.name))
+            .todo("choose another name, or delete it first"));
+    }
     let created = if let Some(disks) = disks {
         request.volumes.clear();
         disks.carry_out(context, request.clone()).await?

@@ -11,7 +11,9 @@ use pollux_http::client::Client;
 use pollux_state::limits::{DISC_DRIVES, REPLICAS_MAX};
 
 use super::super::{
-    Context, choosing,
+    Context,
+    afar::for_daemon,
+    choosing,
     exit::{Exit, Failure},
     output::{note, show},
     suggest,
@@ -113,6 +115,7 @@ async fn import(client: &Client, vm: &VmView, path: String, pools: &[String]) ->
         }
     };
     let volume = disc_name(&path, |name| volumes.iter().any(|volume| volume.name == name));
+    let path = for_daemon(client, path).await?;
     let (format, bytes_max) = (Some(ImageFormat::Iso), IMPORT_BYTES_MAX_DEFAULT);
     let request = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes: None, bytes_max };
     match follow(client, client.import_volume(&volume, &request).await?).await?.error {

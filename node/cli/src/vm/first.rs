@@ -14,7 +14,9 @@ use pollux_http::client::Client;
 
 use super::{
     super::{
-        Context, choosing,
+        Context,
+        afar::for_daemon,
+        choosing,
         exit::{Exit, Failure},
         output::note,
         suggest, text,
@@ -111,7 +113,8 @@ impl Plan {
         let mut seed =
             tempfile::NamedTempFile::new_in(std::env::temp_dir().canonicalize().map_err(failed)?).map_err(failed)?;
         seed.write_all(&self.seed).map_err(failed)?;
-        let request = ImportVm { vm, image: self.image, seed: Some(absolute(seed.path())?) };
+        let image = VmImage { path: for_daemon(client, self.image.path).await?, ..self.image };
+        let request = ImportVm { vm, image, seed: Some(for_daemon(client, absolute(seed.path())?).await?) };
         let begun = match client.import_vm(&request).await {
             Ok(begun) => begun,
             Err(error) => return Err(wrong_name(client, &request.vm, &request.image.pools, error).await),

@@ -3,7 +3,7 @@
 use pollux_api::{CreateVm, InstallVm, VmView};
 
 use super::{
-    super::{Context, choosing, output::note},
+    super::{Context, afar::for_daemon, choosing, output::note},
     disc,
     first::{created, wrong_name},
 };
@@ -20,8 +20,12 @@ impl Installer {
     /// Has the daemon make the volumes and the VM, and follows that to its end.
     pub(super) async fn carry_out(self, context: &Context, vm: CreateVm) -> Result<VmView, Failure> {
         let client = &context.client;
-        let discs = self.discs.iter().map(|disc| disc::source(disc)).collect::<Result<_, _>>()?;
         let pools = if self.pools.is_empty() { Vec::new() } else { choosing::places(client, &self.pools).await? };
+        let mut discs = Vec::new();
+        for disc in &self.discs {
+            let disc = disc::source(disc)?;
+            discs.push(if disc.starts_with('/') { for_daemon(client, disc).await? } else { disc });
+        }
         let request = InstallVm { vm, discs, disk_bytes: self.disk_bytes, pools };
         let vm = match client.install_vm(&request).await {
             Ok(begun) => created(client, &request.vm.name, begun).await?,

@@ -114,6 +114,7 @@ mod tests {
     #[test]
     fn every_node_has_a_line_and_every_reason_another() {
         let event = |number, text: &str| EventView {
+            user: None,
             number,
             at: 1_700_000_000_000,
             node: Some("n1".into()),

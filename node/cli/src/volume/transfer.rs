@@ -14,7 +14,9 @@ use pollux_http::client::{Client, Tagged};
 
 use super::{
     super::{
-        Context, choosing,
+        Context,
+        afar::for_daemon,
+        choosing,
         exit::{Exit, Failure},
         looking::unless_interrupted,
         output::{bytes, show},
@@ -27,7 +29,7 @@ pub(super) const EXAMPLES: &str = "Examples:
   pollux volume import root --from debian.qcow2 --pool n1:fast --pool n2:fast
   pollux vm create web --volume root --nic br0
 
-The file must be on this node. Formats: raw disk, qcow2, VMDK in one file, VHD of fixed size, and OVA (or another tar archive) with one disk.
+The file is on this node; with --cluster it is sent there from your machine. Formats: raw disk, qcow2, VMDK in one file, VHD of fixed size, and OVA (or another tar archive) with one disk.
 A raw disk is recognised by its partition table, boot sector or file system; `--format raw` accepts any content.
 Files are refused if they have backing files, parts in other files or encryption, are reached by symbolic links, are incomplete, or hold a disk
 larger than --max-size. qemu-img converts the image in a sandbox, as an unprivileged user without network. The result is compared with the
@@ -111,11 +113,16 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, String> {
 
 pub(super) async fn import(context: &Context, verb: Import) -> Result<(), Failure> {
     let client = &context.client;
+    let pools = choosing::places(client, &verb.pools).await?;
+    let (path, mut changes) = (for_daemon(client, absolute(&verb.from)?).await?, Vec::new());
+    for file in &verb.changes {
+        changes.push(for_daemon(client, absolute(file)?).await?);
+    }
     let request = ImportVolume {
-        path: absolute(&verb.from)?,
+        path,
         format: verb.format,
-        changes: verb.changes.iter().map(|path| absolute(path)).collect::<Result<_, _>>()?,
-        pools: choosing::places(client, &verb.pools).await?,
+        changes,
+        pools,
         size_bytes: verb.size,
         bytes_max: verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT),
     };
@@ -128,6 +135,10 @@ pub(super) async fn import(context: &Context, verb: Import) -> Result<(), Failur
 
 pub(super) async fn export(context: &Context, verb: Export) -> Result<(), Failure> {
     let client = &context.client;
+    if client.is_afar() && verb.to.is_relative() {
+        return Err(Failure::usage("the file is written on the node that answers, and not on this machine")
+            .todo("give an absolute path there"));
+    }
     let request = ExportVolume { path: absolute(&verb.to)?, format: verb.format, since: verb.since.clone() };
     let begun = match client.export_volume(&verb.name, &request).await {
         Ok(transfer) => transfer,
@@ -233,7 +244,10 @@ impl Work for TransferView {
         seen: Option<&Tagged<Self>>,
         wait: Duration,
     ) -> Result<Tagged<Self>, ApiError> {
-        client.transfer_after(&self.id.to_string(), seen, wait).await
+        let now = client.transfer_after(&self.id.to_string(), seen, wait).await?;
+        // Each daemon counts from 1, and another one may have answered.
+        let is_it = (now.view.started, &now.view.volume) == (self.started, &self.volume);
+        is_it.then_some(now).ok_or_else(|| ApiError::not_found("the daemon that did it does not answer any more"))
     }
 
     /// A daemon that was started again knows nothing of it, and has ended it.

@@ -49,7 +49,7 @@ impl Transfers {
             kind,
             volume: volume.to_owned(),
             vm: None,
-            path: path.to_owned(),
+            path: super::uploads::for_people(path),
             phase: "preparing".to_owned(),
             read_bytes: 0,
             total_bytes,

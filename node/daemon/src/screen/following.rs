@@ -65,11 +65,14 @@ struct Following {
     link: Link,
     /// The time at which the screen goes black without a machine.
     dark_at: Option<Instant>,
+    /// The time since which the machine has not confirmed some input.
+    unconfirmed: Option<Instant>,
 }
 
 pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) {
     let (relay, name) = (Relay::default(), String::new());
-    let mut following = Following { daemon, vm, name, relay, owner: None, link: Link::Off, dark_at: None };
+    let mut following =
+        Following { daemon, vm, name, relay, owner: None, link: Link::Off, dark_at: None, unconfirmed: None };
     if let Err(why) = following.run(viewer).await {
         tracing::debug!(vm = following.name, why, "a viewer of its screen is gone");
     }
@@ -93,6 +96,9 @@ impl Following {
                 read = viewer.read(&mut typed), if !has_left && self.relay.hears_viewer() => {
                     let read = read.map_err(|error| error.to_string())?;
                     has_left = read == 0;
+                    if has_left {
+                        self.relay.release_all();
+                    }
                     self.relay.heard_viewer(&typed[..read]).map_err(|error| error.to_string())?;
                 }
                 // Keys do not wait for a picture on a slow line.
@@ -106,6 +112,7 @@ impl Following {
                 }
             }
             self.tell_machine().await;
+            self.unconfirmed = self.relay.awaits_machine().then(|| self.unconfirmed.unwrap_or_else(Instant::now));
             if unsent.is_empty() {
                 unsent = self.relay.for_viewer().unwrap_or_default();
             }
@@ -128,6 +135,10 @@ impl Following {
             let _ = timeout(CONFIRM_MAX, confirmed).await;
             self.owner = owner;
             self.reconnect(false, Duration::ZERO);
+            // That was no move and no failover: these keys were not meant for a guest that boots.
+            if self.unconfirmed.is_some_and(|since| since.elapsed() > DARK_AFTER) {
+                self.relay.darken(&self.name);
+            }
         }
         if owner.is_none() {
             let state = match vm.desired {
@@ -152,7 +163,10 @@ impl Following {
                     self.reconnect(true, OWNER_MAX);
                 }
             }
-            Event::Heard(Some(Heard::News(News::Taken { .. }))) => self.relay.taken(),
+            Event::Heard(Some(Heard::News(News::Taken { .. }))) => {
+                self.unconfirmed = None;
+                self.relay.taken();
+            }
             Event::Heard(Some(Heard::News(News::Over { .. }))) => self.reconnect(false, AGAIN),
             Event::Heard(Some(Heard::News(_))) => {}
             Event::Heard(None) => self.reconnect(true, AGAIN),

@@ -92,19 +92,29 @@ async fn pass_on<E>(
 ) -> Option<()> {
     loop {
         let frame = heard.next().await?.ok()?;
-        let (input, pause) = match frames::decode(&frame)? {
+        let (input, is_key) = match frames::decode(&frame)? {
             ToMachine::Control(message) => {
                 screen.send(&message).await.ok()?;
                 continue;
             }
-            ToMachine::Pointer(input) => (input, Duration::ZERO),
-            ToMachine::Key(input) => (input, KEY_PAUSE),
+            ToMachine::Pointer(input) => (input, false),
+            ToMachine::Key(input) => (input, true),
         };
         while !guest.give_input(screen, &input).await.ok()? {
-            sleep(AGAIN).await;
+            // The other daemon may leave meanwhile, and give this to the next machine; or ask for pictures.
+            if let Ok(frame) = tokio::time::timeout(AGAIN, heard.next()).await {
+                let ToMachine::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
+                screen.send(&message).await.ok()?;
+            }
+        }
+        if is_key {
+            // A command with a letter less is another command: until then the key is given again after a failover.
+            screen.covered().await;
         }
         say(out, News::Taken { bytes: input.len() as u64 }).await?;
-        sleep(pause).await;
+        if is_key {
+            sleep(KEY_PAUSE).await;
+        }
     }
 }
 

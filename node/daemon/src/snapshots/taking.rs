@@ -11,6 +11,7 @@ use std::{
 use pollux_agent::Still;
 use pollux_api::ApiError;
 use pollux_disk::{Operation, perform};
+use pollux_http::caller::carry;
 use pollux_pools::{Held, Volumes};
 use pollux_state::{
     ClusterState, Outcome, VolumeCommand,
@@ -46,7 +47,7 @@ enum Quiet {
 /// have to be released.
 pub(crate) async fn take(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
     let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.itself.upgrade().ok_or_else(starting)?);
-    let taken = volumes.finish(Box::pin(async move { take_here(&here, taking).await })).await;
+    let taken = volumes.finish(carry(Box::pin(async move { take_here(&here, taking).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))
 }
 

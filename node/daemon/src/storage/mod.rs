@@ -24,9 +24,9 @@ use std::{
 
 use async_trait::async_trait;
 use pollux_api::{
-    AddPool, AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ExportVolume, GrowVolume, ImportVm,
-    ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView, VerificationView,
-    VerifyVolume, VolumeView,
+    AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ExportVolume, GrowVolume,
+    ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView, UploadView,
+    VerificationView, VerifyVolume, VolumeView,
 };
 use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
@@ -214,15 +214,24 @@ impl Storage for Api {
     }
 
     async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
-        self.import(name, request).await
+        let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
+        self.0.uploads.unless_refused(paths, self.import(name, request).await).await
+    }
+
+    async fn begin_upload(&self, request: BeginUpload) -> Result<UploadView, ApiError> {
+        crate::api::reaches_hosts(&self.0, "import a file")?;
+        let daemon = self.0.clone();
+        transfers::blocking(move || daemon.uploads.begin(daemon.minter().mint().to_string(), request)).await?
     }
 
     async fn install_vm(&self, request: InstallVm) -> Result<TransferView, ApiError> {
-        Box::pin(self.create_with_installer(request)).await
+        let paths = request.discs.clone();
+        self.0.uploads.unless_refused(paths, Box::pin(self.create_with_installer(request)).await).await
     }
 
     async fn import_vm(&self, request: ImportVm) -> Result<TransferView, ApiError> {
-        Box::pin(self.create_from_image(request)).await
+        let paths = [&request.image.path].into_iter().chain(&request.seed).cloned().collect();
+        self.0.uploads.unless_refused(paths, Box::pin(self.create_from_image(request)).await).await
     }
 
     async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<TransferView, ApiError> {

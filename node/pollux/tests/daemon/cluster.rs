@@ -101,7 +101,12 @@ impl Cluster {
 
     /// Starts the daemon of a node, which may have run before.
     pub(crate) fn start(&mut self, name: &str) {
-        let config = RunConfig { metrics: Some(address_of(name)), ..config(self.state_of(name), self.socket(name)) };
+        let port = daemon::PortSettings { listen: port_of(name), certificate: None };
+        let config = RunConfig {
+            metrics: Some(address_of(name)),
+            port: Some(port),
+            ..config(self.state_of(name), self.socket(name))
+        };
         let (told, killed, host) = (Told::default(), CancellationToken::new(), self.stage.host(name));
         let (until_told, until_killed) = (told.clone(), killed.clone());
         let daemon = thread::spawn(move || {
@@ -260,6 +265,7 @@ pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> RunConfig {
         firmware: PathBuf::new(),
         bulk_bandwidth: None,
         metrics: None,
+        port: None,
         users: Default::default(),
         cgroup: None,
         scrub: ScrubSettings { bytes_per_s: 8_000_000, every: Duration::ZERO },
@@ -287,6 +293,12 @@ pub(crate) fn address(node: u8) -> SocketAddr {
 
 fn address_of(name: &str) -> SocketAddr {
     address(name[1..].parse().unwrap())
+}
+
+/// The address of a node's port for users.
+pub(crate) fn port_of(name: &str) -> SocketAddr {
+    let address = address_of(name);
+    SocketAddr::new(address.ip(), address.port() + 100)
 }
 
 /// The program with these words, for the daemon on `socket`.

@@ -31,5 +31,6 @@ mod stale;
 mod stopping;
 mod storage;
 mod tokens;
+mod users;
 mod waiting;
 mod witness;

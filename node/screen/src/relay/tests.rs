@@ -114,6 +114,22 @@ fn a_key_that_may_have_arrived_is_not_typed_twice() {
 }
 
 #[test]
+fn no_key_stays_down_after_a_long_outage_or_after_its_viewer() {
+    let (down, up) = (bytes_of(&[key(SHIFT, true)]), bytes_of(&[key(SHIFT, false)]));
+    let mut relay = Relay::watching();
+    relay.heard_viewer(&down).unwrap();
+    relay.delivered();
+    relay.disconnected(false);
+    relay.darken("away");
+    relay.meet(Size(4, 4));
+    assert_eq!(relay.delivered(), [down.clone(), up.clone()]);
+
+    relay.heard_viewer(&down).unwrap();
+    relay.release_all();
+    assert_eq!(relay.delivered(), [down, up]);
+}
+
+#[test]
 fn a_click_keeps_its_place_and_a_movement_only_its_ends() {
     let at = |buttons, x| Request::Pointer(Pointer { buttons, at: (x, 0) });
     let mut relay = Relay::watching();

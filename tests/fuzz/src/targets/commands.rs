@@ -52,7 +52,7 @@ impl Log {
 
     fn propose(&mut self, by: NodeId, at: u64, command: Command) {
         let id = OpId(u128::from(self.index).to_be_bytes());
-        self.apply(Proposal { id, by, at, command });
+        self.apply(Proposal { user: None, id, by, at, command });
     }
 
     /// Three nodes in their first lives, and a volume.

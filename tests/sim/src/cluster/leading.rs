@@ -65,7 +65,7 @@ impl Daemon for Leading {
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        Proposal { id: self.minter.mint(), by: self.place.id, at: self.now(), command }
+        Proposal { user: None, id: self.minter.mint(), by: self.place.id, at: self.now(), command }
     }
 
     async fn change(&self, command: Command) -> Result<(), String> {

@@ -148,7 +148,7 @@ async fn look_after(
     }
     let overstates = place.recorder.control == Some(Control::LevelOverstated);
     let facts = facts(if overstates { LEVEL } else { level });
-    let proposal = |command| Proposal { id: minter.mint(), by: place.id, at: place.wall_ms(), command };
+    let proposal = |command| Proposal { user: None, id: minter.mint(), by: place.id, at: place.wall_ms(), command };
     let incarnation = begin_incarnation(consensus, place.id, (place.address, facts), proposal).await?;
     consensus.announce_incarnation(incarnation);
     confirm(consensus).await;

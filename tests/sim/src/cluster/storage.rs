@@ -39,7 +39,7 @@ impl Storage {
     /// Proposes until the log has decided, and waits until [`Self::state`] shows the outcome.
     pub(super) async fn decide(&self, command: Command) {
         let (id, by, at) = (self.minter.mint(), self.place.id, self.place.wall_ms());
-        let applied = self.log.insist(Proposal { id, by, at, command }).await;
+        let applied = self.log.insist(Proposal { user: None, id, by, at, command }).await;
         // Without a log the daemon ends.
         let _ = self.log.watch().wait_for(|view| view.applied >= applied.index).await;
     }

@@ -40,7 +40,7 @@ impl User {
     /// Asks for `command` through `place`.
     pub(super) fn ask(&mut self, place: &Place, command: Command) -> OpId {
         let id = OpId(self.dice.bytes());
-        let proposal = Proposal { id, by: place.id, at: place.wall_ms(), command };
+        let proposal = Proposal { user: None, id, by: place.id, at: place.wall_ms(), command };
         self.recorder.note(format!("the user asks {} for {:?}", place.name, proposal.command));
         self.open.insert(id, 1);
         // A daemon that is not there is asked in vain.

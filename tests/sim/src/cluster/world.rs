@@ -85,7 +85,7 @@ impl World<'_> {
             let key = Fingerprint::of(identity.public_key()).0;
             let founding = (number == 1).then(|| {
                 let command = Command::Found { cluster, name: name.clone(), address, key };
-                Proposal { id: OpId(dice.bytes()), by: id, at: 1, command }
+                Proposal { user: None, id: OpId(dice.bytes()), by: id, at: 1, command }
             });
             Ok::<_, String>(Arc::new(Place::new(PlaceConfig {
                 id,

@@ -84,7 +84,7 @@ impl World {
     pub(super) fn send_proposal(&mut self, process: Process, id: OpId) {
         let by = self.nodes[process.node].id;
         let Some(open) = self.daemon(process).and_then(|daemon| daemon.open.get(&id)) else { return };
-        let proposal = Proposal { id, by, at: open.at, command: open.command.clone() };
+        let proposal = Proposal { user: None, id, by, at: open.at, command: open.command.clone() };
         let patience = self.soon(ANSWER_MS.0, ANSWER_MS.1);
         self.put_to(process, patience, Task::Retry { id });
         if self.mishap(self.temper.lose) {
@@ -199,6 +199,7 @@ impl World {
                 | VmCommand::Survived { .. },
             )
             | Command::Chaos(_)
+            | Command::Access(_)
             | Command::SetHealing { .. }
             | Command::LabelNode { .. }
             | Command::DrainNode { .. }

@@ -225,7 +225,7 @@ impl World {
         let founder = self.nodes[0].id;
         let propose = |world: &mut Self, command| {
             let id = OpId(world.rng.bytes());
-            world.append(Proposal { id, by: founder, at: world.now, command });
+            world.append(Proposal { user: None, id, by: founder, at: world.now, command });
         };
         let cluster = ClusterId(self.rng.bytes());
         propose(self, Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] });

@@ -173,7 +173,7 @@ impl World {
     }
 
     pub(super) fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
-        Proposal { id: OpId(self.rng.bytes()), by: self.nodes[node].id, at: self.now, command }
+        Proposal { user: None, id: OpId(self.rng.bytes()), by: self.nodes[node].id, at: self.now, command }
     }
 
     pub(super) fn create_vm(&mut self, node: usize, home: NodeId) {

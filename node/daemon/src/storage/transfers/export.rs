@@ -8,6 +8,7 @@ use std::{fs::File, path::Path, sync::Arc};
 
 use pollux_api::{ApiError, ExportVolume, ImageFormat, TransferKind, TransferView};
 use pollux_http::Backend as _;
+use pollux_http::caller::carry;
 use pollux_image::{Progress, Written};
 use pollux_state::{
     ClusterState,
@@ -45,7 +46,7 @@ impl Api {
         let view = teller.borrow().clone();
         let export = Export { volume: volume.id, size: volume.size, since, path, kind };
         let daemon = Arc::clone(&self.0);
-        self.worker()?.work(async move { end(&teller, Box::pin(write_out(&daemon, &export, &teller)).await) });
+        self.worker()?.work(carry(async move { end(&teller, Box::pin(write_out(&daemon, &export, &teller)).await) }));
         Ok(view)
     }
 }

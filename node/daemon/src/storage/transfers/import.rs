@@ -5,16 +5,17 @@
 //!     -> apply the changes since -> compare with their digest -> release it
 //! ```
 
-use std::{path::Path, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use pollux_api::{ApiError, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
 use pollux_http::Storage as _;
+use pollux_http::caller::carry;
 use pollux_image::{Changes, Complete, Format, Inspected, Progress, Source};
 use pollux_state::{
     ClusterState, Command, Outcome,
     id::{PoolId, VolumeId},
     limits::{SECTOR_BYTES, VOLUME_BYTES},
-    spec::check_name,
+    spec::{check_name, check_size},
     volume::Purpose,
 };
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use super::{
     told,
 };
 use crate::{
-    api::{Api, proposal, put, reaches_hosts, refused},
+    api::{Api, may_name_files, proposal, put, reaches_hosts, refused},
     daemon::Daemon,
     jobs::Teller,
 };
@@ -47,6 +48,8 @@ pub(super) struct Prepared {
     places: Vec<String>,
     image: Inspected,
     changes: Vec<Changes>,
+    /// The paths of all these files, as the request has them.
+    paths: Vec<String>,
 }
 
 impl Prepared {
@@ -68,7 +71,7 @@ impl Api {
         let teller = self.0.transfers.begin(TransferKind::Import, name, &request.path, prepared.file_bytes(), now)?;
         let view = teller.borrow().clone();
         let api = Self(Arc::clone(&self.0));
-        self.worker()?.work(async move { end(&teller, api.read_in(prepared, None, &teller).await) });
+        self.worker()?.work(carry(async move { end(&teller, api.read_in(prepared, None, &teller).await) }));
         Ok(view)
     }
 
@@ -88,11 +91,12 @@ impl Api {
         let pools = request.pools.iter().map(|place| pool_named(state, place).map(|pool| pool.id));
         let pools = pools.collect::<Result<Vec<PoolId>, ApiError>>()?;
         let image = self.inspected(request).await?;
-        let changes = changes(request).await?;
+        let changes = changes(&self.0, request).await?;
+        let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
         let size = size(request, changes.iter().map(Changes::size).fold(image.size(), u64::max))?;
         pools::check_size(&self.0, &pools, size).await?;
         self.room_in(&request.pools).await?;
-        Ok(Prepared { name: name.to_owned(), size, pools, places: request.pools.clone(), image, changes })
+        Ok(Prepared { name: name.to_owned(), size, pools, places: request.pools.clone(), image, changes, paths })
     }
 
     /// Creates and fills a volume, if the image is complete. What is made is written down in `note` before, if there is one.
@@ -103,7 +107,8 @@ impl Api {
         teller: &Teller,
     ) -> Result<(), ApiError> {
         let create = prepared.create();
-        let Prepared { places, image, changes, .. } = prepared;
+        let Prepared { places, image, changes, paths, .. } = prepared;
+        let _uploads = self.0.uploads.take(&paths);
         let image = image.complete().await.map_err(|error| not_converted(&error))?;
         let volume = self.new_volume(create, note).await?;
         let filled = self.fill(volume, &image, &changes, &places, teller).await;
@@ -168,14 +173,14 @@ impl Api {
     }
 
     async fn inspected(&self, request: &ImportVolume) -> Result<Inspected, ApiError> {
-        let path = absolute(&request.path)?.to_owned();
+        let path = file(&self.0, &request.path)?;
         let format = request.format;
         let source = blocking(move || match format {
-            None => Source::open(Path::new(&path), None),
-            Some(ImageFormat::Raw) => Source::open(Path::new(&path), Some(Format::Raw)),
-            Some(ImageFormat::Qcow2) => Source::open(Path::new(&path), Some(Format::Qcow2)),
-            Some(ImageFormat::Vmdk) => Source::open(Path::new(&path), Some(Format::Vmdk)),
-            Some(ImageFormat::Iso) => Source::open_disc(Path::new(&path)),
+            None => Source::open(&path, None),
+            Some(ImageFormat::Raw) => Source::open(&path, Some(Format::Raw)),
+            Some(ImageFormat::Qcow2) => Source::open(&path, Some(Format::Qcow2)),
+            Some(ImageFormat::Vmdk) => Source::open(&path, Some(Format::Vmdk)),
+            Some(ImageFormat::Iso) => Source::open_disc(&path),
         })
         .await?;
         let source = source.map_err(|error| not_converted(&error.into()))?;
@@ -200,6 +205,11 @@ impl Api {
     }
 }
 
+/// The file that a request names: an upload, or one of this host.
+fn file(daemon: &Daemon, path: &String) -> Result<PathBuf, ApiError> {
+    daemon.uploads.file_of(path).unwrap_or_else(|| may_name_files([path]).and(absolute(path)).map(PathBuf::from))
+}
+
 /// The size of the volume that an image goes into.
 fn size(request: &ImportVolume, image: u64) -> Result<u64, ApiError> {
     if let Some(wished) = request.size_bytes.filter(|wished| *wished < image) {
@@ -207,18 +217,19 @@ fn size(request: &ImportVolume, image: u64) -> Result<u64, ApiError> {
             "the disk in the image has {image} bytes, more than the {wished} of --size"
         )));
     }
-    Ok(request.size_bytes.unwrap_or(image).next_multiple_of(SECTOR_BYTES).max(*VOLUME_BYTES.start()))
+    let size = request.size_bytes.unwrap_or(image);
+    let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size).max(*VOLUME_BYTES.start());
+    check_size(size).map(|()| size).map_err(|refusal| refused(&refusal))
 }
 
 /// Opens the files with changes, and checks that each follows the one before it.
-async fn changes(request: &ImportVolume) -> Result<Vec<Changes>, ApiError> {
+async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Changes>, ApiError> {
     if request.changes.len() > CHANGES_MAX {
         let why = format!("{} files with changes are more than the {CHANGES_MAX} of one import", request.changes.len());
         return Err(ApiError::invalid(why).todo("`qemu-img convert` makes one image of several"));
     }
-    let paths = request.changes.iter().map(|path| absolute(path).map(str::to_owned)).collect::<Result<Vec<_>, _>>()?;
-    let opened =
-        blocking(move || paths.iter().map(|path| Changes::open(Path::new(path))).collect::<Result<Vec<_>, _>>());
+    let paths = request.changes.iter().map(|path| file(daemon, path)).collect::<Result<Vec<_>, _>>()?;
+    let opened = blocking(move || paths.iter().map(|path| Changes::open(path)).collect::<Result<Vec<_>, _>>());
     let opened = opened.await?.map_err(|error| not_converted(&error.into()))?;
     for (at, pair) in opened.windows(2).enumerate() {
         if let [earlier, later] = pair

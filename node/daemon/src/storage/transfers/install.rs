@@ -14,7 +14,7 @@ use super::{
     super::{pool_named, pools, volume_named},
     vm::{Parts, is_free, roomiest},
 };
-use crate::api::Api;
+use crate::api::{Api, refused};
 
 fn is_file(disc: &str) -> bool {
     disc.contains('/')
@@ -40,6 +40,7 @@ impl Api {
             is_free(&state, &vm.name)?;
             let size = disk_bytes.unwrap_or(INSTALL_DISK_BYTES_DEFAULT);
             let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
+            pollux_state::spec::check_size(size).map_err(|refusal| refused(&refusal))?;
             let pools = places.iter().map(|place| Ok(pool_named(&state, place)?.id));
             let pools = pools.collect::<Result<Vec<_>, ApiError>>()?;
             pools::check_size(&self.0, &pools, size).await?;

@@ -43,7 +43,7 @@ fn absolute(path: &str) -> Result<&str, ApiError> {
 }
 
 /// Runs `work` on a thread that may block, away from the threads on which everything else runs.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))
 }
 

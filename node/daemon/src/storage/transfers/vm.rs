@@ -13,6 +13,7 @@ use pollux_api::{
     TransferKind, TransferView,
 };
 use pollux_http::Storage as _;
+use pollux_http::caller::carry;
 use pollux_state::{
     ClusterState, Command,
     limits::{NAME_MAX, VOLUMES_MAX},
@@ -89,7 +90,8 @@ impl Api {
         teller.send_modify(|view| view.vm = Some(vm.name.clone()));
         let view = teller.borrow().clone();
         let api = Self(Arc::clone(&self.0));
-        self.worker()?.work(async move { end(&teller, Box::pin(api.make_all(vm, parts, firmware, &teller)).await) });
+        self.worker()?
+            .work(carry(async move { end(&teller, Box::pin(api.make_all(vm, parts, firmware, &teller)).await) }));
         Ok(view)
     }
 

@@ -1,0 +1,166 @@
+//! Keeps this node's port for users open while the cluster has any, and its certificate fresh.
+
+use std::{
+    fs, io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use pollux_home::dir;
+use pollux_http::port::{self, ServerConfig};
+use pollux_trust::Credential;
+use tokio::{net::TcpListener, sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::web_authority::{self, NAMES_MAX};
+use crate::{
+    api::Api,
+    daemon::{Daemon, NO_USERS},
+};
+
+/// Pause before another attempt to open the port, and between two looks at its certificate.
+const AGAIN: Duration = Duration::from_secs(2);
+const LOOK: Duration = Duration::from_secs(60);
+
+/// The port of a node for users.
+#[derive(Debug, Clone)]
+pub struct PortSettings {
+    /// Its address.
+    pub listen: SocketAddr,
+    /// The files of a company's certificate and of its key, which are used instead of the cluster's own.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+}
+
+/// Notes the address of the port, or the reason why it is shut.
+fn tell(daemon: &Daemon, now: Result<SocketAddr, String>) {
+    let mut told = daemon.port.lock().unwrap_or_else(PoisonError::into_inner);
+    if *told != now {
+        match &now {
+            Ok(address) => tracing::info!(%address, "the port for users is open"),
+            Err(why) => tracing::info!(why, "the port for users is shut"),
+        }
+        *told = now;
+    }
+}
+
+/// Runs until `stop` is cancelled.
+pub(super) async fn keep(daemon: &Arc<Daemon>, settings: Option<&PortSettings>, stop: &CancellationToken) {
+    let Some(settings) = settings.filter(|_| !daemon.is_witness()) else {
+        return tell(daemon, Err("this node is set to serve no users".into()));
+    };
+    while stop.run_until_cancelled(until_users(daemon, true)).await.is_some() {
+        let shut = stop.child_token();
+        let last_user_goes = async {
+            shut.run_until_cancelled(until_users(daemon, false)).await;
+            shut.cancel();
+        };
+        tokio::join!(Box::pin(serve(daemon, settings, &shut)), last_user_goes);
+        tell(daemon, Err(NO_USERS.into()));
+    }
+}
+
+async fn until_users(daemon: &Daemon, are_there: bool) {
+    let mut applied = daemon.consensus.watch();
+    if applied.wait_for(|view| view.state.access.users.is_empty() != are_there).await.is_err() {
+        // The daemon is ending.
+        std::future::pending::<()>().await;
+    }
+}
+
+async fn serve(daemon: &Arc<Daemon>, settings: &PortSettings, shut: &CancellationToken) {
+    let open = async {
+        loop {
+            let opened = async { Ok::<_, String>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
+            match Box::pin(opened).await {
+                Ok(opened) => return opened,
+                Err(why) => tell(daemon, Err(why)),
+            }
+            sleep(AGAIN).await;
+        }
+    };
+    let Some((first, listener)) = shut.run_until_cancelled(open).await else { return };
+    tell(daemon, listener.local_addr().map_err(|error| error.to_string()));
+    let (renewed, current) = watch::channel(first);
+    let renew = async {
+        loop {
+            sleep(LOOK).await;
+            match Box::pin(tls(daemon, settings)).await {
+                Ok(next) => drop(renewed.send_replace(next)),
+                Err(why) => tracing::warn!(why, "the port for users keeps its certificate"),
+            }
+        }
+    };
+    tokio::join!(
+        port::serve(Arc::new(Api(daemon.clone())), listener, current, shut.clone()),
+        shut.run_until_cancelled(renew)
+    );
+}
+
+async fn bind(address: SocketAddr) -> Result<TcpListener, String> {
+    let bound = match TcpListener::bind(address).await {
+        // A host without IPv6.
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        bound => bound,
+    };
+    bound.map_err(|error| format!("cannot listen on {address}: {error}; POLLUX_WEB gives it another address"))
+}
+
+async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfig>, String> {
+    if let Some((chain, key)) = &settings.certificate {
+        let read = |path: &PathBuf| fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
+        let config = pollux_trust::server_config_of_pem(&read(chain)?, &read(key)?);
+        return config.map_err(|error| format!("{} and {} cannot be used: {error}", chain.display(), key.display()));
+    }
+    let authority = web_authority::certificate(daemon).await.map_err(|error| error.message)?;
+    let (path, names, now) = (daemon.dir.credential(), names(daemon), Duration::from_millis(daemon.wall.now()));
+    let kept = dir::read_json::<Credential>(&path).ok();
+    let credential = match kept {
+        Some(kept) if !kept.is_due(&names, &authority, now) => kept,
+        kept => match Credential::new(names, authority, now, |request| web_authority::sign(daemon, request)).await {
+            Ok(new) => {
+                if let Err(error) = dir::write_json(&path, &new) {
+                    tracing::warn!(%error, "the certificate of the port for users is not kept");
+                }
+                new
+            }
+            Err(why) => {
+                tracing::warn!(why, "the port for users gets no new certificate");
+                kept.ok_or_else(|| format!("it has no certificate yet: {why}"))?
+            }
+        },
+    };
+    pollux_trust::server_config(&credential).map_err(|error| format!("{} cannot be used: {error}", path.display()))
+}
+
+/// The names and addresses by which people reach this host.
+fn names(daemon: &Daemon) -> Vec<String> {
+    let node = daemon.identity.name();
+    let listed =
+        ["/proc/sys/kernel/hostname", "/etc/hosts"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
+    let is_long_name = |word: &&str| {
+        let rest = word.strip_prefix(node).and_then(|rest| rest.strip_prefix('.'));
+        rest.is_some_and(|rest| {
+            rest.split('.')
+                .all(|part| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
+        })
+    };
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    let addresses = interfaces.filter_map(|address| {
+        let v6 = || address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
+        address.as_sockaddr_in().map(|it| IpAddr::from(it.ip())).or_else(|| v6().map(IpAddr::from))
+    });
+    let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
+    let words =
+        [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_long_name)).map(str::to_owned);
+    let mut names = Vec::new();
+    for name in words.chain(own.into_iter().chain(addresses).map(|address| address.to_string())) {
+        if names.len() < NAMES_MAX && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}

@@ -1,0 +1,254 @@
+//! Users from afar: their port, their keys and roles, sessions of browsers, and what is written down about them (safety rule 28).
+
+use std::{
+    fs,
+    io::{Read, Write},
+    net::TcpStream,
+    time::Duration,
+};
+
+use pollux_api::{KeyView, UserRole};
+use pollux_trust::Key;
+use rustls::{ClientConnection, StreamOwned};
+use serde_json::Value;
+
+use crate::cluster::{Cluster, Said, command, port_of, until};
+
+const DENIED: i32 = 13;
+
+/// Somebody on another machine.
+struct User(String);
+
+impl Cluster {
+    /// Adds a user, and waits until n1 serves them.
+    fn user(&self, name: &str, role: &str) -> User {
+        let made: KeyView = self.pollux(&["user", "add", name, "--role", role, "-o", "json"]).done().json();
+        until("the port to open", || TcpStream::connect(port_of("n1")).map_err(|error| error.to_string()));
+        User(made.key)
+    }
+}
+
+impl User {
+    /// The command line, without a socket.
+    fn runs_at(&self, nodes: &[&str], words: &str) -> Said {
+        let nodes: Vec<String> = nodes.iter().map(|node| port_of(node).to_string()).collect();
+        let mut command = command("/nowhere".as_ref(), &words.split(' ').collect::<Vec<_>>());
+        command.env("POLLUX_CLUSTER", nodes.join(",")).env("POLLUX_KEY", &self.0);
+        Said::by(command)
+    }
+
+    fn runs(&self, words: &str) -> Said {
+        self.runs_at(&["n1"], words)
+    }
+
+    fn bearer(&self) -> String {
+        format!("authorization: Bearer {}", self.0)
+    }
+
+    /// Begins a request to n1 with exactly these headers. The key only serves to know the node.
+    fn opens(&self, request: &str, headers: &[&str]) -> impl Read + use<> {
+        let tls = pollux_trust::client_config(self.0.parse::<Key>().unwrap()).unwrap();
+        let socket = TcpStream::connect(port_of("n1")).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let mut stream = StreamOwned::new(ClientConnection::new(tls, "n1".try_into().unwrap()).unwrap(), socket);
+        let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
+        write!(stream, "{request} HTTP/1.1\r\nhost: n1:7443\r\n{headers}\r\n").unwrap();
+        stream
+    }
+
+    /// The head of the answer to that.
+    fn head(&self, request: &str, headers: &[&str]) -> String {
+        head_of(&mut self.opens(request, headers))
+    }
+
+    fn status(&self, request: &str, headers: &[&str]) -> u16 {
+        self.head(request, headers)[9..12].parse().unwrap()
+    }
+
+    /// Signs in, and returns the header with the cookie.
+    fn signs_in(&self) -> String {
+        let head = self.head("POST /v1/session", &[&self.bearer(), OWN_PAGE]);
+        let cookie =
+            head.lines().find_map(|line| line.strip_prefix("set-cookie: ")).unwrap_or_else(|| panic!("{head}"));
+        assert!(cookie.starts_with("__Host-") && cookie.ends_with("; Secure; HttpOnly; SameSite=Strict"), "{cookie}");
+        format!("cookie: theme=dark; {}", cookie.split(';').next().unwrap())
+    }
+}
+
+const OWN_PAGE: &str = "origin: https://n1:7443";
+
+fn head_of(stream: &mut impl Read) -> String {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        head.extend(byte);
+    }
+    String::from_utf8(head).unwrap()
+}
+
+#[test]
+fn the_port_is_open_from_the_first_user_to_the_last_and_outlives_the_authority() {
+    let mut cluster = Cluster::of(3);
+    assert!(TcpStream::connect(port_of("n1")).is_err());
+    assert!(cluster.run("user ports").done().out.contains("shut: the cluster has no users"));
+
+    let root = cluster.user("root", "admin");
+    until("n2 to serve", || {
+        Some(root.runs_at(&["n2"], "vm list")).filter(|said| said.code == 0).ok_or_else(String::new)
+    });
+    let mut plain = TcpStream::connect(port_of("n1")).unwrap();
+    plain.write_all(b"GET /v1/vms HTTP/1.1\r\n\r\n").unwrap();
+    assert!(head_of(&mut plain).starts_with("HTTP/1.1 400"));
+
+    // Only n1 can sign.
+    cluster.stop("n1");
+    cluster.stop("n2");
+    cluster.start("n2");
+    until("n2 to serve again", || {
+        let said = root.runs_at(&["n1", "n2"], "user list");
+        if said.out.contains("root") { Ok(()) } else { Err(said.err) }
+    });
+
+    cluster.on("n2", &["user", "remove", "root"]).done();
+    until("the port to shut", || TcpStream::connect(port_of("n2")).err().ok_or_else(String::new));
+    root.runs_at(&["n2"], "vm list").failed(5, &["no node answers", "pollux user ports"]);
+}
+
+#[test]
+fn each_route_refuses_strangers_and_every_role_below_its_own() {
+    let cluster = Cluster::of(1);
+    let roles = [UserRole::Viewer, UserRole::Operator, UserRole::Admin];
+    let users = roles.map(|role| (role, cluster.user(&role.to_string(), &role.to_string())));
+    let recorded = include_str!("roles.txt").lines().filter(|line| !line.starts_with('#'));
+    let mut declared: Vec<_> =
+        pollux_http::rights().into_iter().filter(|(.., least)| *least < UserRole::Admin).collect();
+    declared.sort_by_key(|(method, path, least)| (*least, *path, *method));
+    let declared: Vec<String> =
+        declared.iter().map(|(method, path, least)| format!("{least} {method} {path}")).collect();
+    assert!(
+        recorded.eq(&declared),
+        "to open a route to more users is a decision; roles.txt would be:\n{}",
+        declared.join("\n")
+    );
+
+    let requests = pollux_http::rights()
+        .into_iter()
+        .map(|(method, path, least)| (format!("{method} {}", path.replace(['{', '}'], "")), least));
+    let requests: Vec<_> = requests.collect();
+    for (request, least) in &requests {
+        for (role, user) in &users {
+            let status = user.status(request, &[&user.bearer()]);
+            assert!(status != 401 && (status == 403) == (role < least), "{role}: {request}: {status}");
+        }
+    }
+    // After the first ten, each waits for a second.
+    let stranger = &users[0].1;
+    for some in requests.chunks(24) {
+        let asked: Vec<_> = some.iter().map(|(request, _)| (request, stranger.opens(request, &[]))).collect();
+        for (request, mut stream) in asked {
+            assert!(head_of(&mut stream).starts_with("HTTP/1.1 401"), "{request}");
+        }
+    }
+    assert_eq!(stranger.status("GET /v1/vms", &[&stranger.bearer()]), 200, "nobody with a key is locked out");
+}
+
+#[test]
+fn made_up_keys_and_names_count_for_nothing_and_events_name_the_real_user() {
+    let cluster = Cluster::of(2);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").done();
+    let (ops, root) = (cluster.user("ops", "operator"), cluster.user("root", "admin"));
+    let guessed = User(format!("plx_{}{}", "0".repeat(40), &ops.0[44..]));
+    guessed.runs("vm list").failed(DENIED, &["does not know this key"]);
+    let of_another_cluster = User(format!("{}{}", &ops.0[..44], "0".repeat(32)));
+    of_another_cluster.runs("vm list").failed(DENIED, &["the key was not sent"]);
+    User("secret".into()).runs("vm list").failed(2, &["POLLUX_KEY", "no key"]);
+    for header in [
+        "authorization: Bearer root",
+        "authorization: Basic cm9vdDo=",
+        "cookie: __Host-pollux=root",
+        "x-forwarded-user: root",
+    ] {
+        assert_eq!(ops.status("GET /v1/users", &[header]), 401, "{header}");
+    }
+    for path in ["/v1/vms/../users", "/v1/vms/%2e%2e%2fusers", "//v1/users", "/v1/users/"] {
+        assert_eq!(ops.status(&format!("GET {path}"), &[&ops.bearer()]), 404, "{path}");
+    }
+    assert_eq!(ops.status("HEAD /v1/users", &[&ops.bearer()]), 403);
+
+    // The owner of the VM tells the log of a new card, on whichever node the user asks.
+    ops.runs("vm nic add web br0").done();
+    root.runs("user set ops --role viewer").done();
+    ops.runs("vm stop web").failed(DENIED, &["user ops has the role viewer", "--role operator"]);
+    let events = cluster.run("events").done().out;
+    assert!(events.contains("on br0 now (by ops)") && events.contains("user ops is viewer now (by root)"), "{events}");
+}
+
+#[test]
+fn an_operator_sends_files_and_names_none_of_a_host() {
+    let cluster = Cluster::with_web();
+    cluster.pool("n1", "main");
+    let (ops, root) = (cluster.user("ops", "operator"), cluster.user("root", "admin"));
+    let disk = cluster.dir().join("disk.raw");
+    fs::write(&disk, vec![7; 1 << 20]).unwrap();
+
+    for words in
+        ["vm create new --kernel /etc/shadow", "vm set web --kernel /etc/shadow", "vm set web --initrd /etc/shadow"]
+    {
+        ops.runs(words).failed(DENIED, &["needs admin to name a file of a host"]);
+    }
+    let path = disk.display();
+    for (request, body) in [
+        ("/v1/volumes/new/import", format!(r#"{{"path":"{path}","format":"raw","pools":["n1:main"]}}"#)),
+        ("/v1/transfers", format!(r#"{{"vm":{{"name":"new"}},"image":{{"path":"{path}"}}}}"#)),
+        ("/v1/installations", format!(r#"{{"vm":{{"name":"new"}},"discs":["{path}"]}}"#)),
+    ] {
+        let sized = format!("content-length: {}\r\n\r\n{body}", body.len());
+        assert_eq!(ops.status(&format!("POST {request}"), &[&ops.bearer(), &sized]), 403, "{request}");
+    }
+
+    ops.runs(&format!("volume import huge --from {path} --format raw --pool n1:main --size 16777215T"))
+        .failed(2, &["TiB"]);
+    let said = ops.runs(&format!("volume import sent --from {path} --format raw --pool n1:main")).done();
+    assert!(said.err.contains("sending") && said.out.contains("from disk.raw and"), "{said:?}");
+    ops.runs(&format!("volume import other --from {path} --format qcow2 --pool n1:main")).failed(2, &[": disk.raw"]);
+    let back = cluster.dir().join("back.raw");
+    ops.runs(&format!("volume export sent --to {}", back.display())).failed(DENIED, &["admin"]);
+    root.runs(&format!("volume export sent --to {}", back.display())).done();
+    assert!(fs::read(back).unwrap() == fs::read(disk).unwrap());
+    assert_eq!(fs::read_dir(cluster.state_of("n1").join("uploads")).unwrap().count(), 0);
+    let events: Value = cluster.json("events");
+    let made =
+        events["events"].as_array().unwrap().iter().find(|it| it["text"].as_str().unwrap().contains("volume sent"));
+    assert_eq!(made.unwrap()["user"], "ops", "also for work that outlasts its request");
+}
+
+#[test]
+fn a_cookie_counts_for_the_nodes_own_page_and_no_longer_than_its_key() {
+    let cluster = Cluster::with_web();
+    let ops = cluster.user("ops", "operator");
+    let cookie = ops.signs_in();
+    let start = |headers: &[&str]| ops.status("POST /v1/vms/web/start", &[&[cookie.as_str()], headers].concat());
+    assert_eq!((ops.status("GET /v1/vms", &[&cookie]), start(&[OWN_PAGE])), (200, 202));
+    for origin in ["https://elsewhere.example", "https://n1:8443", "http://n1:7443", "https://n1:7443.example", "null"]
+    {
+        assert_eq!(start(&[&format!("origin: {origin}")]), 403, "{origin}");
+    }
+    assert_eq!(start(&[]), 403, "a browser names the page of each change");
+    assert_eq!(ops.status("GET /v1/vms", &[&cookie, "sec-fetch-site: same-site"]), 403);
+    let console = ["connection: upgrade", "upgrade: pollux-console", &cookie];
+    assert_eq!(ops.status("GET /v1/vms/web/console", &console), 403);
+    assert_eq!(ops.status("POST /v1/session", &[&cookie, OWN_PAGE]), 401, "it cannot make the next");
+
+    assert_eq!(ops.status("DELETE /v1/session", &[&cookie, OWN_PAGE]), 200);
+    assert_eq!(start(&[OWN_PAGE]), 401);
+
+    let cookie = ops.signs_in();
+    let mut console =
+        ops.opens("GET /v1/vms/web/console", &["connection: upgrade", "upgrade: pollux-console", &cookie, OWN_PAGE]);
+    assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
+    cluster.run("user key ops").done();
+    assert_eq!((ops.status("GET /v1/vms", &[&cookie]), ops.status("GET /v1/vms", &[&ops.bearer()])), (401, 401));
+    let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console stays open: {ended:?}");
+}

@@ -1,0 +1,108 @@
+//! The authority that signs the certificates of the nodes' ports. The cluster's own CA cannot: browsers refuse Ed25519.
+
+use std::time::Duration;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::key::sha256;
+
+/// Time for which a node's certificate counts: less than the 398 days that browsers accept.
+pub(crate) const VALID_FOR: Duration = Duration::from_secs(365 * 86_400);
+/// It counts so long before it was made, for clocks that differ.
+const BACKDATED: Duration = Duration::from_secs(86_400);
+/// A PKCS #8 document up to the private number of a key on P-256 (RFC 5915).
+const BEFORE_NUMBER: &[u8] = b"\x30\x41\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
+    \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x27\x30\x25\x02\x01\x01\x04\x20";
+
+/// A key or a certificate cannot be made or used.
+#[derive(Debug, thiserror::Error)]
+pub enum TrustError {
+    /// It cannot be made.
+    #[error(transparent)]
+    Making(#[from] rcgen::Error),
+    /// TLS does not take it.
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    /// A file does not have it.
+    #[error("{0} is no PEM file with one")]
+    Pem(&'static str),
+}
+
+/// The part of a credential that an authority signs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// The node's names and addresses.
+    pub names: Vec<String>,
+    /// Its public key, as DER.
+    pub key: Vec<u8>,
+}
+
+/// See the module's text.
+#[derive(Debug)]
+pub struct Authority {
+    key: KeyPair,
+    params: CertificateParams,
+}
+
+impl Authority {
+    /// The authority of a cluster. Every node that knows the secret has the same one.
+    ///
+    /// # Errors
+    /// The secret is no key, which is as likely as guessing it.
+    pub fn of(cluster: &str, mut secret: [u8; 32]) -> Result<Self, TrustError> {
+        // Below the order of the curve.
+        secret[0] &= 0x7f;
+        let key = KeyPair::try_from([BEFORE_NUMBER, &secret].concat())?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, format!("Pollux cluster {cluster}"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        // Whoever imports it trusts it with nothing but servers.
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        Ok(Self { key, params })
+    }
+
+    /// A certificate for it, as DER. Each has another signature, so the cluster keeps the first.
+    ///
+    /// # Errors
+    /// The key does not sign.
+    pub fn certificate(&self) -> Result<Vec<u8>, TrustError> {
+        Ok(self.params.self_signed(&self.key)?.der().to_vec())
+    }
+
+    /// A certificate for a node, as DER. The caller has checked its names. `now` counts from 1970.
+    ///
+    /// # Errors
+    /// The request has no key, or a name that is none.
+    pub fn sign(&self, request: &Request, now: Duration) -> Result<Vec<u8>, TrustError> {
+        let mut params = CertificateParams::new(request.names.clone())?;
+        params.distinguished_name.push(DnType::CommonName, request.names.first().cloned().unwrap_or_default());
+        params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(BACKDATED);
+        params.not_after = date_time_ymd(1970, 1, 1) + now + VALID_FOR;
+        params.serial_number = Some(SerialNumber::from_slice(&sha256(&request.key)[..16]));
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        Ok(params.signed_by(&SubjectPublicKeyInfo::from_der(&request.key)?, &issuer)?.der().to_vec())
+    }
+}
+
+/// The SHA-256 of a certificate, as browsers and `openssl` show it.
+#[must_use]
+pub fn fingerprint(certificate: &[u8]) -> String {
+    sha256(certificate).map(|byte| format!("{byte:02X}")).join(":")
+}
+
+/// A certificate as a file that people import.
+#[must_use]
+pub fn pem(certificate: &[u8]) -> String {
+    let lines: Vec<String> = certificate.chunks(48).map(|line| STANDARD.encode(line)).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+}

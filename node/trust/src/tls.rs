@@ -1,0 +1,159 @@
+//! Settings for TLS 1.3, of a node's port and of the command line.
+
+use std::sync::Arc;
+
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms},
+    pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
+};
+
+use crate::{Credential, Key, TrustError};
+
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(crypto::aws_lc_rs::default_provider())
+}
+
+fn serving(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<Arc<ServerConfig>, TrustError> {
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let mut config = builder.with_no_client_auth().with_single_cert(chain, key)?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// For a port with the cluster's own certificate.
+///
+/// # Errors
+/// The key is not that of the certificate.
+pub fn server_config(credential: &Credential) -> Result<Arc<ServerConfig>, TrustError> {
+    let chain = [&credential.certificate, &credential.authority].map(|der| der.clone().into());
+    serving(chain.into(), PrivatePkcs8KeyDer::from(credential.key.clone()).into())
+}
+
+/// For a port with a company's certificate: the files of its chain and of its key.
+///
+/// # Errors
+/// They are something else, or do not belong together.
+pub fn server_config_of_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, TrustError> {
+    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok().filter(|it| !it.is_empty());
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| TrustError::Pem("the file of the key"));
+    serving(chain.ok_or(TrustError::Pem("the file of the certificate"))?, key?)
+}
+
+/// For a user with this key.
+///
+/// # Errors
+/// This program's TLS is broken.
+pub fn client_config(key: Key) -> Result<Arc<ClientConfig>, TrustError> {
+    let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
+}
+
+/// Trusts the authority that a key names, for any address: it signs nodes of its cluster only. Otherwise it trusts what the system does.
+#[derive(Debug)]
+struct Verifier {
+    key: Key,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let (own, mut roots) = (ParsedCertificate::try_from(own)?, RootCertStore::empty());
+        let named = chain.iter().find(|certificate| self.key.names(certificate));
+        match named {
+            Some(authority) => roots.add(authority.clone())?,
+            None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+        }
+        verify_server_cert_signed_by_trust_anchor(&own, &roots, chain, now, self.algorithms.all)?;
+        if named.is_none() {
+            verify_server_name(&own, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(CertificateError::BadSignature.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::pin,
+        task::{Context, Poll, Waker},
+        time::Duration,
+    };
+
+    use super::*;
+    use crate::{Authority, Secret};
+
+    const NOW: Duration = Duration::from_secs(1_800_000_000);
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    /// A node's credential, signed by whoever has this secret, beside the certificate of `authority`.
+    fn credential(secret: u8, authority: &[u8]) -> Credential {
+        let sign = async |request| Ok(Authority::of("c", [secret; 32]).unwrap().sign(&request, NOW).unwrap());
+        let made = Credential::new(vec!["n1".into(), "192.0.2.1".into()], authority.to_vec(), NOW, sign);
+        let Poll::Ready(made) = pin!(made).poll(&mut Context::from_waker(Waker::noop())) else {
+            panic!("nothing waits")
+        };
+        made.unwrap()
+    }
+
+    #[test]
+    fn a_key_trusts_the_nodes_of_its_cluster_for_a_year_and_no_others() {
+        let certificate = |secret| Authority::of("c", [secret; 32]).unwrap().certificate().unwrap();
+        let (ours, theirs) = (certificate(0xff), certificate(2));
+        let key = Key::new(Secret::random().unwrap(), &ours);
+        let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
+        let trusts = |node: &Credential, now| {
+            server_config(node).unwrap();
+            let (own, chain) = (node.certificate.clone().into(), [node.authority.clone().into()]);
+            let name = ServerName::try_from("forwarded.example").unwrap();
+            verifier.verify_server_cert(&own, &chain, &name, &[], UnixTime::since_unix_epoch(now)).is_ok()
+        };
+        let node = credential(0xff, &ours);
+        assert!(trusts(&node, NOW) && trusts(&node, NOW + 364 * DAY) && !trusts(&node, NOW + 366 * DAY));
+        assert!(!trusts(&credential(2, &theirs), NOW), "another cluster");
+        assert!(!trusts(&credential(2, &ours), NOW), "anybody can show the right authority");
+
+        let names = ["n1".to_owned(), "192.0.2.1".to_owned()];
+        assert!(!node.is_due(&names, &ours, NOW + 180 * DAY) && node.is_due(&names, &ours, NOW + 183 * DAY));
+        assert!(
+            node.is_due(&names[..1], &ours, NOW)
+                && node.is_due(&names, &theirs, NOW)
+                && node.is_due(&names, &ours, NOW - DAY)
+        );
+    }
+}
