@@ -12,7 +12,7 @@ use pollux_state::{
     vm::{Device, VmSpec},
 };
 use pollux_vm::Ticket;
-use pollux_volume::{Handover, Volume, VolumeHandle};
+use pollux_volume::{Handover, Traffic, Volume, VolumeHandle};
 use tokio::sync::{mpsc, watch};
 
 /// Resuming a guest failed.
@@ -38,6 +38,23 @@ pub enum PlugError {
     /// The guest may have it.
     #[error("{0}")]
     Unknown(GuestError),
+}
+
+/// All that a guest has used in one machine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Used {
+    /// The machine's process. The sums begin anew with each.
+    pub process: i32,
+    /// The time for which its threads have run.
+    pub processors: Duration,
+    /// The part of the guest's memory that takes room on the host.
+    pub memory_bytes: u64,
+    /// The traffic of the disks that it has now.
+    pub disks: Traffic,
+    /// Bytes to the network cards that it has now, ...
+    pub received_bytes: u64,
+    /// ... and from them.
+    pub sent_bytes: u64,
 }
 
 /// Makes guests.
@@ -306,6 +323,11 @@ pub trait Guest: GuestState {
     /// Network cards that pass no frames regardless of the gate, each with the reason, for people.
     fn cut_off(&self) -> Vec<(MacAddr, String)> {
         Vec::new()
+    }
+
+    /// Its use of the host, if that is known.
+    async fn used(&self) -> Option<Used> {
+        None
     }
 
     /// Connects to its screen.

@@ -123,6 +123,11 @@ impl Vms {
         self.guest(vm).map(|guest| guest.cut_off()).unwrap_or_default()
     }
 
+    /// All that the guest of `vm` has used in its machine here.
+    pub async fn used(&self, vm: VmId) -> Option<crate::host::Used> {
+        self.guest(vm)?.used().await
+    }
+
     /// The addresses of the guest of `vm`, if it runs here and its agent answers.
     #[must_use]
     pub fn addresses(&self, vm: VmId) -> Option<Vec<IpAddr>> {

@@ -41,6 +41,7 @@ pub mod request;
 pub mod size;
 mod snapshot;
 mod transfer;
+mod usage;
 mod verification;
 mod vm;
 mod volume;
@@ -83,6 +84,7 @@ pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, Snapsho
 pub use transfer::{
     ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
 };
+pub use usage::{Usage, UsageView};
 pub use verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
 pub use volume::{

@@ -8,7 +8,9 @@ use std::{
 };
 
 use clap::Args;
-use pollux_api::{ApiError, ClusterView, OperationView, Phase, Runtime, VmView, VolumeHealth, VolumeView};
+use pollux_api::{
+    ApiError, ClusterView, OperationView, Phase, Runtime, Usage, UsageView, VmView, VolumeHealth, VolumeView,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time};
 
@@ -31,9 +33,9 @@ const OLD_MS: u64 = 5_000;
 const PROBLEMS_MAX: usize = 3;
 /// A terminal that does not tell its height has so many lines.
 const HEIGHT: usize = 24;
-/// To the other screen and back, and from its beginning on without what stood there.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// To the other screen, where long lines are cut, and back; and from its beginning on without what stood there.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 const AGAIN: &str = "\x1b[H\x1b[2J";
 
 /// Arguments of `top`.
@@ -54,6 +56,7 @@ pub(crate) struct Seen {
     vms: Vec<VmView>,
     volumes: Vec<VolumeView>,
     operations: Vec<OperationView>,
+    usage: UsageView,
 }
 
 pub(crate) async fn run(context: &Context, verb: Top) -> Result<(), Failure> {
@@ -96,9 +99,11 @@ async fn watch(context: &Context, every: Duration, typed: &mut mpsc::Receiver<Ve
 async fn look(context: &Context) -> Result<Seen, ApiError> {
     // Also without a quorum, when people look most.
     let client = &context.client.clone().stale();
-    let (cluster, vms, volumes, operations) =
-        tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations())?;
-    Ok(Seen { cluster, vms, volumes, operations })
+    // An older daemon has none.
+    let usage = async { Ok(client.usage().await.unwrap_or_default()) };
+    let (cluster, vms, volumes, operations, usage) =
+        tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations(), usage)?;
+    Ok(Seen { cluster, vms, volumes, operations, usage })
 }
 
 fn height() -> usize {
@@ -111,7 +116,7 @@ fn fitted(text: &str, height: usize) -> String {
 }
 
 fn frame(seen: &Seen, now: u64) -> String {
-    let Seen { cluster, vms, volumes, operations } = seen;
+    let Seen { cluster, vms, volumes, operations, usage } = seen;
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let old = cluster.touched_ms.filter(|ms| *ms > OLD_MS).map(|ms| format!("AS OF {} AGO: ", span(ms)));
     let mut text = format!(
@@ -135,6 +140,7 @@ fn frame(seen: &Seen, now: u64) -> String {
     let nodes = cluster.nodes.iter().map(|node| {
         let here: Vec<&VmView> = vms.iter().filter(|vm| vm.node.as_deref() == Some(&node.name)).collect();
         let promised: u64 = here.iter().map(|vm| vm.memory_mib).sum();
+        let [busy, used, disk, wait, net] = figures(usage.nodes.get(&node.name));
         [
             node.name.clone(),
             super::node::health(node.health).to_owned(),
@@ -142,10 +148,19 @@ fn frame(seen: &Seen, now: u64) -> String {
             here.len().to_string(),
             mib(promised),
             mib(node.memory_mib),
+            used,
+            busy,
+            disk,
+            wait,
+            net,
         ]
     });
     text.push('\n');
-    text.push_str(&table(["NODE", "HEALTH", "HEARD", "VMS", "PROMISED", "MEMORY"], &[2, 3, 4, 5], nodes));
+    text.push_str(&table(
+        ["NODE", "HEALTH", "HEARD", "VMS", "PROMISED", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S"],
+        &[2, 3, 4, 5, 6, 7, 8, 9, 10],
+        nodes,
+    ));
 
     let under_way: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(under_way).collect();
     if !under_way.is_empty() {
@@ -168,9 +183,10 @@ fn frame(seen: &Seen, now: u64) -> String {
     all.sort_by_key(|vm| (vm.runtime == Runtime::Running && !vm.at_risk, vm.phase == Phase::Stopped, &vm.name));
     text.push('\n');
     text.push_str(&table(
-        ["VM", "STATE", "WHERE", "FOR", "CPUS", "MEMORY", "LOCKSTEP"],
-        &[3, 4, 5],
+        ["VM", "STATE", "WHERE", "FOR", "CPUS", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S", "LOCKSTEP"],
+        &[3, 4, 5, 6, 7, 8, 9, 10],
         all.iter().map(|vm| {
+            let [busy, used, disk, wait, net] = figures(usage.vms.get(&vm.name));
             [
                 vm.name.clone(),
                 state(vm),
@@ -178,11 +194,28 @@ fn frame(seen: &Seen, now: u64) -> String {
                 lasts(vm, now).unwrap_or_default(),
                 vm.vcpus.to_string(),
                 mib(vm.memory_mib),
+                used,
+                busy,
+                disk,
+                wait,
+                net,
                 lockstep(vm),
             ]
         }),
     ));
     text
+}
+
+/// Processors, memory, disks, their wait, and network.
+fn figures(usage: Option<&Usage>) -> [String; 5] {
+    let Some(usage) = usage else { return Default::default() };
+    [
+        format!("{:.0} %", usage.cpu_percent),
+        bytes(usage.memory_bytes),
+        bytes(usage.read_bytes_per_s.saturating_add(usage.written_bytes_per_s)),
+        usage.wait_us.map(|us| format!("{}.{}ms", us / 1_000, us % 1_000 / 100)).unwrap_or_default(),
+        bytes(usage.received_bytes_per_s.saturating_add(usage.sent_bytes_per_s)),
+    ]
 }
 
 fn counted(count: u64, what: &str) -> String {
@@ -277,7 +310,17 @@ mod tests {
             dirty_pages_per_s: 2_560,
             ..ProgressView::default()
         };
+        let used = Usage {
+            cpu_percent: 12.4,
+            memory_bytes: 200 << 20,
+            read_bytes_per_s: 1 << 20,
+            written_bytes_per_s: 2 << 20,
+            wait_us: Some(1_250),
+            sent_bytes_per_s: 900,
+            ..Usage::default()
+        };
         let seen = Seen {
+            usage: UsageView { nodes: [("n1".into(), used)].into(), vms: [("db".into(), used)].into() },
             cluster: ClusterView {
                 nodes: vec![node("n1"), node("n2")],
                 vms: 2,
@@ -331,9 +374,9 @@ mod tests {
         2 nodes, leader n1; 2 VMs, 1 running; 1 problem
           ! node n2 is down: nothing heard from it for 40 s
 
-        NODE  HEALTH  HEARD  VMS  PROMISED   MEMORY
-        n1    alive    40ms    1   256 MiB  8.0 GiB
-        n2    alive    40ms    1   256 MiB  8.0 GiB
+        NODE  HEALTH  HEARD  VMS  PROMISED   MEMORY     USED  BUSY   DISK/S   WAIT  NET/S
+        n1    alive    40ms    1   256 MiB  8.0 GiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B
+        n2    alive    40ms    1   256 MiB  8.0 GiB        -     -        -      -      -
 
         MOVES  FROM  TO  PHASE       SENT     LEFT      SPEED     WRITTEN
         db     n1    n2  copying  3.0 GiB  256 MiB  900 MiB/s  10.0 MiB/s
@@ -341,9 +384,9 @@ mod tests {
         VOLUME  IN SYNC  MISSING
         data    2 of 2       0 B
 
-        VM   STATE    WHERE    FOR  CPUS   MEMORY  LOCKSTEP
-        web  unknown  n2         -     1  256 MiB  -
-        db   running  n1     2h00m     1  256 MiB  n2, output delayed by 8.4 ms, speed 91 %
+        VM   STATE    WHERE    FOR  CPUS   MEMORY     USED  BUSY   DISK/S   WAIT  NET/S  LOCKSTEP
+        web  unknown  n2         -     1  256 MiB        -     -        -      -      -  -
+        db   running  n1     2h00m     1  256 MiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B  n2, output delayed by 8.4 ms, speed 91 %
         ");
         assert_eq!(fitted(&text, 4).lines().count(), 3, "the last line of a terminal would scroll it");
     }

@@ -90,6 +90,8 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::WebAuthority => json::<ask::WebAuthority>(&web_authority::certificate_here(daemon)),
         Question::SignPort(request) => json::<ask::SignPort>(&web_authority::sign_here(daemon, &request)),
         Question::Port => json::<ask::Port>(&daemon.port.lock().unwrap_or_else(PoisonError::into_inner)),
+        Question::Usage => json::<ask::Usage>(&daemon.past.lock().unwrap_or_else(PoisonError::into_inner).latest()),
+        Question::Past(vm) => json::<ask::Past>(&daemon.past.lock().unwrap_or_else(PoisonError::into_inner).of(vm)),
         Question::TakeKey(key) => json::<ask::TakeKey>(&ca_key::take_here(daemon, &key)),
     };
     answer.map(Bytes::from)

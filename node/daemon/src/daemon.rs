@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::{
     jobs::{Faults, Transfers, Uploads, Verifications},
+    past::Past,
     question::Question,
 };
 
@@ -42,6 +43,7 @@ pub(super) struct Daemon {
     pub(super) host: Arc<dyn Platform>,
     pub(super) changes: watch::Sender<u64>,
     pub(super) metrics: PrometheusHandle,
+    pub(super) past: Mutex<Past>,
     pub(super) image_tool: Tool,
     pub(super) transfers: Transfers,
     pub(super) uploads: Uploads,

@@ -53,7 +53,7 @@ pub(super) async fn count(daemon: Arc<Daemon>) {
 pub(super) async fn render(daemon: &Daemon) -> String {
     let sample = look(daemon).await;
     sample.set();
-    metrics::ordered(&format!("{}\n\n{}", daemon.metrics.render(), sample.storage()))
+    metrics::ordered(&format!("{}\n\n{}", daemon.metrics.render(), sample.objects()))
 }
 
 async fn look(daemon: &Daemon) -> Sample {
@@ -85,6 +85,8 @@ async fn look(daemon: &Daemon) -> Sample {
         sample.accelerator.clone_from(&node.facts.accelerator);
         sample.incarnation = node.incarnation.0;
     }
+    let guests = crate::usage::guests(daemon, &state).await.into_iter();
+    sample.guests = guests.filter_map(|(vm, (used, _))| Some((state.vms.get(&vm)?.spec.name.clone(), used))).collect();
     let last = [("lockstep", &state.failovers.lockstep), ("restart", &state.failovers.restart)];
     let proven = |last: &Failover| Proven { at: last.at, outage_ms: last.parts.total_ms().into() };
     sample.proven.extend(last.into_iter().filter_map(|(kind, last)| Some((kind, proven(last.as_ref()?)))));

@@ -126,6 +126,10 @@ questions! {
     SignPort(request: pollux_trust::Request) -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
     /// Where is your port for users, or why is it shut?
     Port -> Result<std::net::SocketAddr, String>, ANSWER_MS_MAX, Again;
+    /// What do you and your guests use?
+    Usage -> Option<crate::past::Interval>, ANSWER_MS_MAX, Again;
+    /// What did this guest use at your host in the last hour, or else the host itself?
+    Past(vm: Option<VmId>) -> Vec<pollux_api::Usage>, ANSWER_MS_MAX, Again;
     /// Take a snapshot of the disks of this VM, which you run.
     Snapshot(taking: Taking) -> Result<Taken, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// This volume of a VM that you run has grown: tell the guest.

@@ -204,7 +204,8 @@ impl Run {
 
     /// Counts events for the metrics.
     async fn count_events(&self) {
-        self.api_over.run_until_cancelled(measure::count(self.daemon.clone())).await;
+        let counted = futures::future::join(measure::count(self.daemon.clone()), crate::usage::watch(&self.daemon));
+        self.api_over.run_until_cancelled(Box::pin(counted)).await;
     }
 
     /// Does the leader's work whenever this node leads.
@@ -402,6 +403,7 @@ async fn begin(
         host,
         changes: watch::Sender::new(0),
         metrics,
+        past: std::sync::Mutex::default(),
         image_tool: Tool {
             program: QEMU_IMG.into(),
             identity: config.users.of_image_tool(),

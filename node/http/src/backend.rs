@@ -31,7 +31,7 @@ verbs!(parts);
 /// [`pollux_api::REQUEST_MS_MAX`]: a change returns when it is committed, not when its effect is there. Waiting is the server's
 /// business: it calls a read again whenever [`Backend::changes`] moves.
 #[async_trait]
-pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Users + Chaos {
+pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Figures + Users + Chaos {
     /// Moves whenever something that a view shows may have changed on this node: the applied state, a VM's runtime, progress.
     /// Changes on other nodes are found by looking again, every [`super::REREAD_MS`] milliseconds of a wait.
     fn changes(&self) -> watch::Receiver<u64>;

@@ -30,7 +30,7 @@ pub mod server;
 mod tests;
 mod verbs;
 
-pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, Snapshots, Storage, Users};
+pub use backend::{Backend, Changes, Chaos, Cluster, Figures, Hosts, Snapshots, Storage, Users};
 pub use routes::{described, rights, table};
 
 /// Default path of the daemon's socket.

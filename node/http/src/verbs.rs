@@ -101,6 +101,13 @@ macro_rules! verbs {
                 Operator Creates POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Make a new VM or volume of a snapshot";
             }
 
+            "The use of processors, memory, disks and network."
+            Figures {
+                Viewer Tells GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
+                Viewer Tells GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<Usage>, "Usage of a host in the last hour, oldest first";
+                Viewer Tells GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<Usage>, "Usage of a VM in the last hour, oldest first";
+            }
+
             "Users from afar."
             Users {
                 Viewer Tells GET "/v1/access" access() -> AccessView, "The nodes' ports for users, their authority's certificate, and the user who asks";
@@ -134,7 +141,7 @@ pub(crate) mod types {
         ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm,
         MoveVolume, NodeView, OperationView, PlaceVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm,
         RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SnapshotRef, SnapshotView,
-        StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, UserView, VerificationView,
-        VerifyVolume, VmView, VolumeView, WhyView,
+        StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView, UserView,
+        VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
     };
 }

@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
@@ -16,7 +16,10 @@ use std::{
 };
 
 use pollux_disk::{Completion, Disk, DiskError, Operation, Outcome, Tag};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use crate::volume::Volume;
 
@@ -25,14 +28,45 @@ pub struct Drive {
     /// Rises with the size of the volume. New connections see it.
     size: Arc<AtomicU64>,
     volume: Option<Box<Volume>>,
-    /// Submitted to the volume and not completed.
-    open: Vec<Tag>,
+    /// Submitted to the volume and not completed, each with the time of that.
+    open: Vec<(Tag, Instant)>,
+    traffic: Arc<Mutex<Traffic>>,
     /// Completed without the volume.
     ended: Vec<Completion>,
     puts: mpsc::Receiver<Put>,
     changes: Arc<AtomicU64>,
     /// The guest is paused, and is being saved.
     saves: Arc<AtomicBool>,
+}
+
+/// The sums of all that a drive has passed to a volume.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// Bytes that were asked for.
+    pub read_bytes: u64,
+    /// Bytes of data; zeroes and trims are none.
+    pub written_bytes: u64,
+    /// Requests that were answered, ...
+    pub requests: u64,
+    /// ... and the time that they took.
+    pub waited: Duration,
+}
+
+impl std::ops::Add for Traffic {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            read_bytes: self.read_bytes + other.read_bytes,
+            written_bytes: self.written_bytes + other.written_bytes,
+            requests: self.requests + other.requests,
+            waited: self.waited + other.waited,
+        }
+    }
+}
+
+fn locked(traffic: &Mutex<Traffic>) -> MutexGuard<'_, Traffic> {
+    traffic.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Put {
@@ -44,6 +78,7 @@ struct Put {
 #[derive(Debug, Clone)]
 pub struct DriveHandle {
     puts: mpsc::Sender<Put>,
+    traffic: Arc<Mutex<Traffic>>,
     size: Arc<AtomicU64>,
     changes: Arc<AtomicU64>,
     saves: Arc<AtomicBool>,
@@ -63,7 +98,9 @@ impl Drive {
         let changes = Arc::<AtomicU64>::default();
         let size = Arc::new(AtomicU64::new(size));
         let saves = Arc::<AtomicBool>::default();
+        let traffic = Arc::default();
         let drive = Self {
+            traffic: Arc::clone(&traffic),
             size: Arc::clone(&size),
             volume: None,
             open: Vec::new(),
@@ -72,7 +109,7 @@ impl Drive {
             changes: Arc::clone(&changes),
             saves: Arc::clone(&saves),
         };
-        (drive, DriveHandle { puts: send, size, changes, saves })
+        (drive, DriveHandle { puts: send, traffic, size, changes, saves })
     }
 
     /// Waits until it has a volume. `false`: it never will.
@@ -102,7 +139,7 @@ impl Drive {
     fn take(&mut self, Put { volume, done }: Put) {
         // Requests in flight went to a volume under an earlier generation, which is gone: the device keeps them and
         // repeats them.
-        let fenced = |tag| Completion { tag, result: Err(DiskError::Fenced) };
+        let fenced = |(tag, _)| Completion { tag, result: Err(DiskError::Fenced) };
         self.ended.extend(self.open.drain(..).map(fenced));
         self.volume = Some(volume);
         self.saves.store(false, Ordering::Release);
@@ -140,6 +177,12 @@ impl DriveHandle {
         self.size.load(Ordering::Acquire)
     }
 
+    /// Its traffic so far.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        *locked(&self.traffic)
+    }
+
     /// The number of write requests that have ever been passed to a volume.
     #[must_use]
     pub fn changes(&self) -> u64 {
@@ -167,7 +210,15 @@ impl Disk for Drive {
                     Operation::Read { .. } | Operation::Flush | Operation::BlockStatus { .. } => 0,
                 };
                 self.changes.fetch_add(changes, Ordering::AcqRel);
-                self.open.push(tag);
+                match &operation {
+                    Operation::Read { bytes, .. } => locked(&self.traffic).read_bytes += u64::from(*bytes),
+                    Operation::Write { data, .. } => locked(&self.traffic).written_bytes += data.len() as u64,
+                    Operation::WriteZeroes { .. }
+                    | Operation::Trim { .. }
+                    | Operation::Flush
+                    | Operation::BlockStatus { .. } => {}
+                }
+                self.open.push((tag, Instant::now()));
                 volume.submit(tag, operation);
             }
             None => self.ended.push(Completion { tag, result: Err(DiskError::Fenced) }),
@@ -183,7 +234,12 @@ impl Disk for Drive {
         if let Some(volume) = &mut self.volume
             && volume.poll(cx, done).is_ready()
         {
-            self.open.retain(|tag| !done[before..].iter().any(|ended| ended.tag == *tag));
+            let (now, mut traffic) = (Instant::now(), locked(&self.traffic));
+            for (_, since) in self.open.extract_if(.., |(tag, _)| done[before..].iter().any(|ended| ended.tag == *tag))
+            {
+                traffic.requests += 1;
+                traffic.waited += now - since;
+            }
         }
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }

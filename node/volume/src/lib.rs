@@ -30,7 +30,7 @@ mod volume;
 
 pub use claim::{Claim, Door, Opened, Place, SessionId};
 pub use client::{Ask, Broken, Done, ReplicaClient};
-pub use drive::{Drive, DriveHandle};
+pub use drive::{Drive, DriveHandle, Traffic};
 pub use flash::{Flash, FlashHandle, PrepareError, prepare};
 pub use local::LocalReplica;
 pub use pollux_mirror::{Epoch, Over};

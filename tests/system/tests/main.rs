@@ -47,6 +47,7 @@ mod stops;
 mod twenty_moves;
 mod uefi;
 mod upgrade;
+mod usage;
 mod volume_moves;
 mod volume_verify;
 mod volumes;

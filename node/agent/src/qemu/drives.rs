@@ -25,7 +25,7 @@ use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
     vm::{Disk, DiskRole},
 };
-use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, VolumeHandle};
+use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, Traffic, VolumeHandle};
 use pollux_wire::{limits::Limit, record};
 use serde::Serialize;
 use tokio::{
@@ -506,6 +506,11 @@ impl Drives {
     /// QEMU reports that these disks have failed, each with its reason, and the guest waits for them.
     pub(super) fn have_failed(&self, disks: Vec<(usize, &'static str)>) {
         self.state().failed = Some((Instant::now(), disks));
+    }
+
+    /// The traffic of all of them.
+    pub(super) fn traffic(&self) -> Traffic {
+        self.state().drives.iter().fold(Traffic::default(), |sum, it| sum + it.drive.traffic())
     }
 
     /// The volumes for which the guest waits, each with the reason, for people.

@@ -17,6 +17,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use nix::{time::ClockId, unistd::Pid};
 use pollux_cgroup::{Group, Precedence};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
@@ -35,7 +36,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::host::{Guest, Left, Origin, PlugError, ResumeError, Typed},
+    super::host::{Guest, Left, Origin, PlugError, ResumeError, Typed, Used},
     Maker, Order, blocking,
     cards::{Cards, NicPort},
     drives::{Drives, locked},
@@ -534,6 +535,20 @@ impl Guest for QemuGuest {
 
     fn cut_off(&self) -> Vec<(MacAddr, String)> {
         self.cards.troubles()
+    }
+
+    async fn used(&self) -> Option<Used> {
+        let (process, frames) = (self.machine.child().pid(), self.cards.counters().await);
+        let processors = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
+        let sectors = u64::try_from(rustix::fs::fstat(self.memory.fd()).ok()?.st_blocks).ok()?;
+        Some(Used {
+            process,
+            processors,
+            memory_bytes: sectors * 512,
+            disks: self.drives.traffic(),
+            received_bytes: frames.bytes_in,
+            sent_bytes: frames.bytes_out,
+        })
     }
 
     fn written(&self) -> watch::Receiver<u64> {

@@ -6,20 +6,20 @@
 //!
 //! The recorder is the process's; where none was installed (tests, the simulator) recording does nothing. All of [`ALL`] is
 //! there from the first moment on, at zero if need be, so that a rule that watches it never looks at nothing, but for what is of
-//! one volume or one pool: that is there for as long as the volume is in use here, or the pool is this node's. No other label can
+//! one VM, volume or pool: that is there for as long as it is in use here, or the pool is this node's. No other label can
 //! take more values than there are nodes, words of the API or reasons for a refusal. `docs/metrics.md` is held to this table.
 
 mod moves;
+mod objects;
 mod sample;
-mod storage;
 
 use std::{net::SocketAddr, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
 pub(crate) use moves::{Known as KnownMoves, count as count_moves, from as moves_from};
+pub(crate) use objects::{HEALTHS, PoolSample, VolumeSample};
 pub(crate) use sample::{PHASES, Proven, RUNTIMES, Raft, Sample};
-pub(crate) use storage::{HEALTHS, PoolSample, VolumeSample};
 
 /// Kind of a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +95,14 @@ metrics! {
     POOL_FREE = Gauge "pollux_pool_free_bytes" ["pool"] "Free space of the pool.";
     POOL_USED = Gauge "pollux_pool_used_bytes" ["pool"] "Space used by replicas in the pool.";
     POOL_READY = Gauge "pollux_pool_ready" ["pool"] "0 if the pool cannot be used.";
+    VM_CPU = Counter "pollux_vm_cpu_seconds_total" ["vm"] "Time for which the QEMU of a VM that runs here has used processors. This and the following begin anew with each QEMU.";
+    VM_MEMORY = Gauge "pollux_vm_memory_bytes" ["vm"] "Memory that its guest has written to.";
+    VM_READ = Counter "pollux_vm_read_bytes_total" ["vm"] "Bytes read from its disks.";
+    VM_WRITTEN = Counter "pollux_vm_written_bytes_total" ["vm"] "Bytes written to them.";
+    VM_REQUESTS = Counter "pollux_vm_disk_requests_total" ["vm"] "Answered requests to them.";
+    VM_WAITED = Counter "pollux_vm_disk_wait_seconds_total" ["vm"] "Time that those requests took.";
+    VM_RECEIVED = Counter "pollux_vm_received_bytes_total" ["vm"] "Bytes to its network cards.";
+    VM_SENT = Counter "pollux_vm_sent_bytes_total" ["vm"] "Bytes from them.";
 
     GATE_FRAMES = Counter "pollux_gate_frames_total" ["direction outcome"] "Frames of guests on this node, by outcome.";
     GATE_BYTES = Counter "pollux_gate_bytes_total" ["direction"] "Bytes of the frames that passed.";
@@ -286,7 +294,7 @@ mod tests {
                 proposed(Duration::from_millis(7), outcome);
             }
             sample::tests::example().set();
-            recorder.handle().render() + &sample::tests::example().storage()
+            recorder.handle().render() + &sample::tests::example().objects()
         });
         let wanted: BTreeSet<_> =
             ALL.iter().map(|metric| (metric.name.to_owned(), word(metric.kind).to_owned())).collect();
@@ -328,7 +336,7 @@ mod tests {
         let text = ::metrics::with_local_recorder(&recorder, || {
             begin();
             sample::tests::example().set();
-            recorder.handle().render() + &sample::tests::example().storage()
+            recorder.handle().render() + &sample::tests::example().objects()
         });
         for line in [
             "pollux_moves_started_total 0",

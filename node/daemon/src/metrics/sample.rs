@@ -11,7 +11,7 @@ use super::{
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
     MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
     VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOTERS,
-    storage::{self, PoolSample, VolumeSample},
+    objects::{self, PoolSample, VolumeSample},
 };
 
 /// The phases a VM can be in, in the API's words.
@@ -57,6 +57,8 @@ pub(crate) struct Sample {
     pub(crate) peers: BTreeMap<&'static str, u64>,
     /// Volumes of the cluster, by health.
     pub(crate) healths: BTreeMap<&'static str, u64>,
+    /// VMs that this node runs, by name.
+    pub(crate) guests: Vec<(String, pollux_agent::host::Used)>,
     /// Volumes that this node uses.
     pub(crate) volumes: Vec<VolumeSample>,
     /// Pools of this node.
@@ -101,16 +103,16 @@ impl Sample {
         gauge(INCARNATION, self.incarnation);
         self.vms();
         self.failovers();
-        storage::set_healths(&self.healths);
+        objects::set_healths(&self.healths);
         self.moves();
         self.gate();
         self.consensus();
         self.links();
     }
 
-    /// The figures of pools and volumes in use, as Prometheus reads them: the recorder has none of them.
-    pub(crate) fn storage(&self) -> String {
-        storage::text(&self.volumes, &self.pools)
+    /// The figures of pools, and of VMs and volumes in use, as Prometheus reads them: the recorder has none of them.
+    pub(crate) fn objects(&self) -> String {
+        objects::text(&self.guests, &self.volumes, &self.pools)
     }
 
     fn vms(&self) {
@@ -266,6 +268,7 @@ pub(super) mod tests {
             },
             peers: [("consensus", 2)].into(),
             healths: [("degraded", 1)].into(),
+            guests: vec![("web".into(), pollux_agent::host::Used::default())],
             volumes: vec![VolumeSample {
                 name: "data".into(),
                 size: 1 << 30,
@@ -290,7 +293,7 @@ pub(super) mod tests {
         let recorder = super::super::recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
             example().set();
-            recorder.handle().render() + &example().storage()
+            recorder.handle().render() + &example().objects()
         });
         for line in [
             "pollux_build_info{version=\"0.1.0\",qemu=\"QEMU 10.0.2 \\\"Debian\\\"\",accelerator=\"tcg\"} 1",

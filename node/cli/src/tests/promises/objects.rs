@@ -10,7 +10,8 @@ use pollux_api::{
     InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm,
     PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume, ReportView,
     RestartVm, SetHealing, SetUser, SetVm, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest,
-    TokenView, TransferView, UploadView, UserView, VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
+    TokenView, TransferView, UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume, VmView,
+    VolumeView, WhyView,
     file::VmFile,
     request::{ConsoleQuery, ReadQuery},
 };
@@ -159,6 +160,8 @@ pub(super) fn all_given() -> Vec<(&'static str, Shape)> {
         ("access", Shape::of::<AccessView>()),
         ("key", Shape::of::<KeyView>()),
         ("upload", Shape::of::<UploadView>()),
+        ("usage", Shape::of::<UsageView>()),
+        ("used", Shape::of::<Usage>()),
         ("user", Shape::of::<UserView>()),
         ("top", Shape::of::<Seen>()),
         ("transfer", Shape::of::<TransferView>()),

@@ -1,0 +1,116 @@
+//! Usage: this host is read for its [past](crate::past), and the API asks all hosts for theirs.
+
+use std::{collections::BTreeMap, fs, sync::PoisonError};
+
+use async_trait::async_trait;
+use futures::future::join_all;
+use pollux_agent::host::Used;
+use pollux_api::{ApiError, Usage, UsageView};
+use pollux_http::Figures;
+use pollux_state::{ClusterState, id::VmId, node::Node};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::{
+    api::{Api, down_in},
+    daemon::Daemon,
+    forward,
+    lookup::{host_named, vm_named},
+    past::{EVERY, Reading},
+    question::ask,
+};
+
+/// Reads this host and its guests. Never returns.
+pub(super) async fn watch(daemon: &Daemon) {
+    let (first, mut every) = (Instant::now(), interval(EVERY));
+    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        every.tick().await;
+        let vms = guests(daemon, &daemon.applied()).await;
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
+        let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
+        let reading = Reading { at: daemon.wall.now(), after: first.elapsed(), ticks, memory_bytes, vms };
+        daemon.past.lock().unwrap_or_else(PoisonError::into_inner).add(reading);
+    }
+}
+
+/// The guests that this node runs, each with the number of its processors. The machine of a second node is none.
+pub(super) async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (Used, u32)> {
+    let mut guests = BTreeMap::new();
+    let Some(vms) = daemon.vms() else { return guests };
+    for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
+        guests.extend(vms.used(vm.id).await.map(|used| (vm.id, (used, vm.spec.vcpus))));
+    }
+    guests
+}
+
+/// Busy ticks, and all, of the first line: user, nice, system, idle, iowait, irq, softirq, steal.
+fn ticks(stat: &str) -> Option<(u64, u64)> {
+    let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
+    let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;
+    let all: u64 = ticks.iter().sum();
+    Some((all - ticks.get(3)? - ticks.get(4)?, all))
+}
+
+fn memory_bytes(meminfo: &str) -> Option<u64> {
+    let kib =
+        |name| meminfo.lines().find_map(|it| it.strip_prefix(name))?.split_whitespace().next()?.parse::<u64>().ok();
+    Some(kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) << 10)
+}
+
+impl Api {
+    /// The hosts that can be expected to answer.
+    async fn heard_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
+        let down = down_in(self.health().await.as_ref());
+        state.hosts().filter(|node| !down.contains(&node.id)).collect()
+    }
+}
+
+#[async_trait]
+impl Figures for Api {
+    async fn usage(&self) -> Result<UsageView, ApiError> {
+        let state = self.applied();
+        let hosts = self.heard_hosts(&state).await;
+        let told = join_all(hosts.iter().map(|node| forward::ask(&self.0, node.id, ask::Usage))).await;
+        let mut view = UsageView::default();
+        for (node, latest) in hosts.iter().zip(told).filter_map(|(node, told)| Some((node, told??))) {
+            view.nodes.insert(node.name.clone(), latest.host);
+            view.vms.extend(latest.vms.into_iter().filter_map(|(vm, usage)| {
+                let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|it| it.node == node.id))?;
+                Some((vm.spec.name.clone(), usage))
+            }));
+        }
+        Ok(view)
+    }
+
+    async fn node_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+        let node = host_named(&self.applied(), name)?.id;
+        let told = forward::ask(&self.0, node, ask::Past(None)).await;
+        told.ok_or_else(|| {
+            ApiError::unavailable(format!("{name} does not tell its usage: it is down, or runs an older version"))
+                .todo(format!("see `pollux node show {name}`"))
+        })
+    }
+
+    async fn vm_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+        let state = self.applied();
+        let (vm, hosts) = (vm_named(&state, name)?.id, self.heard_hosts(&state).await);
+        // It may have run on any of them within the hour.
+        let told = join_all(hosts.iter().map(|node| forward::ask(&self.0, node.id, ask::Past(Some(vm))))).await;
+        let mut all: Vec<Usage> = told.into_iter().flatten().flatten().collect();
+        all.sort_by_key(|usage| usage.at);
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_waiting_for_a_disk_nor_the_page_cache_is_use() {
+        assert_eq!(ticks("cpu  10 1 5 80 4 0 0 0 3 0\ncpu0 10 1 5 80 4 0 0 0 3 0\n"), Some((16, 100)));
+        assert_eq!(memory_bytes("MemTotal:  10 kB\nMemFree:  1 kB\nMemAvailable:  8 kB\n"), Some(2_048));
+        assert_eq!((ticks("cpu 1 2"), memory_bytes("")), (None, None));
+    }
+}
