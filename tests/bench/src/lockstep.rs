@@ -18,7 +18,7 @@ use self::{
     figures::{Comparison, Worked},
     meter::Meter,
 };
-pub(crate) use self::{guest::Vm, load::Load};
+pub(crate) use self::{guest::Vm, load::Load, meter::cost};
 use crate::stage::{Stage, WorkspaceHandle};
 
 /// Conversations at the same time, where requests are counted.
@@ -91,7 +91,7 @@ fn work(stage: &Stage, time: Duration) -> Result<Worked> {
 }
 
 /// One request after the other; how long each took.
-fn converse(stage: &Stage, time: Duration) -> Result<Vec<Duration>> {
+pub(crate) fn converse(stage: &Stage, time: Duration) -> Result<Vec<Duration>> {
     let (mut guest, mut waits) = (stage.talk(ANSWER_MAX)?, Vec::new());
     let begun = Instant::now();
     while begun.elapsed() < time {

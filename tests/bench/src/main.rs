@@ -19,6 +19,7 @@ mod report;
 mod restart;
 mod restart_daemon;
 mod resync;
+mod screen;
 mod server;
 mod stage;
 mod steady;
@@ -54,6 +55,8 @@ enum Bench {
     StorageMove(StorageMove),
     /// Has clients talk to the same guest in lockstep and without protection, in turn.
     Lockstep(Lockstep),
+    /// Moves and protects the same guest with a screen and without, in turn.
+    Screen(Screen),
     /// Stops, saves and continues the same guest in QEMU alone, with the devices that Pollux gives it and with others, in turn.
     Machine(Machine),
     /// Kills the host under a VM in lockstep again and again, and tells what takes the time until it is heard of again.
@@ -100,6 +103,14 @@ struct StorageMove {
 struct Lockstep {
     #[command(flatten)]
     wish: lockstep::Wish,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct Screen {
+    #[command(flatten)]
+    wish: screen::Wish,
     #[command(flatten)]
     common: Common,
 }
@@ -197,6 +208,10 @@ fn run(bench: Bench) -> Result<ExitCode> {
             let comparisons = lockstep::run(workspace, &wish)?;
             let (rows, table) = (lockstep::rows(&comparisons), lockstep::table(&comparisons));
             Ok(Told { rows: json(&rows)?, table, verdicts: lockstep::verdicts(&comparisons) })
+        }),
+        Bench::Screen(Screen { wish, common }) => in_workspace(common, move |workspace, _| {
+            let rows = screen::run(workspace, &wish)?;
+            Ok(Told { rows: json(&rows)?, table: screen::table(&rows), verdicts: Vec::new() })
         }),
         Bench::Failover(Failover { wish, common }) => in_workspace(common, move |workspace, _| {
             let figures = failover::run(workspace, &wish)?;

@@ -60,7 +60,7 @@ impl Meter {
 }
 
 /// A figure of the guest's last epochs, by its name in `vm show`, if it is in lockstep.
-pub(super) fn cost(stage: &Stage, figure: &str) -> Result<Option<f64>> {
+pub(crate) fn cost(stage: &Stage, figure: &str) -> Result<Option<f64>> {
     let vm: serde_json::Value = serde_json::from_str(&stage.pollux(&["vm", "show", NAME])?)?;
     Ok(vm["secondary"]["cost"][figure].as_f64().filter(|figure| *figure > 0.0))
 }
