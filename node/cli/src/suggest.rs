@@ -1,12 +1,20 @@
 //! "Did you mean": the name nearest to one that does not exist.
 
-use pollux_api::{ApiError, ErrorKind};
+use pollux_api::{ApiError, ErrorKind, VmView};
 use pollux_http::client::Client;
 
 use super::exit::Failure;
 
 /// A name with more differences than this is another name, not a typo.
 const TYPOS_MAX: usize = 2;
+
+/// A VM by its name; the failure suggests a similar one.
+pub(crate) async fn vm_named(client: &Client, name: &str) -> Result<VmView, Failure> {
+    match client.vm(name).await {
+        Ok(vm) => Ok(vm),
+        Err(error) => Err(for_vm(client, name, error).await),
+    }
+}
 
 /// A failure about VM `name`, with the nearest name there is if it does not exist.
 pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> Failure {

@@ -170,6 +170,11 @@ pub(super) fn down_in(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> Down {
     pollux_leader::restarting::silent(health.into_iter().flat_map(BTreeMap::values))
 }
 
+/// The refusal of a daemon that does not manage its VMs yet.
+pub(super) fn starting() -> ApiError {
+    ApiError::unavailable("the daemon is starting").todo("try again in a moment")
+}
+
 pub(super) fn refused(refusal: &Refusal) -> ApiError {
     let kind = match refusal {
         Refusal::NoSuchNode(_)

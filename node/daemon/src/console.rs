@@ -34,7 +34,10 @@ use tokio::{
 };
 use tokio_util::codec::FramedWrite;
 
-use crate::{api::reaches_hosts, daemon::Daemon};
+use crate::{
+    api::{reaches_hosts, starting},
+    daemon::Daemon,
+};
 
 /// Bytes buffered between the task that serves a console and the one that speaks to the client.
 const PIPE_BYTES: usize = 64 * 1024;
@@ -69,9 +72,7 @@ pub(super) async fn open(
     let call = Call { vm: vm.id, start };
     let node = place(vm);
     if node == daemon.identity.node() {
-        let vms = daemon
-            .vms()
-            .ok_or_else(|| ApiError::unavailable("the daemon is starting").todo("try again in a moment"))?;
+        let vms = daemon.vms().ok_or_else(starting)?;
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let (input, output) = tokio::io::split(theirs);
         let serving = serve(daemon.clone(), call, input, output);

@@ -85,8 +85,6 @@ async fn look(daemon: &Daemon) -> Sample {
         sample.accelerator.clone_from(&node.facts.accelerator);
         sample.incarnation = node.incarnation.0;
     }
-    let guests = crate::usage::guests(daemon, &state).await.into_iter();
-    sample.guests = guests.filter_map(|(vm, (used, _))| Some((state.vms.get(&vm)?.spec.name.clone(), used))).collect();
     let last = [("lockstep", &state.failovers.lockstep), ("restart", &state.failovers.restart)];
     let proven = |last: &Failover| Proven { at: last.at, outage_ms: last.parts.total_ms().into() };
     sample.proven.extend(last.into_iter().filter_map(|(kind, last)| Some((kind, proven(last.as_ref()?)))));
@@ -108,6 +106,9 @@ async fn look(daemon: &Daemon) -> Sample {
             let waits = answers::trouble_here(daemon, vm.id).is_some();
             if let Some(word) = runtime(views::runtime(status.as_ref(), waits)) {
                 *sample.runtimes.entry(word).or_default() += 1;
+            }
+            if let Some(vms) = daemon.vms() {
+                sample.guests.extend(vms.used(vm.id).await.map(|used| (vm.spec.name.clone(), used)));
             }
             sample.progress.extend(status.and_then(|status| status.progress).map(|(progress, _)| progress));
         }

@@ -9,6 +9,8 @@ use pollux_agent::host::Used;
 use pollux_api::Usage;
 use pollux_state::{UnixMs, id::VmId};
 
+use crate::metrics::float;
+
 /// Time between two readings.
 pub(super) const EVERY: Duration = Duration::from_secs(5);
 /// Readings that are kept: an hour.
@@ -118,10 +120,6 @@ fn percent(part: f64, whole: f64) -> f64 {
 
 fn tenths(figure: f64) -> f64 {
     (figure * 10.0).round() / 10.0
-}
-
-fn float(count: u64) -> f64 {
-    u32::try_from(count).unwrap_or(u32::MAX).into()
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use pollux_state::{
 
 use super::forward;
 use crate::{
-    api::{Api, caught_up, propose, try_out},
+    api::{Api, caught_up, propose, starting, try_out},
     daemon::Daemon,
     question::{Way, ask},
 };
@@ -236,8 +236,4 @@ fn gone() -> ApiError {
 
 fn restarting() -> ApiError {
     ApiError::unavailable("the daemon of its node is being restarted").todo("try again in a moment")
-}
-
-fn starting() -> ApiError {
-    ApiError::unavailable("the daemon is starting").todo("try again in a moment")
 }

@@ -124,11 +124,11 @@ questions! {
     WebAuthority -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
     /// Sign a certificate for a port.
     SignPort(request: pollux_trust::Request) -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
-    /// Where is your port for users, or why is it shut?
+    /// The address of your port for users, or the reason why it is shut.
     Port -> Result<std::net::SocketAddr, String>, ANSWER_MS_MAX, Again;
-    /// What do you and your guests use?
+    /// The latest usage of your host and of its guests.
     Usage -> Option<crate::past::Interval>, ANSWER_MS_MAX, Again;
-    /// What did this guest use at your host in the last hour, or else the host itself?
+    /// The last hour of the usage of this guest at your host, or else of the host itself.
     Past(vm: Option<VmId>) -> Vec<pollux_api::Usage>, ANSWER_MS_MAX, Again;
     /// Take a snapshot of the disks of this VM, which you run.
     Snapshot(taking: Taking) -> Result<Taken, ApiError>, SNAPSHOT_MS_MAX, Never;

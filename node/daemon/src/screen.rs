@@ -19,7 +19,10 @@ use pollux_link::{RecvStream, SendStream};
 use pollux_state::vm::Vm;
 use pollux_wire::{limits::Limit, record};
 
-use crate::{api::reaches_hosts, daemon::Daemon};
+use crate::{
+    api::{reaches_hosts, starting},
+    daemon::Daemon,
+};
 use frames::{Call, PIPE_BYTES};
 
 /// Attaches to the screen of a VM, on any node.
@@ -31,8 +34,7 @@ pub(super) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, Api
             "use its serial console, `pollux vm console {name}`; or run `pollux vm set {name} --screen yes`, and restart it"
         )));
     }
-    let vms =
-        daemon.vms().ok_or_else(|| ApiError::unavailable("the daemon is starting").todo("try again in a moment"))?;
+    let vms = daemon.vms().ok_or_else(starting)?;
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     vms.spawn(following::follow(daemon.clone(), vm.id, theirs));
     Ok(Box::new(ours))

@@ -11,7 +11,7 @@ use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    api::{Api, down_in},
+    api::Api,
     daemon::Daemon,
     forward,
     lookup::{host_named, vm_named},
@@ -35,7 +35,7 @@ pub(super) async fn watch(daemon: &Daemon) {
 }
 
 /// The guests that this node runs, each with the number of its processors. The machine of a second node is none.
-pub(super) async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (Used, u32)> {
+async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (Used, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = daemon.vms() else { return guests };
     for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
@@ -61,7 +61,7 @@ fn memory_bytes(meminfo: &str) -> Option<u64> {
 impl Api {
     /// The hosts that can be expected to answer.
     async fn heard_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
-        let down = down_in(self.health().await.as_ref());
+        let down = self.down().await;
         state.hosts().filter(|node| !down.contains(&node.id)).collect()
     }
 }

@@ -32,10 +32,7 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
             Err(error) => Err(suggest::for_vm(client, name, error).await),
         };
     }
-    let vm = match client.vm(name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, name, error).await),
-    };
+    let vm = suggest::vm_named(client, name).await?;
     if (vm.phase, vm.desired) != (Phase::Stopped, Desired::Stopped) {
         // A request that must fail is refused before the confirmation.
         return Err(Failure::new(Exit::Conflict, format!("VM {name} is not stopped"))

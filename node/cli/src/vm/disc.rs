@@ -63,16 +63,9 @@ pub(super) fn source(disc: &str) -> Result<String, Failure> {
     if path.is_file() || disc.contains(['.', '/']) { absolute(path) } else { Ok(disc.to_owned()) }
 }
 
-async fn vm_named(client: &Client, name: &str) -> Result<VmView, Failure> {
-    match client.vm(name).await {
-        Ok(vm) => Ok(vm),
-        Err(error) => Err(suggest::for_vm(client, name, error).await),
-    }
-}
-
 pub(super) async fn insert(context: &Context, Insert { name, disc, pools }: Insert) -> Result<(), Failure> {
     let client = &context.client;
-    let (vm, disc) = (vm_named(client, &name).await?, source(&disc)?);
+    let (vm, disc) = (suggest::vm_named(client, &name).await?, source(&disc)?);
     let is_file = disc.starts_with('/');
     let volume = if is_file { import(client, &vm, disc, &pools).await? } else { disc };
     match client.insert_disc(&name, &InsertDisc { volume: volume.clone() }).await {
@@ -130,7 +123,7 @@ async fn import(client: &Client, vm: &VmView, path: String, pools: &[String]) ->
 
 pub(super) async fn eject(context: &Context, Eject { name, disc, force, delete }: Eject) -> Result<(), Failure> {
     let client = &context.client;
-    let mut vm = vm_named(client, &name).await?;
+    let mut vm = suggest::vm_named(client, &name).await?;
     let all = || vm.discs.iter().map(|disc| disc.volume.clone()).collect();
     let discs: Vec<String> = disc.map_or_else(all, |disc| vec![disc]);
     let mut told = if discs.is_empty() { format!("VM {name} has no disc\n") } else { String::new() };

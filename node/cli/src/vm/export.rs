@@ -20,10 +20,7 @@ The file has the definition of the VM at its next start. It does not have the VM
 Remove the addresses of the network cards before you create a second VM from it.";
 
 pub(crate) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
-    let vm = match context.client.vm(name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(&context.client, name, error).await),
-    };
+    let vm = suggest::vm_named(&context.client, name).await?;
     let file = file(vm);
     let text = file.to_text().map_err(|error| Failure::new(Exit::Internal, format!("VM {name}: {error}")))?;
     show(context.format, &file, |_| text)

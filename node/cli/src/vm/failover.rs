@@ -48,10 +48,7 @@ pub(crate) struct Failover {
 
 pub(crate) async fn run(context: &Context, verb: Failover) -> Result<(), Failure> {
     let client = &context.client;
-    let before = match client.vm(&verb.name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let before = suggest::vm_named(client, &verb.name).await?;
     if before.protection == Protection::None {
         let why = format!("VM {} is not protected: no other node can take it over", before.name);
         return Err(Failure::new(Exit::Conflict, why)

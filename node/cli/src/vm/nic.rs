@@ -51,10 +51,7 @@ pub(crate) async fn run(context: &Context, verb: Nic) -> Result<(), Failure> {
             (vm, changed, what)
         }
         Nic::Remove(Remove { vm, card }) => {
-            let now = match client.vm(&vm).await {
-                Ok(now) => now,
-                Err(error) => return Err(suggest::for_vm(client, &vm, error).await),
-            };
+            let now = suggest::vm_named(client, &vm).await?;
             let mac = address(&now, &card)?;
             let changed = client.remove_nic(&vm, &mac).await;
             (vm, changed, format!("has network card {mac} no more"))

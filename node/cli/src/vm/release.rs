@@ -39,10 +39,7 @@ pub(crate) struct Release {
 
 pub(crate) async fn run(context: &Context, verb: Release) -> Result<(), Failure> {
     let client = &context.client;
-    let vm = match client.vm(&verb.name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let vm = suggest::vm_named(client, &verb.name).await?;
     let Some(host) = vm.node.clone() else {
         let why = format!("VM {} is stopped: no node owns it", vm.name);
         return Err(Failure::new(Exit::Conflict, why).todo(format!("`pollux vm start {} --node NODE`", vm.name)));

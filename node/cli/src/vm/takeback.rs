@@ -38,10 +38,7 @@ pub(crate) struct Takeback {
 
 pub(crate) async fn run(context: &Context, verb: Takeback) -> Result<(), Failure> {
     let client = &context.client;
-    let vm = match client.vm(&verb.name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let vm = suggest::vm_named(client, &verb.name).await?;
     if vm.phase != Phase::Arriving {
         return Err(Failure::new(
             Exit::Conflict,

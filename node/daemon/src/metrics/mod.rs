@@ -19,7 +19,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 
 pub(crate) use moves::{Known as KnownMoves, count as count_moves, from as moves_from};
 pub(crate) use objects::{HEALTHS, PoolSample, VolumeSample};
-pub(crate) use sample::{PHASES, Proven, RUNTIMES, Raft, Sample};
+pub(crate) use sample::{PHASES, Proven, RUNTIMES, Raft, Sample, float};
 
 /// Kind of a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

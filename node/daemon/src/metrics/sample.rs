@@ -218,7 +218,7 @@ fn gauge(name: &'static str, value: u64) {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a figure for people and graphs: 15 digits of it")]
-pub(super) fn float(value: u64) -> f64 {
+pub(crate) fn float(value: u64) -> f64 {
     value as f64
 }
 
