@@ -16,6 +16,7 @@ use crate::{
     apply::{About, Step},
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_BEFORE, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
+    vm::Nic,
     volume::Purpose,
 };
 
@@ -72,11 +73,15 @@ pub const EXPOSURE_SINCE: u32 = 6;
 pub const SCREENS_SINCE: u32 = 6;
 /// The level from which there are users.
 pub const USERS_SINCE: u32 = 6;
+/// The level from which network cards have VLANs: an older daemon would put them into the bridge's default one.
+pub const VLANS_SINCE: u32 = 6;
+/// The level from which VMs have a TPM, Secure Boot, and a machine for Windows.
+pub const WINDOWS_SINCE: u32 = 6;
 
 impl Command {
     /// The cluster level that this entry needs.
     #[must_use]
-    pub const fn level(&self) -> u32 {
+    pub fn level(&self) -> u32 {
         match self {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
@@ -98,6 +103,8 @@ impl Command {
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
             Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
+            Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,
+            Self::CreateVm { spec, .. } if spec.tpm().is_some() || spec.secure_boot || spec.windows => WINDOWS_SINCE,
             Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_BEFORE => LONG_CPUS_SINCE,
             Self::CreateVm { spec, .. } if !spec.watchdog.is_none() => WATCHDOGS_SINCE,
             Self::CreateVm { spec, .. } if !spec.priority.is_normal() => PRIORITIES_SINCE,

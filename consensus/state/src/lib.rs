@@ -51,6 +51,7 @@ mod refusal;
 pub mod spec;
 pub mod text;
 pub mod uuid;
+pub mod vlan;
 pub mod vm;
 pub mod volume;
 

@@ -72,6 +72,10 @@ pub const NICS_MAX: usize = 8;
 pub const NIC_MTU: core::ops::RangeInclusive<u32> = 1_280..=9_000;
 /// Default MTU of a network card, in bytes: Ethernet's.
 pub const NIC_MTU_DEFAULT: u32 = 1_500;
+/// Numbers of VLANs; IEEE 802.1Q reserves 0 and 4095.
+pub const VLANS: core::ops::RangeInclusive<u16> = 1..=4_094;
+/// Ranges of VLANs in the trunk of one network card.
+pub const TRUNK_RANGES_MAX: usize = 8;
 /// Guest memory, in MiB.
 pub const MEMORY_MIB: core::ops::RangeInclusive<u64> = 32..=1_048_576;
 /// Virtual processors of one VM.

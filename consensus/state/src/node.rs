@@ -117,6 +117,10 @@ const LEVEL: &str = "level";
 
 /// Name of the fact with the build of UEFI firmware for guests.
 const UEFI: &str = "uefi";
+/// The same with Secure Boot.
+const SECURE_BOOT: &str = "secure-boot";
+/// Name of the fact that the host can give guests a TPM.
+const TPM: &str = "tpm";
 
 /// Name of the fact with the MTUs of the bridges.
 const MTUS: &str = "mtus";
@@ -239,6 +243,32 @@ impl Facts {
     #[must_use]
     pub fn uefi(&self) -> Option<&str> {
         self.extra.get(UEFI).map(String::as_str)
+    }
+
+    /// Adds the build of UEFI firmware with Secure Boot.
+    #[must_use]
+    pub fn with_secure_boot(mut self, build: &str) -> Self {
+        self.extra.insert(SECURE_BOOT.into(), build.into());
+        self
+    }
+
+    /// The build of UEFI firmware by which guests boot, with Secure Boot or without; `None`: there is none.
+    #[must_use]
+    pub fn firmware(&self, secure_boot: bool) -> Option<&str> {
+        self.extra.get(if secure_boot { SECURE_BOOT } else { UEFI }).map(String::as_str)
+    }
+
+    /// Adds the fact that the host can give guests a TPM.
+    #[must_use]
+    pub fn with_tpm(mut self) -> Self {
+        self.extra.insert(TPM.into(), "yes".into());
+        self
+    }
+
+    /// True if the host could give guests a TPM when its daemon started.
+    #[must_use]
+    pub fn has_tpm(&self) -> bool {
+        self.extra.contains_key(TPM)
     }
 
     /// Adds a missing capability: `what` is a keyword, `why` a reason for people.

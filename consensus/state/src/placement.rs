@@ -427,7 +427,9 @@ fn doubts(spec: &VmSpec, node: &Node) -> usize {
     let narrow = |nic: &Nic| nic.told_mtu().is_some_and(|told| facts.mtu_of(&nic.bridge).is_some_and(|has| has < told));
     let cards = spec.nics.iter().filter(|nic| !facts.bridges.contains(&nic.bridge) || narrow(nic)).count();
     let few = node.facts.processors > 0 && node.facts.processors < spec.vcpus;
-    cards + usize::from(few) + usize::from(spec.firmware().is_some() && facts.uefi().is_none())
+    let no_firmware = spec.firmware().is_some() && facts.firmware(spec.secure_boot).is_none();
+    let no_tpm = spec.tpm().is_some() && !facts.has_tpm();
+    cards + usize::from(few) + usize::from(no_firmware) + usize::from(no_tpm)
 }
 
 /// True if users want the VM back when its node is lost.

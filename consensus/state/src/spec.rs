@@ -11,6 +11,7 @@ use crate::{
     },
     refusal::Refusal,
     text::clip,
+    vlan,
     vm::{DiskRole, Nic, VmSpec},
 };
 
@@ -47,7 +48,7 @@ impl VmSpec {
             return Err(invalid(
                 "disks",
                 format!(
-                    "{} of them; a VM has at most {DISKS_MAX}, its discs and its firmware's variables among them",
+                    "{} of them; a VM has at most {DISKS_MAX}, its discs, its firmware's variables and its TPM's state among them",
                     self.disks.len()
                 ),
             ));
@@ -60,6 +61,10 @@ impl VmSpec {
         if self.disks.iter().filter(|disk| disk.role == DiskRole::Firmware).count() > 1 {
             return Err(invalid("firmware", "its variables are in one volume; give one".into()));
         }
+        if self.disks.iter().filter(|disk| disk.role == DiskRole::Tpm).count() > 1 {
+            return Err(invalid("tpm", "its state is in one volume; give one".into()));
+        }
+        self.check_secure_boot()?;
         self.check_screen()?;
         if self.ports.is_some() && !self.can_have_ports() {
             let why = format!("a machine of type {} has none; choose a pc-q35 type, or --hotplug no", self.machine);
@@ -75,6 +80,22 @@ impl VmSpec {
     #[must_use]
     pub fn can_have_ports(&self) -> bool {
         self.machine.contains("q35")
+    }
+
+    /// Secure Boot is a part of UEFI, whose variables only q35 can protect from the guest.
+    fn check_secure_boot(&self) -> Result<(), Refusal> {
+        let why = if !self.secure_boot {
+            return Ok(());
+        } else if !self.kernel.is_empty() {
+            "it checks the loader on a volume, and a kernel is given; leave one of them away".into()
+        } else if self.firmware().is_none() {
+            "a BIOS has none; choose --firmware uefi, or go without Secure Boot".into()
+        } else if !self.machine.contains("q35") {
+            format!("a machine of type {} has none; choose a pc-q35 type", self.machine)
+        } else {
+            return Ok(());
+        };
+        Err(invalid("secure-boot", why))
     }
 
     /// The drives for discs come with the screen, and are on a controller that only q35 has.
@@ -135,6 +156,16 @@ impl Nic {
         if !NIC_MTU.contains(&self.mtu) {
             let (least, most) = (NIC_MTU.start(), NIC_MTU.end());
             return Err(invalid("mtu", format!("{} bytes; give {least} to {most}", self.mtu)));
+        }
+        self.trunk.check().map_err(|why| invalid("trunk", why))?;
+        if let Some(number) = self.vlan {
+            vlan::check(number).map_err(|why| invalid("vlan", why))?;
+            if self.trunk.ranges().any(|range| range.contains(&number)) {
+                let why = format!(
+                    "VLAN {number} is in the trunk, too; its frames either have a tag or have none, so give it once"
+                );
+                return Err(invalid("vlan", why));
+            }
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use crate::{
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
     ports::Ports,
     uuid::MachineUuid,
+    vlan::Trunk,
 };
 
 /// The specification that the user asked for. While somebody runs the VM, only its name, `autostart` and `priority`
@@ -41,7 +42,7 @@ pub struct VmSpec {
     /// Start the VM again after its node's daemon ended while the VM ran.
     pub autostart: bool,
     /// Its volumes, at most 8, in the order in which the guest sees them. Some of them may be discs, or hold the
-    /// firmware's variables; the guest does not see those as disks.
+    /// firmware's variables or the state of its TPM; the guest does not see those as disks.
     pub disks: Vec<Disk>,
     /// It has a channel for QEMU's guest agent. VMs created before there were such channels have none, since adding one
     /// would change their hardware.
@@ -64,6 +65,12 @@ pub struct VmSpec {
     /// It has a screen, a pointer, and [`DISC_DRIVES`](crate::limits::DISC_DRIVES) drives for discs.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub screen: bool,
+    /// Its UEFI firmware starts only signed loaders.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub secure_boot: bool,
+    /// Its machine suits Windows: a clock in local time, and Hyper-V's interfaces under KVM.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub windows: bool,
 }
 
 /// The reaction to a guest that stopped to reset its watchdog.
@@ -167,6 +174,12 @@ pub struct Change {
     /// As [`VmSpec::screen`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub screen: Option<bool>,
+    /// As [`VmSpec::secure_boot`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secure_boot: Option<bool>,
+    /// As [`VmSpec::windows`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub windows: Option<bool>,
 }
 
 /// A volume that a VM has.
@@ -188,6 +201,8 @@ pub enum DiskRole {
     Firmware,
     /// The disc in this drive, from 0. The guest only reads it.
     Disc(u8),
+    /// The state of its TPM. A VM without such a volume has no TPM.
+    Tpm,
 }
 
 impl Disk {
@@ -201,6 +216,12 @@ impl Disk {
     #[must_use]
     pub const fn firmware(volume: VolumeId) -> Self {
         Self { volume, role: DiskRole::Firmware }
+    }
+
+    /// A volume for the state of a TPM.
+    #[must_use]
+    pub const fn tpm(volume: VolumeId) -> Self {
+        Self { volume, role: DiskRole::Tpm }
     }
 
     /// A volume as the disc in a drive.
@@ -230,6 +251,8 @@ impl VmSpec {
             watchdog,
             priority,
             screen,
+            secure_boot,
+            windows,
         } = change;
         let mut has = self.ports.clone();
         match ports {
@@ -259,6 +282,8 @@ impl VmSpec {
             watchdog: watchdog.unwrap_or(self.watchdog),
             priority: priority.unwrap_or(self.priority),
             screen: screen.unwrap_or(self.screen),
+            secure_boot: secure_boot.unwrap_or(self.secure_boot),
+            windows: windows.unwrap_or(self.windows),
         };
         with.seated()
     }
@@ -272,7 +297,7 @@ impl VmSpec {
     pub fn discs(&self) -> impl Iterator<Item = (VolumeId, u8)> {
         self.disks.iter().filter_map(|disk| match disk.role {
             DiskRole::Disc(drive) => Some((disk.volume, drive)),
-            DiskRole::Data | DiskRole::Firmware => None,
+            DiskRole::Data | DiskRole::Firmware | DiskRole::Tpm => None,
         })
     }
 
@@ -280,6 +305,12 @@ impl VmSpec {
     #[must_use]
     pub fn firmware(&self) -> Option<VolumeId> {
         self.disks.iter().find(|disk| disk.role == DiskRole::Firmware).map(|disk| disk.volume)
+    }
+
+    /// The volume with the state of its TPM, if it has one.
+    #[must_use]
+    pub fn tpm(&self) -> Option<VolumeId> {
+        self.disks.iter().find(|disk| disk.role == DiskRole::Tpm).map(|disk| disk.volume)
     }
 }
 
@@ -292,9 +323,28 @@ pub struct Nic {
     pub bridge: String,
     /// Largest frame without its header, in bytes: 1,280 to 9,000.
     pub mtu: u32,
+    /// The VLAN of the frames that its guest sends and receives without a tag. `None`: with a trunk there are no such
+    /// frames; without one the bridge decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
+    /// The VLANs that its guest tags itself.
+    #[serde(default, skip_serializing_if = "Trunk::is_empty")]
+    pub trunk: Trunk,
 }
 
 impl Nic {
+    /// A card that leaves its VLAN to the bridge.
+    #[must_use]
+    pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
+        Self { mac, bridge, mtu, vlan: None, trunk: Trunk::default() }
+    }
+
+    /// True if it needs a bridge that filters VLANs.
+    #[must_use]
+    pub fn has_vlans(&self) -> bool {
+        self.vlan.is_some() || !self.trunk.is_empty()
+    }
+
     /// The MTU that the card reports to the guest. `None` for Ethernet's default: reporting it would change the guest's
     /// hardware, and a bridge with a smaller MTU has always been the guest's own concern.
     #[must_use]

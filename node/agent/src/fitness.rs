@@ -7,13 +7,13 @@ use std::{
 };
 
 use pollux_api::Obstacle;
-use pollux_net::{Carried, Outlook};
+use pollux_net::{Carried, Outlook, Vlans};
 use pollux_qemu::{AskError, Lack, what_is_missing};
 use pollux_state::vm::{Nic, VmSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::qemu::QemuHost;
+use super::qemu::{QemuHost, tpm};
 
 /// Memory that a VM needs besides its guest's, in MiB: for QEMU, and for the daemon's own data.
 const OVERHEAD_MIB: u64 = 128;
@@ -23,6 +23,10 @@ pub const NETWORK: &str = "network";
 pub const MTU: &str = "mtu";
 /// The keyword of obstacles about missing UEFI firmware.
 pub const FIRMWARE: &str = "firmware";
+/// The keyword of obstacles about a bridge that cannot carry the VLANs of a card.
+pub const VLAN: &str = "vlan";
+/// The keyword of obstacles about a missing swtpm.
+pub const TPM: &str = "tpm";
 /// Maximum number of cached answers of QEMU.
 const ANSWERS_MAX: usize = 64;
 
@@ -35,10 +39,12 @@ impl QemuHost {
                 found.push(Obstacle::new("files", format!("{file} cannot be read there: {error}")));
             }
         }
-        if let (Some(_), Err(why)) = (spec.firmware(), self.uefi()) {
+        if let (Some(_), Err(why)) = (spec.firmware(), self.uefi(spec.secure_boot)) {
             found.push(Obstacle::new(FIRMWARE, why));
         }
+        found.extend(spec.tpm().and_then(|_| tpm::program().err()).map(|why| Obstacle::new(TPM, why)));
         found.extend(bridges(spec));
+        found.extend(spec.nics.iter().filter_map(lacking_vlans));
         found.extend(memory(spec, self.spare_mib()));
         match self.of_qemu(spec).await {
             Ok(missing) => found.extend(missing),
@@ -85,8 +91,8 @@ impl Reach {
     #[must_use]
     pub fn of(spec: &VmSpec) -> Self {
         let mut reach = Self::default();
-        for Nic { bridge, .. } in &spec.nics {
-            match pollux_net::outlook(bridge) {
+        for nic @ Nic { bridge, .. } in &spec.nics {
+            match pollux_net::outlook(bridge, &vlans(nic)) {
                 Ok(Outlook { cut_off, held_back_ms }) => {
                     reach.cut_off.extend(cut_off.map(|why| (bridge.clone(), why.to_string())));
                     reach.held_back_ms = reach.held_back_ms.max(held_back_ms);
@@ -120,6 +126,20 @@ fn bridges(spec: &VmSpec) -> Vec<Obstacle> {
         }
     };
     spec.nics.iter().filter_map(obstacle).collect()
+}
+
+/// The VLANs of a card's port.
+pub(crate) fn vlans(nic: &Nic) -> Vlans {
+    Vlans { untagged: nic.vlan, tagged: nic.trunk.ranges().collect() }
+}
+
+fn lacking_vlans(nic: &Nic) -> Option<Obstacle> {
+    match pollux_net::lacks_vlans(&nic.bridge, &vlans(nic)) {
+        Ok(lack) => lack.map(|why| Obstacle::new(VLAN, why.to_string())),
+        Err(error) => {
+            Some(Obstacle::new(NETWORK, format!("the VLANs of its bridge {} cannot be listed: {error}", nic.bridge)))
+        }
+    }
 }
 
 fn narrow(nic: &Nic, carried: &Carried) -> Obstacle {

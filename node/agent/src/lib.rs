@@ -42,7 +42,7 @@ use tracing::Instrument;
 pub use actor::Status;
 pub use clock::Clock;
 pub use console::{Attached, CONSOLES_MAX, Changes, ConsolePort};
-pub use fitness::{FIRMWARE, MTU, NETWORK, Reach};
+pub use fitness::{FIRMWARE, MTU, NETWORK, Reach, TPM, VLAN};
 pub use leases::Leases;
 pub use log::Log;
 pub use marks::Marks;

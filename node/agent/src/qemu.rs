@@ -6,6 +6,7 @@
 mod cards;
 mod clock;
 mod drives;
+mod firmwares;
 mod guest;
 mod inside;
 mod kept_guests;
@@ -13,6 +14,7 @@ mod platform;
 mod remnants;
 mod run;
 mod setups;
+pub(crate) mod tpm;
 mod tracking;
 mod trial;
 mod users;
@@ -33,7 +35,7 @@ use pollux_cgroup::{Group, Groups};
 use pollux_memory::GuestMemory;
 use pollux_net::Counters;
 use pollux_qemu::{
-    Accelerator, Boot, GuestAgent, Launch, Machine, NicFd, Role, Spawner, TrackingWish, Uefi, VirtioOptions,
+    Accelerator, Boot, GuestAgent, Launch, Machine, NicFd, Role, Spawner, TrackingWish, VirtioOptions,
     known_virtio_options, kvm_usable,
 };
 use pollux_replication::GuestError;
@@ -44,6 +46,7 @@ use tokio_util::task::TaskTracker;
 
 use cards::{NicPort, end_ports};
 use drives::{Drives, Sockets};
+use firmwares::Firmwares;
 use guest::QemuGuest;
 use kept_guests::KeptGuests;
 use remnants::Remnants;
@@ -71,8 +74,7 @@ struct Maker {
     users: Users,
     /// The error is the reason why there are none, in words.
     groups: Result<Groups, String>,
-    /// The UEFI firmware for guests, or the reason why there is none, in words.
-    uefi: Result<Uefi, String>,
+    uefi: Firmwares,
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
     tasks: TaskTracker,
@@ -123,9 +125,6 @@ impl QemuHost {
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
         let groups = Groups::open(group).map_err(|error| in_words(&error));
-        let uefi = Uefi::read(firmware).map_err(|error| {
-            format!("there is no UEFI firmware: {}; once it is there, start this node's daemon again", in_words(&error))
-        });
         let maker = Maker {
             spawner: Spawner::start()?,
             binary,
@@ -133,7 +132,7 @@ impl QemuHost {
             without_ioeventfd: !ioeventfd.unwrap_or(accelerator == Accelerator::Kvm),
             users,
             groups,
-            uefi,
+            uefi: Firmwares::read(firmware),
             virtio: Mutex::default(),
             tasks: TaskTracker::new(),
             trials: AtomicU64::new(0),
@@ -330,6 +329,10 @@ impl Maker {
         };
         let channel = spec.guest_agent.then(GuestAgent::channel).transpose().map_err(failed("its agent's channel"))?;
         let (agent, qemus) = channel.unzip();
+        let tpm = match sockets.tpm {
+            Some(volume) => Some(self.tpm(order, volume, group).await?),
+            None => None,
+        };
         let launch = Launch {
             name: spec.name.clone(),
             binary: self.binary.clone(),
@@ -350,6 +353,8 @@ impl Maker {
             discs: sockets.discs,
             agent: qemus,
             firmware: sockets.firmware,
+            tpm,
+            windows: spec.windows,
             role,
             identity: self.users.of(order.vm),
             cgroup: group.map(Group::procs),

@@ -184,7 +184,7 @@ async fn halt(
         let mut halted = guest.halt().await;
         let is_halted = halted.is_ok();
         if is_halted && !guest.has_saved().await {
-            halted = Err(GuestError("its firmware has not saved its variables yet".into()));
+            halted = Err(GuestError("its firmware's variables or its TPM's state are not saved yet".into()));
         }
         if stands.send(halted.map(|()| frozen)).is_ok() && is_halted {
             // Dropped, or too late: both mean the same.

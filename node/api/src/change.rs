@@ -6,7 +6,7 @@ use crate::{CreateNic, Firmware, Priority, Watchdog};
 
 /// Change a VM. Fields that are left out stay as they are; an empty text removes the value.
 ///
-/// `name`, `autostart` and `priority` change at once. Volumes and firmware only change while the VM is stopped. All other fields apply from its next start on.
+/// `name`, `autostart` and `priority` change at once. Volumes, firmware, Secure Boot and TPM only change while the VM is stopped. All other fields apply from its next start on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SetVm {
@@ -64,6 +64,18 @@ pub struct SetVm {
     /// Give it a screen, a pointer, and two drives for discs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub screen: Option<bool>,
+    /// Let UEFI firmware start only signed loaders. A change gives the VM a new volume for the variables, unless `firmware_vars` names one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secure_boot: Option<bool>,
+    /// Give it a TPM 2.0. The volume of a TPM that is removed stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tpm: Option<bool>,
+    /// Volume for the state of that TPM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tpm_state: Option<String>,
+    /// Give it a clock in local time and Hyper-V's interfaces. Changes nothing else.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub windows: Option<bool>,
 }
 
 /// Restart a VM, with its pending changes.

@@ -8,9 +8,13 @@ use crate::{PlaceVm, Protection};
 pub const MEMORY_MIB_DEFAULT: u64 = 256;
 /// Processors unless the user says otherwise.
 pub const VCPUS_DEFAULT: u32 = 1;
+/// Guest memory for Windows unless the user says otherwise, in MiB: the least that Windows 11 accepts.
+pub const WINDOWS_MEMORY_MIB_DEFAULT: u64 = 4096;
+/// The same for processors.
+pub const WINDOWS_VCPUS_DEFAULT: u32 = 2;
 
 /// A network card of a new VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNic {
     /// Bridge on every node to which the card is attached.
@@ -21,6 +25,12 @@ pub struct CreateNic {
     /// MTU in bytes; 1500 by default. The bridge of every node must carry it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
+    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. The bridge of every node must filter VLANs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
+    /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trunk: Option<String>,
 }
 
 /// Firmware that boots a VM without a kernel.
@@ -66,12 +76,12 @@ pub enum Priority {
 pub struct CreateVm {
     /// Unique: 1 to 40 of `a-z 0-9 -`, starting with a letter.
     pub name: String,
-    /// Guest memory in MiB.
-    #[serde(default = "default_memory_mib")]
-    pub memory_mib: u64,
-    /// Processors.
-    #[serde(default = "default_vcpus")]
-    pub vcpus: u32,
+    /// Guest memory in MiB; by default 256, with `windows` 4096.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<u64>,
+    /// Processors; by default 1, with `windows` 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u32>,
     /// Absolute path of the kernel image, the same on every node; empty: the firmware boots the first of `volumes`.
     #[serde(default)]
     pub kernel: String,
@@ -100,6 +110,19 @@ pub struct CreateVm {
     /// `volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware_vars: Option<String>,
+    /// Let UEFI firmware start only signed loaders; by default only with `windows`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secure_boot: Option<bool>,
+    /// Give it a TPM 2.0; by default only with `windows` or `tpm_state`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tpm: Option<bool>,
+    /// Volume for the state of that TPM. Without one, the volume `NAME-tpm` is created in the pools of the first of `volumes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tpm_state: Option<String>,
+    /// Make a machine for Windows: UEFI, a screen, a clock in local time, Hyper-V's interfaces, and other defaults for `secure_boot`, `tpm`,
+    /// `memory_mib` and `vcpus`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub windows: bool,
     /// QEMU machine type with its version; by default the newest that all nodes support.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
@@ -132,12 +155,36 @@ pub struct CreateVm {
     pub placement: PlaceVm,
 }
 
-fn default_memory_mib() -> u64 {
-    MEMORY_MIB_DEFAULT
-}
+impl CreateVm {
+    /// Guest memory in MiB, as given or by default.
+    #[must_use]
+    pub fn memory_mib(&self) -> u64 {
+        self.memory_mib.unwrap_or(if self.windows { WINDOWS_MEMORY_MIB_DEFAULT } else { MEMORY_MIB_DEFAULT })
+    }
 
-fn default_vcpus() -> u32 {
-    VCPUS_DEFAULT
+    /// Processors, as given or by default.
+    #[must_use]
+    pub fn vcpus(&self) -> u32 {
+        self.vcpus.unwrap_or(if self.windows { WINDOWS_VCPUS_DEFAULT } else { VCPUS_DEFAULT })
+    }
+
+    /// The firmware: Windows gets UEFI in any case.
+    #[must_use]
+    pub const fn firmware(&self) -> Firmware {
+        if self.windows { Firmware::Uefi } else { self.firmware }
+    }
+
+    /// True if the VM gets Secure Boot.
+    #[must_use]
+    pub fn has_secure_boot(&self) -> bool {
+        self.secure_boot.unwrap_or(self.windows)
+    }
+
+    /// True if the VM gets a TPM.
+    #[must_use]
+    pub fn has_tpm(&self) -> bool {
+        self.tpm.unwrap_or(self.windows || self.tpm_state.is_some())
+    }
 }
 
 fn anywhere(placement: &PlaceVm) -> bool {

@@ -45,6 +45,16 @@ pub struct VmFile {
     /// Volume for the variables of UEFI firmware.
     #[serde(rename = "firmware-vars")]
     pub firmware_vars: Option<String>,
+    /// Let UEFI firmware start only signed loaders.
+    #[serde(rename = "secure-boot")]
+    pub secure_boot: Option<bool>,
+    /// Give it a TPM.
+    pub tpm: Option<bool>,
+    /// Volume for the state of that TPM.
+    #[serde(rename = "tpm-state")]
+    pub tpm_state: Option<String>,
+    /// Make a machine for Windows.
+    pub windows: Option<bool>,
     /// QEMU machine type with its version.
     pub machine: Option<String>,
     /// QEMU CPU model.

@@ -57,7 +57,10 @@ pub use chaos::{
 };
 pub use check::{CheckState, CheckView};
 pub use cluster::{ClusterView, Problem, TokenRequest, TokenView};
-pub use create::{CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, Watchdog};
+pub use create::{
+    CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
+    WINDOWS_VCPUS_DEFAULT, Watchdog,
+};
 pub use disc::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
     SCREEN_PROTOCOL, disc_name,

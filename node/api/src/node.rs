@@ -93,6 +93,12 @@ pub struct NodeView {
     /// Build of its UEFI firmware for guests; empty: none.
     #[serde(default)]
     pub uefi: String,
+    /// The same with Secure Boot.
+    #[serde(default)]
+    pub secure_boot: String,
+    /// True if it could give guests a TPM when its daemon started.
+    #[serde(default)]
+    pub tpm: bool,
     /// Logical processors.
     pub processors: u32,
     /// Bridges for the network cards of VMs.
@@ -173,4 +179,7 @@ pub struct RemovedView {
     /// VMs whose firmware's variables were in such a volume: they have an empty one, and the firmware makes its variables anew.
     #[serde(default)]
     pub new_firmware: Vec<String>,
+    /// VMs whose TPM's state was in such a volume: they have a new TPM, without the keys of the old one.
+    #[serde(default)]
+    pub new_tpm: Vec<String>,
 }

@@ -66,6 +66,12 @@ pub struct NicView {
     pub bridge: String,
     /// MTU in bytes.
     pub mtu: u32,
+    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. Without this and `trunk`, the bridge decides.
+    #[serde(default)]
+    pub vlan: Option<u16>,
+    /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
+    #[serde(default)]
+    pub trunk: Option<String>,
 }
 
 /// A VM.
@@ -92,7 +98,7 @@ pub struct VmView {
     /// Disk error that has paused the guest. The failed requests are kept, and repeated automatically.
     #[serde(default)]
     pub trouble: Option<String>,
-    /// Reason why the variables of its UEFI firmware cannot be saved, and are in the memory of its node only. The guest keeps running. They are
+    /// Reason why the variables of its UEFI firmware, or the state of its TPM, cannot be saved, and are in the memory of its node only. The guest keeps running. They are
     /// saved once the cause is repaired, and move with the VM, but a fresh boot before that loses them.
     #[serde(default)]
     pub unsaved: Option<String>,
@@ -127,6 +133,15 @@ pub struct VmView {
     /// Volume with the variables of its UEFI firmware; `null`: it boots by a BIOS or from a kernel.
     #[serde(default)]
     pub firmware: Option<String>,
+    /// True if that firmware starts only signed loaders.
+    #[serde(default)]
+    pub secure_boot: bool,
+    /// Volume with the state of its TPM; `null`: it has no TPM.
+    #[serde(default)]
+    pub tpm: Option<String>,
+    /// True if it has a clock in local time, and Hyper-V's interfaces under KVM.
+    #[serde(default)]
+    pub windows: bool,
     /// Path of the kernel image, the same on every node; empty: the firmware boots the first of `disks`.
     pub kernel: String,
     /// Initial RAM disk; empty: none.

@@ -105,6 +105,9 @@ pub struct VolumeView {
     /// True if it holds the variables of the VM's firmware, and is not a disk of the guest.
     #[serde(default)]
     pub firmware: bool,
+    /// True if it holds the state of the VM's TPM, and is not a disk of the guest.
+    #[serde(default)]
+    pub tpm: bool,
     /// True if it is a disc in a drive of the VM.
     #[serde(default)]
     pub disc: bool,

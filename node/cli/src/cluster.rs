@@ -265,6 +265,8 @@ mod tests {
             accelerator: "tcg".into(),
             memory_mib: 8192,
             uefi: String::new(),
+            secure_boot: String::new(),
+            tpm: false,
             processors: 4,
             bridges: vec!["br0".into()],
             kernel: "6.12.0".into(),

@@ -296,6 +296,11 @@ fn single(node: &NodeView) -> String {
         ("memory", mib(node.memory_mib)),
         ("bridges", node.bridges.join(", ")),
         ("uefi firmware", if node.uefi.is_empty() { "none".to_owned() } else { format!("build {}", node.uefi) }),
+        (
+            "secure boot",
+            if node.secure_boot.is_empty() { "none".to_owned() } else { format!("build {}", node.secure_boot) },
+        ),
+        ("tpm", if node.tpm { "swtpm" } else { "none" }.to_owned()),
         ("moves", if node.tracking == "ok" { "possible".to_owned() } else { format!("impossible: {}", node.tracking) }),
         ("takes vms", takes_vms(node)),
         ("labels", if node.labels.is_empty() { "none".to_owned() } else { node.labels.join(", ") }),

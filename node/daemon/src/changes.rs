@@ -16,8 +16,9 @@ use pollux_state::{
 use super::{
     care, machines, preflight,
     storage::{
-        firmware::{self, Wish},
-        replica_in, volume_named,
+        replica_in,
+        small::{FIRMWARE, SmallVolume, TPM, check_named, with_small},
+        volume_named,
     },
 };
 use crate::{
@@ -34,29 +35,25 @@ impl Changes for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let now = vm.next.as_deref().unwrap_or(&vm.spec);
-        let (firmware, vars) = (request.firmware, request.firmware_vars.clone());
+        let (uefi, tpm) = (is_uefi(now, &request), has_tpm(now, &request));
+        check_named(name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
         let change = self.change(&state, now, request)?;
         let next = now.with(change.clone());
-        let has = if now.firmware().is_some() { Firmware::Uefi } else { Firmware::Bios };
-        let first = next.data_disks().next().filter(|_| next.kernel.is_empty());
-        let wish = Wish {
-            vm: &next.name,
-            firmware: firmware.unwrap_or(has),
-            vars: vars.as_deref(),
-            boots_from: first.and_then(|disk| state.volumes.get(&disk.volume)),
-        };
-        let new_firmware = if wish.firmware == has && wish.vars.is_none() {
-            None
-        } else {
-            self.new_firmware(&state, &wish, &self.down().await)?
-        };
-        let whole = firmware::with_firmware(&next, new_firmware.as_ref());
+        let mut small = Vec::new();
+        if uefi && next.firmware().is_none() {
+            let make = if now.firmware().is_some() { SmallVolume::instead } else { SmallVolume::new };
+            small.push(make(FIRMWARE, &state, &next, &self.down().await)?);
+        }
+        if tpm && next.tpm().is_none() {
+            small.push(SmallVolume::new(TPM, &state, &next, &self.down().await)?);
+        }
+        let whole = with_small(&next, &small);
         // Before a volume is made for it.
         whole.validate().map_err(|refusal| refused(&refusal))?;
         self.can_start(vm, &whole).await?;
         let id = vm.id;
-        self.propose_with(new_firmware, |made| {
-            let disks = made.map(|disk| next.disks.iter().cloned().chain([disk]).collect()).or(change.disks);
+        self.propose_with(&small, |made| {
+            let disks = if made.is_empty() { change.disks } else { Some([next.disks.clone(), made].concat()) };
             VmCommand::ChangeVm { vm: id, change: Change { disks, ..change } }.into()
         })
         .await?;
@@ -145,7 +142,7 @@ impl Api {
         let nics = match (request.nics, request.mtu) {
             (None, None) => None,
             (cards, mtu) => {
-                let same = |nic: &Nic| CreateNic { bridge: nic.bridge.clone(), mac: None, mtu };
+                let same = |nic: &Nic| CreateNic { mac: None, mtu, ..super::views::card(nic) };
                 let cards = cards.unwrap_or_else(|| now.nics.iter().map(same).collect());
                 let cards = cards.into_iter().map(|card| CreateNic { mtu: card.mtu.or(mtu), ..card });
                 Some(cards.enumerate().map(|(at, card)| self.nic(card, now.nics.get(at))).collect::<Result<_, _>>()?)
@@ -172,16 +169,21 @@ impl Api {
             watchdog: request.watchdog.map(care::watchdog),
             priority: request.priority.map(care::priority),
             screen: request.screen,
+            secure_boot: request.secure_boot,
+            windows: request.windows,
         })
     }
 
-    /// A network card as it is asked for. What is not said of it is as of the card that has its place now.
+    /// A network card as it is asked for. Without an address or an MTU it gets those of the card that has its place now.
     pub(super) fn nic(&self, card: CreateNic, now: Option<&Nic>) -> Result<Nic, ApiError> {
         let mac = match card.mac {
             Some(mac) => mac_of(&mac)?,
             None => now.map_or_else(|| self.new_mac(), |nic| nic.mac),
         };
-        Ok(Nic { mac, bridge: card.bridge, mtu: card.mtu.or(now.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT) })
+        let trunk = card.trunk.as_deref().map(str::parse).transpose();
+        let trunk = trunk.map_err(|why| ApiError::invalid(format!("invalid trunk: {why}")))?.unwrap_or_default();
+        let mtu = card.mtu.or(now.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT);
+        Ok(Nic { mac, bridge: card.bridge, mtu, vlan: card.vlan, trunk })
     }
 
     /// One of QEMU's range, locally administered; the cluster refuses one that is taken.
@@ -197,7 +199,17 @@ fn mac_of(text: &str) -> Result<MacAddr, ApiError> {
     text.parse().map_err(wrong)
 }
 
-/// The volumes that a VM is to have, but for one that is made for its firmware; `None`: as it is.
+/// True if the VM is to boot by UEFI.
+fn is_uefi(now: &VmSpec, request: &SetVm) -> bool {
+    request.firmware.map_or(now.firmware().is_some(), |firmware| firmware == Firmware::Uefi)
+}
+
+/// True if the VM is to have a TPM.
+fn has_tpm(now: &VmSpec, request: &SetVm) -> bool {
+    request.tpm.unwrap_or(now.tpm().is_some() || request.tpm_state.is_some())
+}
+
+/// The volumes that a VM is to have, but for those that are made for its firmware and its TPM; `None`: as it is.
 fn disks(state: &ClusterState, now: &VmSpec, request: &SetVm) -> Result<Option<Vec<Disk>>, ApiError> {
     let of = |role| now.disks.iter().filter(move |disk| disk.role == role).cloned();
     let data: Vec<Disk> = match &request.volumes {
@@ -206,13 +218,17 @@ fn disks(state: &ClusterState, now: &VmSpec, request: &SetVm) -> Result<Option<V
         }
         None => of(DiskRole::Data).collect(),
     };
-    let firmware: Vec<Disk> = match (request.firmware, &request.firmware_vars) {
-        (_, Some(vars)) => vec![Disk::firmware(volume_named(state, vars)?.id)],
-        (Some(Firmware::Bios), None) => Vec::new(),
-        (Some(Firmware::Uefi) | None, None) => of(DiskRole::Firmware).collect(),
+    let small = |role, named: &Option<String>, stays: bool| match named {
+        Some(name) => volume_named(state, name).map(|volume| vec![Disk { volume: volume.id, role }]),
+        None => Ok(of(role).filter(|_| stays).collect()),
     };
+    // The keys of Secure Boot are among the variables, and only new ones get them or lack them.
+    let same_keys = request.secure_boot.is_none_or(|secure_boot| secure_boot == now.secure_boot);
+    let firmware = small(DiskRole::Firmware, &request.firmware_vars, is_uefi(now, request) && same_keys)?;
+    let tpm = small(DiskRole::Tpm, &request.tpm_state, has_tpm(now, request))?;
     // Volumes that came later stand behind the firmware's; that order means nothing.
-    let is_same = of(DiskRole::Data).eq(data.iter().cloned()) && of(DiskRole::Firmware).eq(firmware.iter().cloned());
+    let parts = [(DiskRole::Data, &data), (DiskRole::Firmware, &firmware), (DiskRole::Tpm, &tpm)];
+    let is_same = parts.into_iter().all(|(role, disks)| of(role).eq(disks.iter().cloned()));
     let discs = now.discs().map(|(volume, drive)| Disk::disc(volume, drive)).collect();
-    Ok((!is_same).then(|| [data, firmware, discs].concat()))
+    Ok((!is_same).then(|| [data, firmware, tpm, discs].concat()))
 }

@@ -16,9 +16,10 @@ use super::{
 
 /// Programs that a node calls for some of its work: the program, its purpose, the severity of its absence, and Debian's
 /// package that has it.
-const PROGRAMS: [(&str, &str, CheckState, &str); 4] = [
+const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
     (QEMU_IMG, "import and export of images", CheckState::Optional, "qemu-utils"),
     ("mkfs.xfs", "pools on whole devices", CheckState::Optional, "xfsprogs"),
+    ("swtpm", "a TPM for guests", CheckState::Optional, "swtpm"),
     ("blkid", "finding devices", CheckState::Missing, "util-linux"),
     ("prlimit", "holding programs to limits", CheckState::Missing, "util-linux"),
 ];
@@ -31,7 +32,7 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     let group = format!("pollux-check-{}", std::process::id());
     let host = QemuHost::start(qemu.to_owned(), firmware, Users::default(), &group, None)?;
     let facts = facts::gather(&host, false).await;
-    let uefi = host.uefi().map(str::to_owned).map_err(str::to_owned);
+    let uefi = host.uefi(false).map(str::to_owned).map_err(str::to_owned);
     host.close();
     Ok(findings(&facts, qemu, &uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref())))
 }

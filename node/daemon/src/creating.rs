@@ -1,6 +1,6 @@
 //! New VMs. Everything that can be wrong with a request is found before anything is made for it.
 
-use pollux_api::{ApiError, CreateVm, Obstacle, PlaceVm, ProtectVm, VmView};
+use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, PlaceVm, ProtectVm, VmView};
 use pollux_http::Cluster as _;
 use pollux_state::{
     ClusterState, Command, VmCommand,
@@ -13,7 +13,7 @@ use pollux_state::{
 use super::{
     care, forward, hosts, machines, preflight,
     storage::{
-        firmware::{NewFirmware, Wish, with_firmware},
+        small::{FIRMWARE, SmallVolume, TPM, check_named, with_small},
         volume_named,
     },
 };
@@ -29,8 +29,8 @@ const GUEST_AGENT_LEVEL: u32 = 2;
 /// A new VM that the cluster would accept.
 pub(super) struct NewVm {
     spec: VmSpec,
-    /// The volume that has to be created for the variables of its firmware.
-    pub(super) firmware: Option<NewFirmware>,
+    /// The volumes that have to be created for its firmware and its TPM.
+    pub(super) small: Vec<SmallVolume>,
     home: NodeId,
     desired: Desired,
     place: PlaceVm,
@@ -40,7 +40,7 @@ pub(super) struct NewVm {
 impl NewVm {
     /// All of the VM, if it is to start now.
     fn to_start(&self) -> Option<VmSpec> {
-        (self.desired == Desired::Running).then(|| with_firmware(&self.spec, self.firmware.as_ref()))
+        (self.desired == Desired::Running).then(|| with_small(&self.spec, &self.small))
     }
 }
 
@@ -55,16 +55,14 @@ impl Api {
         let desired = if request.start { Desired::Running } else { Desired::Stopped { force: false } };
         let (name, protection) = (request.name.clone(), request.protection);
         let down = down_in(self.health().await.as_ref());
-        let first = request.volumes.first().filter(|_| request.kernel.is_empty());
-        let wish = Wish {
-            vm: &name,
-            firmware: request.firmware,
-            vars: request.firmware_vars.as_deref(),
-            boots_from: first.map(|first| volume_named(state, first)).transpose()?,
-        };
-        let firmware = self.new_firmware(state, &wish, &down)?;
+        let (uefi, tpm) = (request.firmware() == Firmware::Uefi, request.has_tpm());
+        check_named(&name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
         let spec = self.spec(state, request)?;
-        let whole = with_firmware(&spec, firmware.as_ref());
+        let lacks = [(FIRMWARE, uefi && spec.firmware().is_none()), (TPM, tpm && spec.tpm().is_none())];
+        let small =
+            lacks.into_iter().filter(|(_, lacks)| *lacks).map(|(kind, _)| SmallVolume::new(kind, state, &spec, &down));
+        let small = small.collect::<Result<Vec<_>, _>>()?;
+        let whole = with_small(&spec, &small);
         whole.validate().map_err(|refusal| refused(&refusal))?;
         match protection {
             pollux_api::Protection::None => Ok(()),
@@ -79,9 +77,11 @@ impl Api {
                 self.home_of_new(state, down, Guest { id: None, spec: &whole, placement: &placement }, here).await?
             }
         };
-        // Without the volume for the firmware, which does not exist yet.
-        try_out(&self.0, state, [&Command::CreateVm { spec: spec.clone(), home, desired }])?;
-        Ok(NewVm { spec, firmware, home, desired, place, protection })
+        let then = try_out(&self.0, state, &small.iter().map(SmallVolume::create).collect::<Vec<_>>())?;
+        let mut tried = spec.clone();
+        tried.disks.extend(small.iter().filter_map(|small| small.disk_in(&then)));
+        try_out(&self.0, &then, [&Command::CreateVm { spec: tried, home, desired }])?;
+        Ok(NewVm { spec, small, home, desired, place, protection })
     }
 
     /// The things that the node of a new VM lacks now and may get later: the VM waits for them. `None`: it is not to start, and may be for a host to come.
@@ -99,9 +99,9 @@ impl Api {
 
     /// Creates a VM that was checked.
     pub(super) async fn make(&self, new: NewVm) -> Result<VmView, ApiError> {
-        let NewVm { spec, firmware, home, desired, place, protection } = new;
+        let NewVm { spec, small, home, desired, place, protection } = new;
         let name = spec.name.clone();
-        self.propose_with(firmware, |made| {
+        self.propose_with(&small, |made| {
             let mut spec = spec;
             spec.disks.extend(made);
             Command::CreateVm { spec, home, desired }
@@ -159,6 +159,8 @@ impl Api {
     fn spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
         let disks = request.volumes.iter().map(|name| Ok(Disk::data(volume_named(state, name)?.id)));
         let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(volume_named(state, name)?.id)));
+        let tpm = request.tpm_state.iter().map(|name| Ok(Disk::tpm(volume_named(state, name)?.id)));
+        let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
         let discs = request
             .discs
             .iter()
@@ -168,8 +170,8 @@ impl Api {
         let (machine, cpu) = machines::chosen(state, request.machine, request.cpu);
         let spec = VmSpec {
             name: request.name,
-            memory_mib: request.memory_mib,
-            vcpus: request.vcpus,
+            memory_mib,
+            vcpus,
             kernel: request.kernel,
             initrd: request.initrd,
             append: request.append,
@@ -177,7 +179,7 @@ impl Api {
             machine,
             cpu,
             autostart: request.autostart,
-            disks: disks.chain(firmware).chain(discs).collect::<Result<_, ApiError>>()?,
+            disks: disks.chain(firmware).chain(tpm).chain(discs).collect::<Result<_, ApiError>>()?,
             // An older daemon would make a machine without, to which a guest that has one cannot move.
             guest_agent: state.level >= GUEST_AGENT_LEVEL,
             // What was asked for and cannot be is refused; what is merely usual is left out.
@@ -185,7 +187,9 @@ impl Api {
             uuid: None,
             watchdog: care::watchdog(request.watchdog),
             priority: care::priority(request.priority),
-            screen: request.screen || !request.discs.is_empty(),
+            screen: request.screen || request.windows || !request.discs.is_empty(),
+            secure_boot,
+            windows: request.windows,
         };
         let usual = request.hotplug.is_none() && state.level >= PORTS_SINCE && spec.can_have_ports();
         Ok(if usual { spec.with_ports() } else { spec.seated() })

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pollux_agent::{MTU, NETWORK, host::PlugError};
+use pollux_agent::{MTU, NETWORK, VLAN, host::PlugError};
 use pollux_api::{ApiError, ErrorKind};
 use pollux_http::caller::carry;
 use pollux_state::{
@@ -85,16 +85,20 @@ async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError
         .todo(format!("the guest has it after its next start: `pollux vm restart {name}`")))
 }
 
-/// Refuses a card that one node of a pair cannot make: the secondary would have given up its standby before it knew.
+/// Refuses a card that one node of a pair cannot make: the secondary would have given up its standby before it knew. An owner
+/// without one would make a card whose VLANs end at its host.
 async fn both_can_have(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(gone)?;
-    let (Some(owner), Some(secondary)) = vm.rights() else { return Ok(()) };
+    let (owner, secondary) = vm.rights();
+    if secondary.is_none() && !nic.has_vlans() {
+        return Ok(());
+    }
     let with = VmSpec { nics: vec![nic.clone()], ..vm.spec.clone() }.seated();
-    for node in [owner.node, secondary.node] {
+    for node in owner.into_iter().chain(secondary).map(|it| it.node) {
         let against = match forward::ask(daemon, node, ask::CanRun(with.clone())).await {
             Some(obstacles) => {
-                obstacles.into_iter().find(|it| [NETWORK, MTU].contains(&it.about.as_str())).map(|it| it.what)
+                obstacles.into_iter().find(|it| [NETWORK, MTU, VLAN].contains(&it.about.as_str())).map(|it| it.what)
             }
             None => Some("it does not answer".to_owned()),
         };

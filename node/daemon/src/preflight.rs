@@ -3,7 +3,7 @@
 //!
 //! The log answers some checks. Those that depend on the target's host are answered by its daemon, as of now.
 
-use pollux_agent::{FIRMWARE, MTU};
+use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
 use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ForecastView, Obstacle, TargetView};
 use pollux_leader::Health;
 use pollux_raft::{LogHealth, Verdict};
@@ -157,6 +157,11 @@ const HOPELESS: &Remedies = &[
     ("machine", "give a machine type that its QEMU supports (`qemu-system-x86_64 -machine help`), or none"),
     ("memory", "stop another VM there, or give a node with more memory (`pollux node list`)"),
     (FIRMWARE, "give a node with UEFI firmware (`pollux node show NODE`), or install Debian's package ovmf there"),
+    (TPM, "install Debian's package swtpm there, or give another node"),
+    (
+        VLAN,
+        "set the bridge and its uplink up for these VLANs (docs/hosts.md, \"VLANs\"), or use one bridge for each VLAN",
+    ),
     (MTU, "raise the MTU there, or create the VM with a smaller --mtu"),
 ];
 

@@ -297,7 +297,7 @@ pub(super) fn of_guests(state: &ClusterState, told: Troubles) -> Vec<Problem> {
         )
     };
     let unsaved = |(name, why): (&str, String)| {
-        let what = format!("VM {name} runs, but the variables of its firmware are not saved: {why}");
+        let what = format!("VM {name} runs, but its firmware's variables or its TPM's state are not saved: {why}");
         problem(
             what,
             "repair the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a fresh \

@@ -133,8 +133,7 @@ impl Api {
             let taken = match step {
                 GiveUp::Put(command) => self.give_up(node, *command).await,
                 GiveUp::Renew(renewal) => {
-                    let firmware = Some(renewal.firmware.clone());
-                    self.propose_with(firmware, |made| renewal.command(made)).await
+                    self.propose_with(std::slice::from_ref(&renewal.volume), |made| renewal.command(made)).await
                 }
             };
             taken.map_err(|error| between(error, done, many))?;
@@ -142,7 +141,7 @@ impl Api {
         view.released.extend(given_up.stopped);
         view.released.retain(|vm| !given_up.vms.contains(vm));
         (view.older, view.deleted_volumes, view.deleted_vms) = (given_up.older, given_up.volumes, given_up.vms);
-        view.new_firmware = given_up.new_firmware;
+        (view.new_firmware, view.new_tpm) = (given_up.new_firmware, given_up.new_tpm);
         Ok(())
     }
 

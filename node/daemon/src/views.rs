@@ -32,16 +32,17 @@ pub(super) struct Sight<'a> {
     pub(super) health: Option<&'a BTreeMap<NodeId, NodeHealth>>,
 }
 
+/// The request for a card like this one.
+pub(super) fn card(card: &vm::Nic) -> pollux_api::CreateNic {
+    let pollux_api::NicView { mac, bridge, mtu, vlan, trunk } = nic(card);
+    pollux_api::CreateNic { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
+}
+
 /// The settings that change at a VM's next start.
 fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
     fn new<T: PartialEq + Clone>(now: &T, next: &T) -> Option<T> {
         (now != next).then(|| next.clone())
     }
-    let card = |nic: &vm::Nic| pollux_api::CreateNic {
-        bridge: nic.bridge.clone(),
-        mac: Some(nic.mac.to_string()),
-        mtu: Some(nic.mtu),
-    };
     pollux_api::SetVm {
         memory_mib: new(&now.memory_mib, &next.memory_mib),
         vcpus: new(&now.vcpus, &next.vcpus),
@@ -54,6 +55,8 @@ fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
         hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
         watchdog: new(&now.watchdog, &next.watchdog).map(care::shown_watchdog),
         screen: new(&now.screen, &next.screen),
+        secure_boot: new(&now.secure_boot, &next.secure_boot),
+        windows: new(&now.windows, &next.windows),
         // The rest does not wait.
         ..pollux_api::SetVm::default()
     }
@@ -111,6 +114,8 @@ impl Sight<'_> {
             accelerator: facts.accelerator.clone(),
             memory_mib: facts.memory_mib,
             uefi: facts.uefi().unwrap_or_default().to_owned(),
+            secure_boot: facts.firmware(true).unwrap_or_default().to_owned(),
+            tpm: facts.has_tpm(),
             processors: facts.processors,
             bridges: facts.bridges.clone(),
             kernel: facts.kernel.clone(),
@@ -184,6 +189,9 @@ impl Sight<'_> {
             nics: spec.nics.iter().map(nic).collect(),
             disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
             screen: spec.screen,
+            secure_boot: spec.secure_boot,
+            windows: spec.windows,
+            tpm: spec.tpm().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
             discs: self.discs(spec),
             firmware: spec.firmware().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
             kernel: spec.kernel.clone(),
@@ -468,7 +476,8 @@ fn report_view(report: &MoveReport) -> pollux_api::ReportView {
 }
 
 fn nic(nic: &vm::Nic) -> pollux_api::NicView {
-    pollux_api::NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu }
+    let trunk = (!nic.trunk.is_empty()).then(|| nic.trunk.to_string());
+    pollux_api::NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk }
 }
 
 fn stop_cause(cause: &vm::StopCause) -> String {

@@ -71,6 +71,8 @@ pub(super) fn because<'a>(state: &'a ClusterState, vm: &Vm) -> Option<&'a Event>
 
 /// The firmware's last message when no disk boots: from QEMU's BIOS, and from UEFI.
 const NOTHING_BOOTS: [&str; 2] = ["No bootable device.", "No bootable option or device was found."];
+/// UEFI's words before that for a loader that Secure Boot refuses.
+const UNSIGNED: &str = ": Access Denied";
 /// Length of the console's end in which that message counts, in bytes: a guest that has booted since then has written
 /// more.
 const LAST_WORDS: usize = 512;
@@ -79,6 +81,14 @@ const LAST_WORDS: usize = 512;
 pub(super) fn boots_nothing(vm: &str, console: &[u8]) -> Option<Problem> {
     let end = String::from_utf8_lossy(&console[console.len().saturating_sub(LAST_WORDS)..]);
     let said = NOTHING_BOOTS.into_iter().find(|words| end.contains(words))?;
+    if String::from_utf8_lossy(console).contains(UNSIGNED) {
+        return Some(Problem {
+            what: format!("the firmware of VM {vm} refuses its loader: Secure Boot finds no valid signature on it"),
+            todo: format!(
+                "install a signed loader, or `pollux vm stop {vm} --force`, then `pollux vm set {vm} --secure-boot no`"
+            ),
+        });
+    }
     Some(Problem {
         what: format!("the firmware of VM {vm} found nothing to boot from: \"{said}\""),
         todo: format!(
@@ -98,6 +108,8 @@ mod tests {
         assert!(boots_nothing("web", gave_up).unwrap().todo.contains("--firmware uefi"));
         let uefi = b"BdsDxe: No bootable option or device was found.\r\nBdsDxe: Press any key to enter the Boot Manager Menu.\r\n";
         assert!(boots_nothing("web", uefi).is_some());
+        let unsigned = [&b"BdsDxe: failed to load Boot0001: Access Denied\r\n"[..], uefi].concat();
+        assert!(boots_nothing("web", &unsigned).unwrap().todo.contains("--secure-boot no"));
         assert_eq!(boots_nothing("web", &[&gave_up[..], &[b'.'; LAST_WORDS]].concat()), None);
         assert_eq!(boots_nothing("web", b""), None);
     }

@@ -4,12 +4,14 @@
 //! address on another port. The guest does not know that it moved, so the daemon sends frames for it: a broadcast RARP
 //! request from the guest's MAC, from which every switch learns and which no host answers. QEMU's self-announce uses
 //! the same frame. Several are sent, since any of them may be lost; and if the bridge holds new ports back, more follow
-//! once it lets them pass.
+//! once it lets them pass. Switches learn for each VLAN, so each VLAN of the card gets its own frames.
 
 use std::time::Duration;
 
 use pollux_wire::id::MacAddr;
 use tokio::time::Instant;
+
+use crate::vlans::around_tag;
 
 /// Times of the frames of one announcement, in milliseconds from its beginning.
 pub(crate) const SCHEDULE_MS: [u64; 3] = [0, 50, 200];
@@ -53,10 +55,11 @@ pub(crate) fn rarp(mac: MacAddr) -> [u8; FRAME_BYTES] {
     frame
 }
 
-/// True if the frame is an announcement, whoever made it.
+/// True if the frame is an announcement, with a tag or without, whoever made it.
 pub(crate) fn announces(frame: &[u8]) -> bool {
-    let from = frame.get(6..12).and_then(|mac| mac.try_into().ok());
-    frame.get(12..14) == Some(&ETHERTYPE_RARP) && from.is_some_and(|mac| frame == rarp(MacAddr(mac)))
+    let Some((addresses, rest)) = around_tag(frame) else { return false };
+    let from = addresses.last_chunk().filter(|_| rest.starts_with(&ETHERTYPE_RARP));
+    from.is_some_and(|mac| around_tag(&rarp(MacAddr(*mac))) == Some((addresses, rest)))
 }
 
 /// An announcement in progress: the address, its beginning and the number of frames sent.

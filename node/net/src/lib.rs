@@ -35,6 +35,7 @@ mod port;
 mod pump;
 mod sys;
 mod tap;
+mod vlans;
 mod wire;
 
 pub use awake::suspended;
@@ -44,7 +45,8 @@ pub use fence::{ANSWER, Fence, FenceError};
 pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use gate::{Gate, OpenRefused, Refusal, Verdict};
 pub use hold::Hold;
-pub use outlook::{CutOff, Outlook, outlook};
+pub use outlook::{CutOff, NoVlans, Outlook, lacks_vlans, outlook};
 pub use port::{AnnounceError, Drained, GateError, Port, PortConfig, PortEnd, PortHandle};
 pub use tap::{Tap, TapError, tap_name};
+pub use vlans::Vlans;
 pub use wire::{Wire, WireError};

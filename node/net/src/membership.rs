@@ -10,6 +10,8 @@
 
 use pollux_wire::id::MacAddr;
 
+/// Number of VLANs of a trunk in which the guest is asked. More queries would crowd out the frames that wait for it.
+pub(crate) const ASKED_VLANS_MAX: usize = 32;
 /// Longest time that the guest may take for its answer, in milliseconds.
 const ANSWER_MS: u16 = 100;
 /// Robustness and interval of queries that the guest reckons with: the defaults of both protocols.

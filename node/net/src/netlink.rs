@@ -1,4 +1,4 @@
-//! A minimal rtnetlink client: finds interfaces, lists bridges, and attaches interfaces to them.
+//! A minimal rtnetlink client: finds interfaces, lists bridges, attaches interfaces to them, and sets their VLANs.
 //!
 //! A netlink socket always belongs to the network namespace of the thread that opened it. The files under /sys do not:
 //! they show the namespace in which /sys was mounted, which is a different one for a process that was moved by `setns`.
@@ -23,6 +23,9 @@ const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
 const RTM_GETLINK: u16 = 18;
 const RTM_NEWQDISC: u16 = 36;
+const RTM_NEWVLAN: u16 = 112;
+const RTM_DELVLAN: u16 = 113;
+const RTM_GETVLAN: u16 = 114;
 
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
@@ -53,6 +56,13 @@ const IFLA_BR_VLAN_FILTERING: u16 = 7;
 const IFLA_BR_VLAN_DEFAULT_PVID: u16 = 39;
 const IFLA_BRPORT_STATE: u16 = 1;
 const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
+const BRIDGE_VLANDB_ENTRY: u16 = 1;
+const BRIDGE_VLANDB_ENTRY_INFO: u16 = 1;
+const BRIDGE_VLANDB_ENTRY_RANGE: u16 = 2;
+/// Frames that a port receives without a tag belong to this VLAN.
+const VLAN_PVID: u16 = 1 << 1;
+/// Frames of this VLAN leave a port without a tag.
+const VLAN_UNTAGGED: u16 = 1 << 2;
 const VLAN_RANGE_END: u16 = 1 << 4;
 /// Asks for the VLANs of each port, those that follow each other as a range.
 const RTEXT_FILTER_BRVLAN_COMPRESSED: u32 = 1 << 2;
@@ -67,12 +77,15 @@ const AF_INET6: u16 = 10;
 const IFF_UP: u32 = 1;
 /// The top bits of an attribute's type are flags.
 const NLA_TYPE_MASK: u16 = 0x3fff;
+const NLA_F_NESTED: u16 = 0x8000;
 
 /// The eighth figure of `struct rtnl_link_stats64`.
 const TX_DROPPED_AT: usize = 7 * size_of::<u64>();
 
 const HEADER_BYTES: usize = 16;
 const LINK_BYTES: usize = 16;
+/// Size of `struct br_vlan_msg`.
+const VLAN_MESSAGE_BYTES: usize = 8;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,6 +108,13 @@ pub(crate) struct Link {
     pub(crate) bridge: Option<Bridge>,
     /// True if it is a port through which its bridge passes no frames, yet or at all.
     pub(crate) held_back: bool,
+}
+
+impl Link {
+    /// True for a bridge that filters VLANs.
+    pub(crate) fn filters_vlans(&self) -> bool {
+        self.bridge.is_some_and(|bridge| bridge.vlan.is_some())
+    }
 }
 
 /// Settings of a bridge.
@@ -141,7 +161,7 @@ pub(crate) fn links() -> io::Result<Vec<Link>> {
 }
 
 /// The VLANs of the ports of all bridges, by the port's number.
-pub(crate) fn vlans() -> io::Result<Vec<(u32, Vlans)>> {
+pub(crate) fn vlans() -> io::Result<Vec<(u32, PortVlans)>> {
     let mut request = Request::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
     request.bytes[HEADER_BYTES] = AF_BRIDGE;
     request.attribute(IFLA_EXT_MASK, &RTEXT_FILTER_BRVLAN_COMPRESSED.to_ne_bytes());
@@ -150,12 +170,67 @@ pub(crate) fn vlans() -> io::Result<Vec<(u32, Vlans)>> {
 
 /// VLANs that a port carries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Vlans(pub(crate) Vec<RangeInclusive<u16>>);
+pub(crate) struct PortVlans(pub(crate) Vec<RangeInclusive<u16>>);
 
-impl Vlans {
+impl PortVlans {
     pub(crate) fn contains(&self, vlan: u16) -> bool {
         self.0.iter().any(|range| range.contains(&vlan))
     }
+}
+
+/// An entry of a bridge's port for some VLANs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Member {
+    vlans: RangeInclusive<u16>,
+    flags: u16,
+}
+
+impl Member {
+    /// Frames of this VLAN come and go without a tag.
+    pub(crate) const fn untagged(vlan: u16) -> Self {
+        Self { vlans: vlan..=vlan, flags: VLAN_PVID | VLAN_UNTAGGED }
+    }
+
+    /// Frames of these VLANs come and go with their tags.
+    pub(crate) const fn tagged(vlans: RangeInclusive<u16>) -> Self {
+        Self { vlans, flags: 0 }
+    }
+
+    /// Each of its VLANs, with the flags.
+    pub(crate) fn each(&self) -> impl Iterator<Item = (u16, u16)> {
+        self.vlans.clone().map(|vlan| (vlan, self.flags))
+    }
+}
+
+/// The entries of port `index`.
+pub(crate) fn members(index: u32) -> io::Result<Vec<Member>> {
+    Ok(Request::about_vlans(RTM_GETVLAN, NLM_F_DUMP, index).ask()?.members)
+}
+
+/// Replaces the entries of port `index`. That takes several steps, so the port should be down.
+pub(crate) fn set_members(index: u32, new: &[Member]) -> io::Result<()> {
+    let old = members(index)?;
+    let steps = old.iter().map(|member| (RTM_DELVLAN, member)).chain(new.iter().map(|member| (RTM_NEWVLAN, member)));
+    for (kind, Member { vlans, flags }) in steps {
+        let info = [*flags, *vlans.start()].map(u16::to_ne_bytes);
+        let mut entry = attribute(BRIDGE_VLANDB_ENTRY_INFO, info.as_flattened());
+        if vlans.end() > vlans.start() {
+            entry.extend(attribute(BRIDGE_VLANDB_ENTRY_RANGE, &vlans.end().to_ne_bytes()));
+        }
+        let mut request = Request::about_vlans(kind, NLM_F_ACK, index);
+        request.attribute(BRIDGE_VLANDB_ENTRY | NLA_F_NESTED, &entry);
+        request.ask()?;
+    }
+    Ok(())
+}
+
+/// Switches interface `index` off, and takes it from its bridge.
+pub(crate) fn detach(index: u32) -> io::Result<()> {
+    let mut request = Request::new(RTM_NEWLINK, NLM_F_REQUEST | NLM_F_ACK, index, IFF_UP);
+    // The flag stays among those to change, and is cleared.
+    request.bytes[HEADER_BYTES + 8..HEADER_BYTES + 12].fill(0);
+    request.attribute(IFLA_MASTER, &0_u32.to_ne_bytes());
+    request.ask().map(drop)
 }
 
 /// Changes interface `index`.
@@ -212,7 +287,8 @@ struct Request {
 #[derive(Default)]
 struct Answer {
     links: Vec<Link>,
-    vlans: Vec<(u32, Vlans)>,
+    vlans: Vec<(u32, PortVlans)>,
+    members: Vec<Member>,
     interrupted: bool,
 }
 
@@ -229,6 +305,14 @@ impl Request {
         bytes.extend_from_slice(&up_flags.to_ne_bytes());
         bytes.extend_from_slice(&up_flags.to_ne_bytes()); // which flags to change: those that are set
         Self { bytes }
+    }
+
+    /// About the VLANs of port `index`.
+    fn about_vlans(kind: u16, flags: u16, index: u32) -> Self {
+        let mut request = Self::new(kind, NLM_F_REQUEST | flags, index, 0);
+        request.bytes.truncate(HEADER_BYTES + VLAN_MESSAGE_BYTES);
+        request.bytes[HEADER_BYTES] = AF_BRIDGE;
+        request
     }
 
     fn attribute(&mut self, kind: u16, value: &[u8]) {
@@ -276,6 +360,10 @@ fn understand(mut bytes: &[u8], answer: &mut Answer) -> io::Result<bool> {
                 answer.vlans.push((u32_at(body, 4), parse_vlans(body)));
             }
             RTM_NEWLINK if body.len() >= LINK_BYTES => answer.links.extend(parse_link(body)),
+            RTM_NEWVLAN if body.len() >= VLAN_MESSAGE_BYTES => {
+                let entries = attributes(&body[VLAN_MESSAGE_BYTES..]).filter(|(kind, _)| *kind == BRIDGE_VLANDB_ENTRY);
+                answer.members.extend(entries.filter_map(|(_, entry)| parse_member(entry)));
+            }
             _ => {}
         }
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
@@ -330,7 +418,7 @@ fn parse_bridge(value: &[u8]) -> Bridge {
     bridge
 }
 
-fn parse_vlans(body: &[u8]) -> Vlans {
+fn parse_vlans(body: &[u8]) -> PortVlans {
     let mut vlans: Vec<RangeInclusive<u16>> = Vec::new();
     let specs = attributes(&body[LINK_BYTES..]).filter(|(kind, _)| *kind == IFLA_AF_SPEC);
     for (_, info) in specs.flat_map(|(_, value)| attributes(value)).filter(|(kind, _)| *kind == IFLA_BRIDGE_VLAN_INFO) {
@@ -343,7 +431,15 @@ fn parse_vlans(body: &[u8]) -> Vlans {
             _ => vlans.push(vlan..=vlan),
         }
     }
-    Vlans(vlans)
+    PortVlans(vlans)
+}
+
+fn parse_member(entry: &[u8]) -> Option<Member> {
+    let of = |wanted, bytes| attributes(entry).find(|(kind, value)| *kind == wanted && value.len() >= bytes);
+    let (_, info) = of(BRIDGE_VLANDB_ENTRY_INFO, 4)?;
+    let first = u16_at(info, 2);
+    let last = of(BRIDGE_VLANDB_ENTRY_RANGE, 2).map_or(first, |(_, last)| u16_at(last, 0));
+    Some(Member { vlans: first..=last, flags: u16_at(info, 0) & (VLAN_PVID | VLAN_UNTAGGED) })
 }
 
 /// The attributes in `bytes`, up to the first that does not fit.
@@ -400,7 +496,7 @@ mod tests {
         };
         let spec = attribute(IFLA_AF_SPEC, &[info(6, 1), info(1 << 3, 20), info(1 << 4, 30)].concat());
         let body = [&[AF_BRIDGE][..], &[0; LINK_BYTES - 1], &spec].concat();
-        assert_eq!(parse_vlans(&body), Vlans(vec![1..=1, 20..=30]));
+        assert_eq!(parse_vlans(&body), PortVlans(vec![1..=1, 20..=30]));
 
         let number = |kind, value: u32| attribute(kind, &value.to_ne_bytes());
         let vlan = |value: u16| attribute(39, &value.to_ne_bytes());

@@ -8,8 +8,9 @@ use std::io;
 
 use crate::{
     bridge::BRIDGE,
-    netlink::{self, Bridge, Link, Vlans},
+    netlink::{self, Bridge, Link, PortVlans},
     tap,
+    vlans::{Vlans, in_words},
 };
 
 /// The reason why frames of a guest do not leave its host.
@@ -49,6 +50,27 @@ pub enum CutOff {
     },
 }
 
+/// The reason why a bridge cannot carry the VLANs of a card.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NoVlans {
+    /// It would pass all frames to all ports.
+    #[error("its bridge {bridge} does not filter VLANs")]
+    NoFiltering {
+        /// The bridge.
+        bridge: String,
+    },
+    /// Some of them end at this host.
+    #[error("no port of its bridge {bridge} that leads out of the host ({ports}) carries VLAN {vlans}")]
+    Uplink {
+        /// The bridge.
+        bridge: String,
+        /// Those VLANs.
+        vlans: String,
+        /// Those ports.
+        ports: String,
+    },
+}
+
 /// The prospects of a new port of a bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outlook {
@@ -58,41 +80,77 @@ pub struct Outlook {
     pub held_back_ms: u64,
 }
 
-/// The prospects of a new port of `bridge`; empty if there is no such bridge.
+/// The prospects of a new port of `bridge` in these VLANs; empty if there is no such bridge.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub fn outlook(bridge: &str) -> io::Result<Outlook> {
-    let links = netlink::links()?;
-    let itself = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE));
-    let Some((itself, settings)) = itself.and_then(|link| Some((link, link.bridge?))) else {
-        return Ok(Outlook::default());
-    };
+pub fn outlook(bridge: &str, vlans: &Vlans) -> io::Result<Outlook> {
+    let Some((settings, outward)) = with_outward_ports(bridge)? else { return Ok(Outlook::default()) };
     let held_back_ms = if settings.stp { 2 * settings.forward_delay_ms } else { 0 };
-    let outward: Vec<&Link> =
-        links.iter().filter(|link| link.master == Some(itself.index) && !tap::is_ours(link)).collect();
     let members = if settings.vlan.is_some() { netlink::vlans()? } else { Vec::new() };
-    Ok(Outlook { cut_off: cut_off(bridge, settings, &outward, &members), held_back_ms })
+    Ok(Outlook { cut_off: cut_off(bridge, settings, vlans, &outward, &members), held_back_ms })
+}
+
+/// The reason why `bridge`, as it is configured, cannot carry these VLANs. `None`: it can, or there is no such bridge. A bridge
+/// without a port that leads out of the host is for guests alone, and needs no uplink.
+///
+/// # Errors
+/// If the kernel does not answer.
+pub fn lacks_vlans(bridge: &str, vlans: &Vlans) -> io::Result<Option<NoVlans>> {
+    if vlans.is_empty() {
+        return Ok(None);
+    }
+    let Some((settings, outward)) = with_outward_ports(bridge)? else { return Ok(None) };
+    let bridge = bridge.to_owned();
+    if settings.vlan.is_none() {
+        return Ok(Some(NoVlans::NoFiltering { bridge }));
+    }
+    let members = netlink::vlans()?;
+    let vlans = in_words(vlans.numbers().filter(|vlan| !carry(&outward, &members, *vlan)));
+    Ok((!outward.is_empty() && !vlans.is_empty()).then(|| NoVlans::Uplink { bridge, vlans, ports: names(&outward) }))
+}
+
+/// The settings of a bridge, and its ports that lead out of the host.
+fn with_outward_ports(bridge: &str) -> io::Result<Option<(Bridge, Vec<Link>)>> {
+    let mut links = netlink::links()?;
+    let itself = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE));
+    let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
+    links.retain(|link| link.master == Some(index) && !tap::is_ours(link));
+    Ok(Some((settings, links)))
+}
+
+fn names(ports: &[Link]) -> String {
+    ports.iter().map(|port| port.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// True if one of the ports is in the VLAN.
+fn carry(ports: &[Link], members: &[(u32, PortVlans)], vlan: u16) -> bool {
+    ports.iter().any(|port| members.iter().any(|(of, vlans)| *of == port.index && vlans.contains(vlan)))
 }
 
 /// The reason why a new port of `bridge` is cut off. `outward` has its ports that lead out of the host, `members` the
 /// VLANs of all ports.
-fn cut_off(bridge: &str, settings: Bridge, outward: &[&Link], members: &[(u32, Vlans)]) -> Option<CutOff> {
+fn cut_off(
+    bridge: &str,
+    settings: Bridge,
+    own: &Vlans,
+    outward: &[Link],
+    members: &[(u32, PortVlans)],
+) -> Option<CutOff> {
     let bridge = bridge.to_owned();
-    let names = |ports: &[&Link]| ports.iter().map(|port| port.name.as_str()).collect::<Vec<_>>().join(", ");
     if outward.is_empty() {
         return Some(CutOff::NoPort { bridge });
     }
-    let linked: Vec<&Link> = outward.iter().copied().filter(|port| port.up && port.carrier).collect();
+    let linked: Vec<Link> = outward.iter().filter(|port| port.up && port.carrier).cloned().collect();
     if linked.is_empty() {
         return Some(CutOff::NoLink { bridge, ports: names(outward) });
     }
-    let vlan = settings.vlan?;
-    if vlan == 0 {
+    let default = Some(settings.vlan?).filter(|_| own.is_empty());
+    if default == Some(0) {
         return Some(CutOff::NoVlan { bridge });
     }
-    let carries = |port: &&Link| members.iter().any(|(of, vlans)| *of == port.index && vlans.contains(vlan));
-    (!linked.iter().any(carries)).then(|| CutOff::Vlan { bridge, vlan, ports: names(&linked) })
+    let vlan = default.into_iter().chain(own.numbers()).find(|vlan| !carry(&linked, members, *vlan))?;
+    Some(CutOff::Vlan { bridge, vlan, ports: names(&linked) })
 }
 
 #[cfg(test)]
@@ -103,8 +161,8 @@ mod tests {
     fn a_bridge_that_filters_vlans_must_carry_that_of_new_ports() {
         let port = Link { index: 7, name: "eth1".into(), up: true, carrier: true, ..Link::default() };
         let filters = |vlan| Bridge { vlan, ..Bridge::default() };
-        let members = [(7, Vlans(vec![10..=10, 20..=30])), (8, Vlans(vec![1..=1]))];
-        let why = |vlan| cut_off("br0", filters(vlan), &[&port], &members);
+        let members = [(7, PortVlans(vec![10..=10, 20..=30])), (8, PortVlans(vec![1..=1]))];
+        let why = |vlan| cut_off("br0", filters(vlan), &Vlans::default(), std::slice::from_ref(&port), &members);
 
         assert_eq!([why(None), why(Some(10)), why(Some(25))], [None, None, None]);
         assert_eq!(why(Some(0)), Some(CutOff::NoVlan { bridge: "br0".into() }));

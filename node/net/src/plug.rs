@@ -86,7 +86,7 @@ impl Plug {
         let trouble = match self.mend(pump).await {
             Ok(Place::OnBridge) => None,
             Ok(place @ (Place::BackOnBridge | Place::Gone)) => {
-                tracing::warn!(tap, ?place, "the TAP was removed from its bridge; it has been restored");
+                tracing::warn!(tap, ?place, "the TAP was removed from its bridge or its VLANs; it has been restored");
                 None
             }
             Err(error) => Some(error.to_string()),

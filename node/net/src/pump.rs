@@ -14,7 +14,7 @@ use crate::{
     frames::{self, FRAME_BYTES_MAX, Misfit, OFFLOAD_BYTES, ethernet, plain},
     gate::{Gate, OpenRefused, Refusal, Verdict},
     hold::Hold,
-    membership::queries,
+    membership::{ASKED_VLANS_MAX, queries},
     port::{Drained, PortEnd},
     tap::Tap,
     wire::{self, Wire},
@@ -180,13 +180,18 @@ impl Pump {
             self.announcement = None;
             return Err(reason);
         }
-        let frame = plain(&announcement.frame());
-        match &mut self.hold {
-            Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
-            None => match self.tap.try_send(&frame) {
-                Ok(()) => self.counters.announced += 1,
-                Err(error) => tracing::warn!(tap = self.tap.name(), %error, "an announcement was not sent"),
-            },
+        for frame in self.tap.vlans().copies(&announcement.frame()) {
+            let frame = plain(&frame);
+            match &mut self.hold {
+                Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
+                None => match self.tap.try_send(&frame) {
+                    Ok(()) => self.counters.announced += 1,
+                    Err(error) => {
+                        tracing::warn!(tap = self.tap.name(), %error, "an announcement was not sent");
+                        break;
+                    }
+                },
+            }
         }
         announcement.step(Instant::now(), Tap::is_held_back(self.tap.name()));
         self.ask_for_groups();
@@ -196,8 +201,10 @@ impl Pump {
     /// Has the guest tell the network of which multicast groups it is, see [`queries`].
     fn ask_for_groups(&mut self) {
         for query in queries(self.tap.own_address()) {
-            // One that does not fit is lost, like any frame.
-            let _ = self.wire.try_send(&plain(&query));
+            for query in self.tap.vlans().copies(&query).iter().take(ASKED_VLANS_MAX) {
+                // One that does not fit is lost, like any frame.
+                let _ = self.wire.try_send(&plain(query));
+            }
         }
     }
 

@@ -16,6 +16,7 @@ use crate::{
     frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, plain},
     netlink::{self, Change},
     sys::{self, NAME_BYTES_MAX},
+    vlans::Vlans,
 };
 
 /// The first bytes of a TAP's own address: locally administered, and the highest there are. A bridge without a fixed
@@ -31,6 +32,7 @@ pub struct Tap {
     index: u32,
     bridge: String,
     mtu: u32,
+    vlans: Vlans,
     file: AsyncFd<File>,
 }
 
@@ -39,7 +41,7 @@ pub struct Tap {
 pub(crate) enum Place {
     /// On a bridge.
     OnBridge,
-    /// On no bridge; it has been restored to its own.
+    /// On no bridge, or in other VLANs than its own; it has been restored.
     BackOnBridge,
     /// Nowhere: somebody has deleted it.
     Gone,
@@ -106,6 +108,15 @@ pub enum TapError {
         /// The MTU asked for, in bytes.
         mtu: u32,
     },
+    /// The bridge would ignore the VLANs of the port.
+    #[error(
+        "the bridge '{bridge}' does not filter VLANs, and a network card has some; use a bridge that does (`vlan_filtering 1`), or \
+         one bridge for each VLAN"
+    )]
+    NoFiltering {
+        /// The bridge asked for.
+        bridge: String,
+    },
     /// The kernel does not take such an MTU.
     #[error("the TAP '{name}' cannot have an MTU of {mtu} bytes")]
     BadMtu {
@@ -170,12 +181,23 @@ impl Tap {
     /// # Panics
     /// Outside a tokio runtime with I/O.
     pub fn open(name: &str, bridge: &str, mtu: u32) -> Result<Self, TapError> {
+        Self::open_in(name, bridge, mtu, Vlans::default())
+    }
+
+    /// The same in these VLANs, and at no moment in another.
+    ///
+    /// # Errors
+    /// See [`TapError`].
+    ///
+    /// # Panics
+    /// Outside a tokio runtime with I/O.
+    pub fn open_in(name: &str, bridge: &str, mtu: u32, vlans: Vlans) -> Result<Self, TapError> {
         let valid = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b'%';
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(valid) {
             return Err(TapError::BadName { name: name.to_owned() });
         }
         let failed = |what| move |source| TapError::Kernel { name: name.to_owned(), what, source };
-        let bridge_index = find_bridge(name, bridge, mtu)?;
+        let bridge_index = find_bridge(name, bridge, mtu, &vlans)?;
         let file = sys::make_tap(name, true).map_err(|source| refine(name, source))?;
         sys::take_offloads(&file).map_err(failed("switching offloads on"))?;
         let made = netlink::link(name)
@@ -193,15 +215,34 @@ impl Tap {
             mtu,
             source,
         })?;
-        let attach = Change { bridge: Some(bridge_index), up: true, ..Change::default() };
-        netlink::change(made.index, attach).map_err(failed("attaching to the bridge"))?;
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
-        Ok(Self { name: name.to_owned(), index: made.index, bridge: bridge.to_owned(), mtu, file })
+        let tap = Self { name: name.to_owned(), index: made.index, bridge: bridge.to_owned(), mtu, vlans, file };
+        tap.attach(bridge_index).map(|()| tap)
+    }
+
+    /// Makes it a port of the bridge with this number, and sets it up. A bridge puts a new port into its default VLAN, so a port
+    /// with VLANs of its own is down until it has them.
+    fn attach(&self, bridge: u32) -> Result<(), TapError> {
+        let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
+        let attach = Change { bridge: Some(bridge), up: self.vlans.is_empty(), ..Change::default() };
+        if self.vlans.is_empty() {
+            return netlink::change(self.index, attach).map_err(failed("attaching to the bridge"));
+        }
+        netlink::detach(self.index).map_err(failed("switching it off"))?;
+        netlink::change(self.index, attach).map_err(failed("attaching to the bridge"))?;
+        let up = Change { up: true, ..Change::default() };
+        let set =
+            netlink::set_members(self.index, &self.vlans.members()).and_then(|()| netlink::change(self.index, up));
+        if set.is_err() {
+            // So that the next look tries again. It is down in any case.
+            let _ = netlink::detach(self.index);
+        }
+        set.map_err(failed("setting the VLANs"))
     }
 
     /// Puts it back on its bridge if it is on none any more: whoever deletes a bridge and makes it again leaves its ports behind. On
-    /// another bridge it is because somebody wants it there.
+    /// another bridge it is because somebody wants it there. One that has lost its VLANs gets them again, or stays off its bridge.
     ///
     /// # Errors
     /// See [`TapError`].
@@ -209,15 +250,35 @@ impl Tap {
         let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
         match netlink::link(&self.name).map_err(failed("looking at the interface"))? {
             Some(link) if link.index != self.index => Ok(Place::Gone),
-            Some(link) if link.master.is_some() => self.is_up(&link).map(|()| Place::OnBridge),
-            Some(_) => {
-                let bridge = find_bridge(&self.name, &self.bridge, self.mtu)?;
-                let attach = Change { bridge: Some(bridge), up: true, ..Change::default() };
-                netlink::change(self.index, attach).map_err(failed("attaching to the bridge"))?;
-                Ok(Place::BackOnBridge)
+            Some(link) if link.master.is_none() => self.restore(),
+            Some(link) if self.has_lost_vlans(&link).map_err(failed("looking at the VLANs"))? => {
+                netlink::detach(self.index).map_err(failed("switching it off"))?;
+                self.restore()
             }
+            Some(link) => self.is_up(&link).map(|()| Place::OnBridge),
             None => Ok(Place::Gone),
         }
+    }
+
+    fn restore(&self) -> Result<Place, TapError> {
+        self.attach(find_bridge(&self.name, &self.bridge, self.mtu, &self.vlans)?).map(|()| Place::BackOnBridge)
+    }
+
+    /// True if it is up on its own bridge, and that does not keep it in its VLANs: somebody has attached it anew, or has
+    /// switched the filtering off.
+    fn has_lost_vlans(&self, tap: &netlink::Link) -> io::Result<bool> {
+        if self.vlans.is_empty() || !tap.up {
+            return Ok(false);
+        }
+        let Some(bridge) = netlink::link(&self.bridge)?.filter(|bridge| Some(bridge.index) == tap.master) else {
+            return Ok(false);
+        };
+        Ok(!bridge.filters_vlans() || !self.vlans.are(&netlink::members(self.index)?))
+    }
+
+    /// Its VLANs.
+    pub(crate) fn vlans(&self) -> &Vlans {
+        &self.vlans
     }
 
     /// Tells whether frames pass between it and its bridge. Who switched one of them off may have meant it, so nobody switches it on again.
@@ -238,7 +299,7 @@ impl Tap {
     /// # Errors
     /// As [`Tap::open`].
     pub(crate) fn again(&self) -> Result<Self, TapError> {
-        Self::open(&self.name, &self.bridge, self.mtu)
+        Self::open_in(&self.name, &self.bridge, self.mtu, self.vlans.clone())
     }
 
     /// The largest frame that it carries, in bytes: by the rule by which the kernel forwards to it.
@@ -305,12 +366,12 @@ impl Tap {
     }
 }
 
-/// The bridge's number, where it carries as large frames as are asked of it.
-fn find_bridge(name: &str, bridge: &str, mtu: u32) -> Result<u32, TapError> {
+/// The bridge's number, where it carries as large frames as are asked of it, and filters VLANs if there are any.
+fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &Vlans) -> Result<u32, TapError> {
     let failed = |source| TapError::Kernel { name: name.to_owned(), what: "looking for the bridge", source };
     let bridge = bridge.to_owned();
-    let index = match netlink::link(&bridge).map_err(failed)? {
-        Some(link) if link.kind.as_deref() == Some(BRIDGE) => link.index,
+    let link = match netlink::link(&bridge).map_err(failed)? {
+        Some(link) if link.kind.as_deref() == Some(BRIDGE) => link,
         Some(_) => return Err(TapError::NotABridge { bridge, bridges: bridges().map_err(failed)? }),
         None => return Err(TapError::NoBridge { bridge, bridges: bridges().map_err(failed)? }),
     };
@@ -320,7 +381,10 @@ fn find_bridge(name: &str, bridge: &str, mtu: u32) -> Result<u32, TapError> {
     {
         return Err(TapError::Narrow { bridge, by, carried, mtu });
     }
-    Ok(index)
+    if !vlans.is_empty() && !link.filters_vlans() {
+        return Err(TapError::NoFiltering { bridge });
+    }
+    Ok(link.index)
 }
 
 fn refine(name: &str, source: io::Error) -> TapError {

@@ -7,7 +7,7 @@ use pollux_net::{CutOff, outlook};
 use world::*;
 
 fn why() -> Option<CutOff> {
-    outlook(BRIDGE).unwrap().cut_off
+    outlook(BRIDGE, &pollux_net::Vlans::default()).unwrap().cut_off
 }
 
 #[test]

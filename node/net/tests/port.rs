@@ -282,7 +282,7 @@ fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {
     in_a_namespace(|| async {
         let world = World::join();
         ip(&["link", "set", BRIDGE, "type", "bridge", "forward_delay", "200", "stp_state", "1"]);
-        let outlook = pollux_net::outlook(BRIDGE).unwrap();
+        let outlook = pollux_net::outlook(BRIDGE, &pollux_net::Vlans::default()).unwrap();
         assert_eq!(outlook.held_back_ms, 4_000);
         let guest = Guest::start(G1).await;
         guest.port.open_gate(G1).await.unwrap();

@@ -145,7 +145,8 @@ pub(crate) struct Spawned {
     pub(crate) name: String,
     pub(crate) process: Process,
     pub(crate) stderr: ChildStderr,
-    pub(crate) sockets: Sockets,
+    /// `None`: it is no QEMU, but serves one.
+    pub(crate) sockets: Option<Sockets>,
     pub(crate) uffd: Result<OwnedFd, TrackingRefused>,
 }
 
@@ -157,7 +158,7 @@ pub(crate) struct Sockets {
     pub(crate) serial: UnixStream,
 }
 
-/// A running QEMU. Dropping it kills the process.
+/// A running QEMU, or its TPM. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Child {
     name: String,
@@ -196,7 +197,7 @@ impl Child {
             };
             publish.send_replace(Some(Exit { status, stderr_tail }));
         });
-        Ok(Self { name, pid, pidfd, exit, sockets: Some(sockets), tracking: Some(tracking) })
+        Ok(Self { name, pid, pidfd, exit, sockets, tracking: Some(tracking) })
     }
 
     /// The VM's name.

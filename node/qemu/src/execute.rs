@@ -23,6 +23,8 @@ use crate::{Identity, SpawnError, TrackingRefused, TrackingWish, child::Process,
 pub(crate) struct Execution<'a> {
     pub(crate) name: &'a str,
     pub(crate) binary: &'a Path,
+    /// The first word of its command line.
+    pub(crate) title: &'static str,
     pub(crate) arguments: Vec<OsString>,
     pub(crate) descriptors: Vec<RawFd>,
     pub(crate) groups: Vec<Gid>,
@@ -45,7 +47,7 @@ pub(crate) struct Executing {
 /// # Errors
 /// The step that failed; no process is left.
 pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
-    let Execution { name, binary, arguments, descriptors, groups, cgroup, identity, threads, wish } = order;
+    let Execution { name, binary, title, arguments, descriptors, groups, cgroup, identity, threads, wish } = order;
     let name = name.to_owned();
     let failed = |step| {
         let name = name.clone();
@@ -54,7 +56,7 @@ pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
     let (progress, progress_theirs) =
         rustix::pipe::pipe_with(PipeFlags::CLOEXEC).map_err(|errno| failed("make a pipe")(errno.into()))?;
     let mut command = Command::new(binary);
-    command.args(&arguments).arg0("qemu").env_clear().current_dir("/");
+    command.args(&arguments).arg0(title).env_clear().current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let parent = rustix::process::getpid();
     let preparation = Preparation { groups, cgroup, identity, threads, parent, progress: progress_theirs };
@@ -248,6 +250,7 @@ mod tests {
             let order = Execution {
                 name: "test",
                 binary: &program,
+                title: "sleep",
                 arguments: vec!["1000".into()],
                 descriptors: Vec::new(),
                 groups: Vec::new(),

@@ -24,6 +24,11 @@ const SECTOR_SLOT: usize = 0x7;
 /// Time for which the firmware of a machine with a screen waits for Esc, which opens its boot menu, in milliseconds.
 const BOOT_MENU_MS: u32 = 2_000;
 
+/// Hyper-V's interfaces that spare Windows its costly timers and its watchdog's blue screens. None depends on the host's
+/// processors, so they keep no guest from moving. QEMU, "Hyper-V Enlightenments".
+const HYPER_V: &str =
+    ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-time=on,hv-vpindex=on,hv-runtime=on,hv-synic=on,hv-stimer=on";
+
 /// QEMU's name for the guest's memory.
 pub(crate) const MEMORY_ID: &str = "ram";
 
@@ -83,6 +88,8 @@ pub struct FirmwareFd {
     pub code: OwnedFd,
     /// QEMU's end of the connection to an NBD server that has the variables and nothing else.
     pub variables: OwnedFd,
+    /// The code has Secure Boot: only it may write the variables, in system management mode.
+    pub secure: bool,
 }
 
 /// The definition of a machine to start.
@@ -130,6 +137,10 @@ pub struct Launch {
     pub agent: Option<OwnedFd>,
     /// The firmware; `None`: QEMU's BIOS.
     pub firmware: Option<FirmwareFd>,
+    /// QEMU's end of the connection to a [`crate::Tpm`]; `None`: the machine has none. Must be equal on both sides of a move.
+    pub tpm: Option<OwnedFd>,
+    /// Its clock shows the host's local time, and under KVM it has Hyper-V's interfaces. Must be equal on both sides of a move.
+    pub windows: bool,
     /// The purpose: to boot, or to wait for device state.
     pub role: Role,
     /// The user to run as; `None` keeps the daemon's user, for a daemon that is not root. With [`Accelerator::Kvm`] the
@@ -232,13 +243,15 @@ impl Launch {
         // `graphics=off` makes the BIOS use the serial console. A Linux kernel given directly needs no such option.
         let is_serial = matches!(boot, OpenBoot::Disk) && self.firmware.is_none() && !self.screen;
         let speaks = if is_serial { ",graphics=off" } else { "" };
-        let machine = &self.machine;
+        let is_secure = self.firmware.as_ref().is_some_and(|firmware| firmware.secure);
+        let (machine, smm) = (&self.machine, if is_secure { ",smm=on" } else { "" });
         line.with(
             "-machine",
-            format!("{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{speaks}"),
+            format!("{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{speaks}{smm}"),
         );
         line.with("-accel", if self.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" });
-        line.with("-cpu", &self.cpu).with("-smp", self.vcpus.to_string());
+        let hyper_v = if self.windows && self.accelerator == Accelerator::Kvm { HYPER_V } else { "" };
+        line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
         line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
         let (size, share) = (self.memory_bytes, if self.role == Role::Trial { "off" } else { "on" });
         line.with(
@@ -248,7 +261,15 @@ impl Launch {
         // A guest that suspends itself would enter states that a move does not handle.
         let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
         line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
-        line.with("-rtc", "base=utc");
+        line.with("-rtc", if self.windows { "base=localtime" } else { "base=utc" });
+        if is_secure {
+            line.with("-global", "driver=cfi.pflash01,property=secure,value=on");
+        }
+        if let Some(tpm) = &self.tpm {
+            use std::os::fd::AsRawFd;
+            line.with("-chardev", format!("socket,id=tpm,fd={}", tpm.as_raw_fd()));
+            line.with("-tpmdev", "emulator,id=tpm,chardev=tpm").with("-device", "tpm-tis,tpmdev=tpm");
+        }
         line.with("-device", "pvpanic").with("-action", "panic=pause");
         if self.watchdog {
             // A guest drives the first watchdog that it finds. So both count: this one, for which kernels for virtual
@@ -290,7 +311,7 @@ impl Launch {
             let boots = if number == 0 && matches!(boot, OpenBoot::Disk) { ",bootindex=0" } else { "" };
             line.with("-device", format!("{}{boots}", devices::disk(disk, self.ports, self.virtio).words()));
         }
-        if let Some(FirmwareFd { code, variables }) = &self.firmware {
+        if let Some(FirmwareFd { code, variables, .. }) = &self.firmware {
             use std::os::fd::AsRawFd;
             let (code, variables) = (code.as_raw_fd(), variables.as_raw_fd());
             let code =
@@ -404,6 +425,8 @@ mod tests {
             disks: vec![DiskFd { at: 0, serial: "volume-7".to_owned(), socket: null() }],
             agent: Some(null()),
             firmware: None,
+            tpm: None,
+            windows: false,
             role,
             identity: None,
             cgroup: None,
@@ -466,7 +489,7 @@ mod tests {
         let mut launch = launch(Role::Fresh);
         let plain = line(&launch).join(" ");
         assert!(!plain.contains("pflash"), "{plain}");
-        launch.firmware = Some(FirmwareFd { code: null(), variables: null() });
+        launch.firmware = Some(FirmwareFd { code: null(), variables: null(), secure: false });
         let uefi = line(&launch).join(" ");
         for part in [
             ",pflash0=uefi-code,pflash1=uefi-variables -accel",

@@ -8,7 +8,13 @@
 //! killed and reaped.
 
 use std::{
-    ffi::OsString, io, os::fd::AsRawFd, os::unix::net::UnixStream, path::PathBuf, sync::Mutex, thread::JoinHandle,
+    ffi::OsString,
+    io,
+    os::fd::{AsRawFd, OwnedFd},
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    sync::Mutex,
+    thread::JoinHandle,
 };
 
 use nix::unistd::Gid;
@@ -61,8 +67,8 @@ pub enum SpawnError {
         #[source]
         source: io::Error,
     },
-    /// QEMU itself could not be executed.
-    #[error("VM `{name}` cannot be started: cannot execute `{}`; is QEMU installed?", binary.display())]
+    /// The program itself could not be executed.
+    #[error("VM `{name}` cannot be started: cannot execute `{}`; is it installed?", binary.display())]
     Exec {
         /// The VM.
         name: String,
@@ -89,8 +95,23 @@ pub enum SpawnError {
     },
 }
 
+/// A program that serves one QEMU, and is as confined as that.
+pub(crate) struct Companion {
+    /// The VM's name.
+    pub(crate) name: String,
+    pub(crate) binary: PathBuf,
+    /// The first word of its command line.
+    pub(crate) title: &'static str,
+    pub(crate) arguments: Vec<OsString>,
+    /// It inherits these under their numbers.
+    pub(crate) descriptors: Vec<OwnedFd>,
+    pub(crate) identity: Option<Identity>,
+    pub(crate) cgroup: Option<PathBuf>,
+}
+
 enum Job {
     Start { launch: Box<Launch>, reply: oneshot::Sender<Result<Spawned, SpawnError>> },
+    Companion { launch: Companion, reply: oneshot::Sender<Result<Spawned, SpawnError>> },
     Trial { binary: PathBuf, identity: Option<Identity>, reply: oneshot::Sender<Result<(), SpawnError>> },
 }
 
@@ -114,6 +135,7 @@ impl Spawner {
                 // If the caller has gone away, dropping the reply kills and reaps the process.
                 match job {
                     Job::Start { launch, reply } => drop(reply.send(start(*launch))),
+                    Job::Companion { launch, reply } => drop(reply.send(start_companion(launch))),
                     Job::Trial { binary, identity, reply } => drop(reply.send(trial(binary, identity))),
                 }
             }
@@ -128,6 +150,17 @@ impl Spawner {
     pub async fn spawn(&self, launch: Launch) -> Result<Child, SpawnError> {
         let name = launch.name.clone();
         let spawned = self.ask(&name, |reply| Job::Start { launch: Box::new(launch), reply }).await?;
+        self.watch(spawned)
+    }
+
+    /// The same for a companion.
+    pub(crate) async fn spawn_companion(&self, launch: Companion) -> Result<Child, SpawnError> {
+        let name = launch.name.clone();
+        self.watch(self.ask(&name, |reply| Job::Companion { launch, reply }).await?)
+    }
+
+    fn watch(&self, spawned: Spawned) -> Result<Child, SpawnError> {
+        let name = spawned.name.clone();
         Child::watch(spawned, &self.tasks).map_err(|source| SpawnError::Step {
             name,
             step: "watch the process",
@@ -190,11 +223,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     let (qmp, qmp_theirs) = UnixStream::pair().map_err(failed("make its control socket"))?;
     let (saves, saves_theirs) = UnixStream::pair().map_err(failed("make its second control socket"))?;
     let (serial, serial_theirs) = UnixStream::pair().map_err(failed("make its serial port"))?;
-    let cgroup = launch.cgroup.as_ref().map(|procs| {
-        rustix::fs::open(procs, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| failed("open the control group's `cgroup.procs`")(errno.into()))
-    });
-    let cgroup = cgroup.transpose()?;
+    let cgroup = open_group(&name, launch.cgroup.as_deref())?;
     let inherited = Inherited {
         memory: launch.memory.as_raw_fd(),
         qmp: qmp_theirs.as_raw_fd(),
@@ -208,7 +237,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     descriptors.extend(launch.nics.iter().map(|nic| nic.tap.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
     descriptors.extend(launch.discs.iter().map(|disc| disc.socket.as_raw_fd()));
-    descriptors.extend(launch.agent.iter().map(AsRawFd::as_raw_fd));
+    descriptors.extend(launch.agent.iter().chain(&launch.tpm).map(AsRawFd::as_raw_fd));
     let flash = launch.firmware.iter().flat_map(|firmware| [&firmware.code, &firmware.variables]);
     descriptors.extend(flash.map(AsRawFd::as_raw_fd));
 
@@ -216,6 +245,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
     let order = Execution {
         name: &launch.name,
         binary: &launch.binary,
+        title: "qemu",
         arguments,
         descriptors,
         groups: groups.into_iter().collect(),
@@ -225,7 +255,32 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
         wish: launch.tracking,
     };
     let Executing { process, stderr, uffd } = execute(order)?;
-    Ok(Spawned { name, process, stderr, sockets: Sockets { qmp, saves, serial }, uffd })
+    Ok(Spawned { name, process, stderr, sockets: Some(Sockets { qmp, saves, serial }), uffd })
+}
+
+/// Starts one companion; runs on the spawner's thread.
+fn start_companion(launch: Companion) -> Result<Spawned, SpawnError> {
+    let Companion { name, binary, title, arguments, descriptors, identity, cgroup } = launch;
+    let order = Execution {
+        name: &name,
+        binary: &binary,
+        title,
+        arguments,
+        descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
+        groups: Vec::new(),
+        cgroup: open_group(&name, cgroup.as_deref())?,
+        identity,
+        threads: THREADS_BEYOND_VCPUS.into(),
+        wish: TrackingWish::Off,
+    };
+    let Executing { process, stderr, uffd } = execute(order)?;
+    Ok(Spawned { name, process, stderr, sockets: None, uffd })
+}
+
+fn open_group(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, SpawnError> {
+    let opened = procs.map(|procs| rustix::fs::open(procs, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()));
+    let step = "open the control group's `cgroup.procs`";
+    opened.transpose().map_err(|errno| SpawnError::Step { name: name.to_owned(), step, source: errno.into() })
 }
 
 /// The process name of the test of tracking.
@@ -236,6 +291,7 @@ fn trial(binary: PathBuf, identity: Option<Identity>) -> Result<(), SpawnError> 
     let order = Execution {
         name: TRIAL,
         binary: &binary,
+        title: "qemu",
         arguments: vec!["--version".into()],
         descriptors: Vec::new(),
         groups: Vec::new(),

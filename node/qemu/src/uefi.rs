@@ -16,10 +16,14 @@ use aws_lc_rs::digest;
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, SealFlags};
 
-/// The code, and the variables of a new machine, as Debian's package `ovmf` names them: 4 MiB in all, without secure
-/// boot, which would need a machine with system management mode.
+use crate::secure_boot::with_certificates;
+
+/// The code, and the variables of a new machine, as Debian's package `ovmf` names them: 4 MiB in all.
 const CODE: &str = "OVMF_CODE_4M.fd";
 const VARIABLES: &str = "OVMF_VARS_4M.fd";
+/// The same with Secure Boot and Microsoft's keys. This code needs a machine with system management mode.
+const SECURE_CODE: &str = "OVMF_CODE_4M.secboot.fd";
+const SECURE_VARIABLES: &str = "OVMF_VARS_4M.ms.fd";
 
 /// Maximum size of a firmware, 8 MiB: QEMU maps no more.
 const FIRMWARE_BYTES_MAX: u64 = 8 << 20;
@@ -67,21 +71,32 @@ impl Uefi {
     /// # Errors
     /// See [`UefiError`].
     pub fn read(directory: &Path) -> Result<Self, UefiError> {
-        let (code, variables) = (directory.join(CODE), directory.join(VARIABLES));
-        let (code_bytes, variables_bytes) = (whole(&code)?, whole(&variables)?);
-        if !are_variables(&variables_bytes) {
-            return Err(UefiError::Odd { path: variables, why: "it holds no variables" });
-        }
+        let code = directory.join(CODE);
+        Self::of(&whole(&code)?, code, &variables_in(&directory.join(VARIABLES))?)
+    }
+
+    /// The same for the firmware with Secure Boot.
+    ///
+    /// # Errors
+    /// See [`UefiError`].
+    pub fn read_secure(directory: &Path) -> Result<Self, UefiError> {
+        let (code, path) = (directory.join(SECURE_CODE), directory.join(SECURE_VARIABLES));
+        let code_bytes = whole(&code)?;
+        let enrolled = with_certificates(&variables_in(&path)?);
+        Self::of(&code_bytes, code, &enrolled.ok_or(UefiError::Odd { path, why: "it holds no keys for Secure Boot" })?)
+    }
+
+    fn of(code_bytes: &[u8], code: PathBuf, variables: &[u8]) -> Result<Self, UefiError> {
         let mut both = digest::Context::new(&digest::SHA256);
-        both.update(&code_bytes);
-        both.update(&variables_bytes);
+        both.update(code_bytes);
+        both.update(variables);
         let mut build = String::new();
         for byte in both.finish().as_ref().iter().take(TOLD_BYTES) {
             // Writing to a string does not fail.
             let _ = write!(build, "{byte:02x}");
         }
-        let code = sealed(&code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
-        Ok(Self { code, variables: variables_bytes.into(), build })
+        let code = sealed(code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
+        Ok(Self { code, variables: Bytes::copy_from_slice(variables), build })
     }
 
     /// Identifies the firmware, to compare hosts: part of a digest of code and variables.
@@ -109,6 +124,15 @@ impl Uefi {
 #[must_use]
 pub fn are_variables(bytes: &[u8]) -> bool {
     bytes.get(MAGIC_AT..).is_some_and(|rest| rest.starts_with(MAGIC))
+}
+
+fn variables_in(path: &Path) -> Result<Vec<u8>, UefiError> {
+    let bytes = whole(path)?;
+    if are_variables(&bytes) {
+        Ok(bytes)
+    } else {
+        Err(UefiError::Odd { path: path.to_owned(), why: "it holds no variables" })
+    }
 }
 
 fn whole(path: &Path) -> Result<Vec<u8>, UefiError> {

@@ -60,6 +60,8 @@ impl Log {
             uuid: None,
             watchdog: Watchdog::None,
             screen: false,
+            secure_boot: false,
+            windows: false,
             priority,
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: Desired::Running });

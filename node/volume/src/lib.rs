@@ -31,7 +31,7 @@ mod volume;
 pub use claim::{Claim, Door, Opened, Place, SessionId};
 pub use client::{Ask, Broken, Done, ReplicaClient};
 pub use drive::{Drive, DriveHandle, Traffic};
-pub use flash::{Flash, FlashHandle, PrepareError, prepare};
+pub use flash::{Flash, FlashHandle, PrepareError, Saver, Saving, SlotError, load as load_state, prepare};
 pub use local::LocalReplica;
 pub use pollux_mirror::{Epoch, Over};
 pub use refusal::Refusal;

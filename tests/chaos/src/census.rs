@@ -19,6 +19,14 @@ pub fn netns(host: &Host) -> PathBuf {
 /// # Errors
 /// The namespace or `/proc` cannot be read.
 pub fn qemus(host: &Host) -> io::Result<Vec<i32>> {
+    processes(host, "qemu-system")
+}
+
+/// The processes on a node whose program has this in its path.
+///
+/// # Errors
+/// The node's namespace or the list of processes cannot be read.
+pub fn processes(host: &Host, name: &str) -> io::Result<Vec<i32>> {
     let wanted = fs::metadata(netns(host))?;
     let numbers = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     // One that ends while it is looked at is gone.
@@ -26,7 +34,7 @@ pub fn qemus(host: &Host) -> io::Result<Vec<i32>> {
         let same = fs::metadata(format!("/proc/{process}/ns/net"))
             .is_ok_and(|found| (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()));
         let program = fs::read_link(format!("/proc/{process}/exe")).unwrap_or_default();
-        same && program.to_string_lossy().contains("qemu-system")
+        same && program.to_string_lossy().contains(name)
     };
     Ok(numbers.filter(there).collect())
 }

@@ -52,6 +52,8 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         uuid: None,
         watchdog: Watchdog::None,
         screen: false,
+        secure_boot: false,
+        windows: false,
         priority: Priority::Normal,
     }
 }

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use pollux_chaos::census::{netns, qemus};
+pub use pollux_chaos::census::{netns, processes, qemus};
 use pollux_lab::Host;
 
 /// Prefix of the names of the VMs' network interfaces.

@@ -49,6 +49,15 @@ pub fn uefi_disk(at: &Path, words: &str) {
     assert!(made.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/esp failed: {made:?}");
 }
 
+/// Puts a raw disk there with Debian's signed loaders, which wait at GRUB's command line.
+///
+/// # Panics
+/// If they cannot be downloaded, or it cannot be put there.
+pub fn signed_disk(at: &Path) {
+    let made = Command::new(repository().join("deploy/guest/signed")).arg(at).status();
+    assert!(made.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/signed failed: {made:?}");
+}
+
 /// Puts an ISO image of Debian's installer there, which asks on the serial console.
 ///
 /// # Panics

@@ -58,6 +58,8 @@ pub(super) async fn run_a_vm(cluster: &mut Cluster, owner: u64) -> VmId {
         uuid: None,
         watchdog: Watchdog::None,
         screen: false,
+        secure_boot: false,
+        windows: false,
         priority: Priority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: Desired::Running };

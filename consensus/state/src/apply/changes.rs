@@ -8,7 +8,7 @@ use crate::{
     id::{Generation, Incarnation, MacAddr, Owner, VmId, VolumeId},
     spec::check_name,
     text::list,
-    vm::{Change, Desired, Disk, Reboot, Vm, VmSpec},
+    vm::{Change, Desired, Disk, Protection, Reboot, Vm, VmSpec},
 };
 
 impl Step<'_> {
@@ -25,6 +25,11 @@ impl Step<'_> {
         let now = vm.spec.with(at_once);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with(change.clone());
         next.validate()?;
+        if vm.protection == Protection::Lockstep && next.tpm().is_some() {
+            let name = &vm.spec.name;
+            let why = format!("lockstep cannot protect a VM with a TPM; run `pollux vm protect {name} restart` first");
+            return Err(Refusal::invalid("tpm", why));
+        }
         self.is_unlike_others(&next, Some(id))?;
         if let Some(disks) = change.disks.as_ref().filter(|disks| **disks != vm.spec.disks) {
             self.exchangeable(id, disks)?;
@@ -146,7 +151,7 @@ fn has(disks: &[Disk], volume: VolumeId) -> bool {
 
 /// The changed settings, by their names on the command line.
 fn differences(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
-    let all: [(&str, bool); 15] = [
+    let all: [(&str, bool); 18] = [
         ("name", old.name != new.name),
         ("autostart", old.autostart != new.autostart),
         ("volumes", old.disks != new.disks),
@@ -162,6 +167,9 @@ fn differences(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
         ("watchdog", old.watchdog != new.watchdog),
         ("priority", old.priority != new.priority),
         ("screen", old.screen != new.screen),
+        ("tpm", old.tpm() != new.tpm()),
+        ("secure-boot", old.secure_boot != new.secure_boot),
+        ("windows", old.windows != new.windows),
     ];
     all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
 }

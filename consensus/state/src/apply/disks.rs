@@ -63,7 +63,7 @@ impl Step<'_> {
         Ok(Outcome::Owned(generation))
     }
 
-    /// Checks that the volume is the VM's own, stays where it is, and is not its firmware's.
+    /// Checks that the volume is the VM's own, stays where it is, and is not its firmware's or its TPM's.
     pub(super) fn can_leave(&self, vm: &Vm, volume: &Volume) -> Result<(), Refusal> {
         let name = &vm.spec.name;
         if volume.user != Some(vm.id) {
@@ -73,6 +73,10 @@ impl Step<'_> {
         if vm.spec.firmware() == Some(volume.id) {
             let why =
                 format!("the firmware of VM {name} keeps its variables in it; it is free again when {name} is deleted");
+            return Err(Refusal::volume(volume, why));
+        }
+        if vm.spec.tpm() == Some(volume.id) {
+            let why = format!("the TPM of VM {name} keeps its state in it; `pollux vm set {name} --tpm no` frees it");
             return Err(Refusal::volume(volume, why));
         }
         Ok(())

@@ -44,6 +44,10 @@ impl ClusterState {
     /// # Errors
     /// The reason why none could.
     pub fn can_be_protected(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        if spec.tpm().is_some() {
+            let why = "lockstep cannot protect a VM with a TPM, whose state is outside of QEMU; choose the protection restart";
+            return Err(Refusal::invalid("protection", why));
+        }
         self.survives_a_host("lockstep")?;
         let with_all = |node: &&NodeId| self.has_replicas_on(spec, **node);
         if !spec.disks.is_empty() && self.nodes.keys().filter(with_all).count() < 2 {

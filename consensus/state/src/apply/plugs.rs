@@ -231,7 +231,7 @@ impl VmSpec {
         match self.disks.iter().find(|disk| disk.volume == volume)?.role {
             DiskRole::Data => Some(Device::Disk(volume)),
             DiskRole::Disc(drive) => Some(Device::Disc(volume, drive)),
-            DiskRole::Firmware => None,
+            DiskRole::Firmware | DiskRole::Tpm => None,
         }
     }
 

@@ -8,10 +8,13 @@ use strum::VariantNames;
 use crate::{
     failover::{OutageParts, Silence},
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    level::{FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE, WATCHDOGS_SINCE},
+    level::{
+        FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE, VLANS_SINCE,
+        WATCHDOGS_SINCE, WINDOWS_SINCE,
+    },
     limits::CPU_MAX_BEFORE,
     operation::{Along, MoveReport, MoveWishes},
-    vm::{Change, Desired, Device, Placement, Protection, StopCause, Terms},
+    vm::{Change, Desired, Device, DiskRole, Nic, Placement, Protection, StopCause, Terms},
 };
 
 /// A change of one VM. Commands that change who may run it compare its generation.
@@ -357,9 +360,15 @@ impl VmCommand {
     }
 
     /// The cluster level that the command needs.
-    pub(crate) const fn level(&self) -> u32 {
+    pub(crate) fn level(&self) -> u32 {
         match self {
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
+            Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
+            Self::Plug { device: Device::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,
+            Self::ChangeVm { change, .. } if change.secure_boot.or(change.windows).is_some() => WINDOWS_SINCE,
+            Self::ChangeVm { change, .. } if change.disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm) => {
+                WINDOWS_SINCE
+            }
             Self::Plug { device: Device::Disc(..), .. } | Self::Unplug { device: Device::Disc(..), .. } => {
                 SCREENS_SINCE
             }

@@ -82,7 +82,7 @@ fn of_processors(spec: &VmSpec, from: &Node, to: &Node) -> Option<Misfit> {
 /// at each reset, so both hosts need the same build. The target itself reports a missing firmware.
 fn of_firmware(spec: &VmSpec, from: &Node, to: &Node) -> Option<Misfit> {
     spec.firmware()?;
-    let (here, there) = (from.facts.uefi()?, to.facts.uefi()?);
+    let (here, there) = (from.facts.firmware(spec.secure_boot)?, to.facts.firmware(spec.secure_boot)?);
     (here != there).then(|| {
         let what = format!(
             "the UEFI firmware differs: build {here} on {}, {there} on {}; install the same version of the package ovmf",

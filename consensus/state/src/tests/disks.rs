@@ -237,6 +237,9 @@ fn uefi_needs_a_volume_to_boot_from_and_one_for_its_variables() {
 
     let wrong = [
         (VmSpec { kernel: "/vmlinuz".to_string(), ..right.clone() }, "firmware"),
+        (VmSpec { secure_boot: true, ..boots_from("web", &[DATA]) }, "secure-boot"),
+        (VmSpec { secure_boot: true, ..spec("web") }, "secure-boot"),
+        (VmSpec { secure_boot: true, machine: "pc-i440fx-7.2".to_string(), ..right.clone() }, "secure-boot"),
         (
             VmSpec { disks: vec![Disk::firmware(DATA), Disk::firmware(VolumeId(2)), Disk::data(VolumeId(3))], ..right },
             "firmware",

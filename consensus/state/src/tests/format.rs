@@ -258,6 +258,8 @@ fn change() -> Change {
         ports: None,
         watchdog: None,
         screen: None,
+        secure_boot: None,
+        windows: None,
         priority: None,
     }
 }
@@ -495,7 +497,9 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     let name = "n".repeat(NAME_MAX);
     let node = Node { name, facts, labels: words(WISHES_MAX), drain, ..state.nodes[&N1].clone() };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
-    let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000 };
+    let trunk: Vec<_> = (0..crate::limits::TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
+    let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
+    let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk };
     let spec = VmSpec {
         name: "v".repeat(NAME_MAX),
         kernel: "/".repeat(PATH_MAX),
@@ -509,6 +513,8 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         watchdog: Watchdog::Restart,
         priority: Priority::High,
         screen: true,
+        secure_boot: true,
+        windows: true,
         ..spec("web")
     };
     let phase = stopped(StopCause::QemuEnded(text()));

@@ -137,7 +137,7 @@ fn a_copy_that_may_be_needed_keeps_its_node_and_its_devices() {
     let refusal = world.refuse(N3, remove);
     assert!(refusal.to_string().contains("was just taken over from it"), "{refusal}");
 
-    let device = Device::Nic(Nic { mac: MacAddr([2, 0, 0, 0, 0, 9]), bridge: "lan1".to_string(), mtu: 1500 });
+    let device = Device::Nic(Nic::new(MacAddr([2, 0, 0, 0, 0, 9]), "lan1".to_string(), 1500));
     let plug = VmCommand::Plug { vm: WEB, expect: Generation(3), incarnation: SECOND_LIFE, device };
     let refusal = world.refuse(N2, plug.into());
     assert!(refusal.to_string().contains("has just taken it over"), "the copy would lack it: {refusal}");

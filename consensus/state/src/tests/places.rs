@@ -77,7 +77,7 @@ fn a_host_that_seemed_to_lack_something_is_asked_last() {
     let world = World::with_web();
     let mut state = hosts(&world, &[8, 8, 8]);
     runs(&mut state, world.web(), (1, 1, 1024));
-    let nic = Nic { mac: MacAddr([2; 6]), bridge: "br9".to_string(), mtu: 9_000 };
+    let nic = Nic::new(MacAddr([2; 6]), "br9".to_string(), 9_000);
     state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics = vec![nic];
     let best =
         |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));

@@ -44,7 +44,7 @@ fn extra(world: &World) -> &Volume {
 }
 
 fn card(last: u8) -> Nic {
-    Nic { mac: MacAddr([2, 0, 0, 0, 0, last]), bridge: "lan1".to_string(), mtu: 1500 }
+    Nic::new(MacAddr([2, 0, 0, 0, 0, last]), "lan1".to_string(), 1500)
 }
 
 /// The numbers of volumes, or the last bytes of addresses, each with its port.
@@ -289,4 +289,40 @@ fn a_disc_needs_a_drive_and_no_port_and_goes_as_what_it_came() {
     world.refuse(N1, unplug(Device::Disc(EXTRA, 0)));
     world.accept(N1, unplug(Device::Disc(EXTRA, 1)));
     assert_eq!((extra(&world).user, world.web().spec.discs().collect::<Vec<_>>()), (None, [(DATA, 0)].into()));
+}
+
+#[test]
+fn a_card_has_valid_vlans_and_waits_for_nodes_that_know_them() {
+    let tagged = |vlan, trunk: &str| Device::Nic(Nic { vlan, trunk: trunk.parse().unwrap(), ..card(7) });
+    let mut world = world();
+    for wrong in [0, 4_095, 20] {
+        let refusal = world.refuse(N1, plug(tagged(Some(wrong), "10-30")));
+        assert!(matches!(&refusal, Refusal::Invalid { what, .. } if what == "vlan"), "{refusal}");
+    }
+    world.accept(N1, plug(tagged(Some(5), "10-30")));
+
+    let nics = world.web().spec.nics.clone();
+    let create = Command::CreateVm { spec: world.web().spec.clone(), home: N1, desired: Desired::Running };
+    let change = VmCommand::ChangeVm { vm: WEB, change: Change { nics: Some(nics), ..Change::default() } };
+    for command in [create, change.into(), plug(tagged(None, "10"))] {
+        assert_eq!(command.level(), crate::level::VLANS_SINCE, "{command:?}");
+    }
+}
+
+#[test]
+fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
+    let protect = |protection| VmCommand::Protect { vm: WEB, protection, terms: Terms::default() }.into();
+    let disks = Some([Disk::tpm(DATA)].into());
+    let tpm: Command = VmCommand::ChangeVm { vm: WEB, change: Change { disks, ..Change::default() } }.into();
+    assert_eq!(tpm.level(), crate::level::WINDOWS_SINCE);
+    let mut world = upgraded(World::with_data());
+    world.accept(N1, create("web", N1, Desired::Stopped { force: false }));
+
+    world.accept(N1, protect(Protection::Lockstep));
+    assert!(world.refuse(N1, tpm.clone()).to_string().contains("with a TPM"));
+
+    world.accept(N1, protect(Protection::None));
+    world.accept(N1, tpm);
+    assert!(world.refuse(N1, protect(Protection::Lockstep)).to_string().contains("with a TPM"));
+    assert!(world.refuse(N1, detach(world.data().generation.0)).to_string().contains("--tpm no"));
 }

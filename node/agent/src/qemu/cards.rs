@@ -276,7 +276,8 @@ impl Maker {
         let number = u8::try_from(at).map_err(failed("a network card's number"))?;
         let (wire, card) = card((nic, at), offloads).await?;
         let name = tap_name(vm, number).map_err(failed("a network card"))?;
-        let tap = Tap::open(&name, &nic.bridge, nic.mtu).map_err(failed("a network card"))?;
+        let tap =
+            Tap::open_in(&name, &nic.bridge, nic.mtu, crate::fitness::vlans(nic)).map_err(failed("a network card"))?;
         let fence =
             Fence::raise(&tap, fence_time(Duration::from_millis(FENCE_MS))).await.map_err(failed("a network card"))?;
         let config = PortConfig { vm, nic: number, runs_under: generation };

@@ -4,7 +4,7 @@
 //! Made with the machine. A machine that boots needs its volumes from the start. A standby gets them when it is
 //! resumed, and so does a guest whose right to run left this node and returned: under each generation the volumes are
 //! brought into use anew (safety rule 4). They end with the machine. The variables of a UEFI firmware are on a volume
-//! like the others, behind a [`Flash`](pollux_volume::Flash).
+//! like the others, behind a [`Flash`](pollux_volume::Flash), and so is the state of a TPM, behind a [`Saver`].
 
 mod lockstep;
 mod paired;
@@ -19,18 +19,18 @@ use std::{
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pollux_disk::BLOCK_BYTES;
-use pollux_qemu::{DiscFd, DiskFd, FirmwareFd, Uefi};
+use pollux_qemu::{DiscFd, DiskFd, FirmwareFd};
 use pollux_replication::GuestError;
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
     vm::{Disk, DiskRole},
 };
-use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, Traffic, VolumeHandle};
+use pollux_volume::{Drive, DriveHandle, FlashHandle, Handover, Saver, Traffic, VolumeHandle};
 use pollux_wire::{limits::Limit, record};
 use serde::Serialize;
 use tokio::{
     net,
-    sync::{Mutex, Notify, mpsc, oneshot},
+    sync::{Mutex, Notify, mpsc, oneshot, watch},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -38,9 +38,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     super::host::{Disks, Order, Origin},
     failed,
+    firmwares::Firmwares,
+    tpm::TpmVolume,
 };
 use paired::{Paired, Replicas};
-use served::{FINISH_MAX, Prepared, Served, connection};
+use served::{FINISH_MAX, Served, connection};
 
 /// Maximum time for the nodes of a volume to lengthen its replicas.
 const GROW_MAX: Duration = Duration::from_secs(5);
@@ -61,8 +63,10 @@ pub(super) struct Drives {
     vm: VmId,
     disks: Option<Arc<dyn Disks>>,
     state: StdMutex<State>,
-    /// The state of the firmware's variables.
-    firmware: Option<FlashHandle>,
+    /// The volumes for which the guest does not wait: those of its firmware's variables, and of its TPM.
+    small: Vec<(VolumeId, FlashHandle)>,
+    /// The reason why its TPM has failed.
+    tpm_failure: watch::Sender<Option<String>>,
     /// The generation under which the volumes are in use. Locked while they are being brought into use.
     under: Mutex<Option<Generation>>,
     /// Notified when the secondary has another epoch, or is gone.
@@ -132,7 +136,8 @@ impl Drives {
             vm,
             disks,
             state: StdMutex::default(),
-            firmware: None,
+            small: Vec::new(),
+            tpm_failure: watch::Sender::default(),
             under: Mutex::new(None),
             covered: Notify::new(),
             served: TaskTracker::new(),
@@ -144,11 +149,11 @@ impl Drives {
     pub(super) async fn make(
         order: &Order,
         disks: Option<Arc<dyn Disks>>,
-        uefi: &Result<Uefi, String>,
+        uefi: &Firmwares,
     ) -> Result<(Self, Sockets), GuestError> {
         let mut made = Self::none(order.vm, disks);
         let mut theirs = Sockets::default();
-        let mut prepared = None;
+        let (mut variables, mut tpm, standby) = (None, None, order.from != Origin::Nothing);
         let places: HashMap<VolumeId, usize> = order.spec.disk_places().collect();
         for disk in &order.spec.disks {
             let (attached, drive, served, socket) = made.prepare(disk, order.spec.name.clone())?;
@@ -165,18 +170,41 @@ impl Drives {
                     made.state().drives.push(attached);
                 }
                 DiskRole::Firmware => {
-                    let uefi = uefi.as_ref().map_err(|why| GuestError(why.clone()))?;
+                    let secure = order.spec.secure_boot;
+                    let uefi = uefi.get(secure).map_err(|why| GuestError(why.to_owned()))?;
                     let code = uefi.code().map_err(failed("its firmware"))?;
-                    theirs.firmware = Some(FirmwareFd { code, variables: socket });
+                    theirs.firmware = Some(FirmwareFd { code, variables: socket, secure });
                     let (told, ready) = oneshot::channel();
-                    prepared = Some((disk.volume, ready));
-                    let (variables, standby) = (uefi.variables(), order.from != Origin::Nothing);
-                    made.served.spawn(async move { served.firmware(drive, variables, standby, told).await });
+                    variables = Some((disk.volume, ready));
+                    made.served.spawn(served.firmware(drive, uefi.variables(), secure, standby, told));
+                    made.state().drives.push(attached);
+                }
+                DiskRole::Tpm => {
+                    let ((saver, saving, handle), (told, ready)) = (Saver::start(), oneshot::channel());
+                    tpm = Some((disk.volume, ready, saver));
+                    made.small.push((disk.volume, handle));
+                    made.served.spawn(served.tpm(drive, saving, standby, told));
                     made.state().drives.push(attached);
                 }
             }
         }
-        if let Err(error) = made.begin(order, prepared).await {
+        // Everything that a machine needs before its QEMU starts.
+        let begun = async {
+            if !standby {
+                made.open(order.generation).await?;
+            }
+            if let Some((volume, ready)) = variables {
+                let handle = made.prepared(volume, ready).await?;
+                made.small.push((volume, handle));
+            }
+            if let Some((volume, ready, saver)) = tpm {
+                let state = made.prepared(volume, ready).await?;
+                theirs.tpm =
+                    Some(TpmVolume { state, saver, failure: made.tpm_failure.clone(), stop: made.stop.clone() });
+            }
+            Ok(())
+        };
+        if let Err(error) = begun.await {
             drop(theirs);
             made.end().await;
             return Err(error);
@@ -205,18 +233,21 @@ impl Drives {
         ))
     }
 
-    /// Prepares everything that a machine needs before its QEMU starts.
-    async fn begin(&mut self, order: &Order, prepared: Option<(VolumeId, Prepared)>) -> Result<(), GuestError> {
-        if order.from == Origin::Nothing {
-            self.open(order.generation).await?;
-        }
-        if let Some((volume, ready)) = prepared {
-            let gone = |_| Err("it is not served any more".to_owned());
-            let handle = ready.await.unwrap_or_else(gone);
-            let failed = |why| GuestError(format!("{}: {why}", self.name_of(volume)));
-            self.firmware = Some(handle.map_err(failed)?);
-        }
-        Ok(())
+    /// Waits until a small volume is ready for its machine.
+    async fn prepared<T>(
+        &self,
+        volume: VolumeId,
+        ready: oneshot::Receiver<Result<T, String>>,
+    ) -> Result<T, GuestError> {
+        let ready = ready.await.unwrap_or_else(|_| Err("it is not served any more".to_owned()));
+        ready.map_err(|why| GuestError(format!("{}: {why}", self.name_of(volume))))
+    }
+
+    /// Waits until the guest's TPM fails, and returns the reason.
+    pub(super) async fn tpm_fails(&self) -> String {
+        let mut failure = self.tpm_failure.subscribe();
+        // The sender lives as long as `self`.
+        failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
     fn name_of(&self, volume: VolumeId) -> String {
@@ -418,24 +449,29 @@ impl Drives {
         tokio::time::timeout(most, all).await.is_ok_and(|flushed| flushed.into_iter().all(|flushed| flushed))
     }
 
-    /// Waits a moment for writes of the firmware that are only in this node's memory. `false`: there are some left.
+    /// Waits a moment for writes of the firmware and the TPM that are only in this node's memory. `false`: there are some left.
     pub(super) async fn has_saved(&self) -> bool {
-        match &self.firmware {
-            Some(variables) => variables.clone().saved(SETTLE_MAX).await,
-            None => true,
-        }
+        self.unsaved_after(SETTLE_MAX).await.is_empty()
     }
 
-    /// The guest is off: leaves nothing to copy for the next user of its volumes. Waits longer for unsaved variables of
-    /// the firmware, because they would be lost.
+    /// The small volumes that lack writes after this time.
+    async fn unsaved_after(&self, most: Duration) -> Vec<VolumeId> {
+        let waits = self
+            .small
+            .iter()
+            .cloned()
+            .map(|(volume, mut handle)| async move { (!handle.saved(most).await).then_some(volume) });
+        futures::future::join_all(waits).await.into_iter().flatten().collect()
+    }
+
+    /// The guest is off: leaves nothing to copy for the next user of its volumes. Waits longer for unsaved writes of
+    /// the firmware and the TPM, because they would be lost.
     pub(super) async fn settle(&self) {
-        if let Some(variables) = &self.firmware
-            && !variables.clone().saved(FINISH_MAX).await
-        {
-            let volume = self.variables_of().map(|volume| self.name_of(volume));
+        for volume in self.unsaved_after(FINISH_MAX).await {
+            let volume = self.name_of(volume);
             tracing::error!(
                 volume,
-                "the last writes of its firmware could not be saved before the guest ended, and are lost"
+                "the last writes of its firmware or TPM could not be saved before the guest ended, and are lost"
             );
         }
         let volumes = self.used();
@@ -519,8 +555,8 @@ impl Drives {
             let status = used?.status();
             let status = status.borrow();
             let why = status.over.map(|over| over.to_string()).or_else(|| status.trouble.clone())?;
-            // The guest does not wait for its firmware's.
-            (role != DiskRole::Firmware).then_some((volume, why))
+            // The guest does not wait for its firmware's, or its TPM's.
+            (!matches!(role, DiskRole::Firmware | DiskRole::Tpm)).then_some((volume, why))
         });
         let troubles: Vec<_> = troubles.collect();
         // The volumes know the reason better than QEMU.
@@ -533,16 +569,10 @@ impl Drives {
         failed.into_iter().flat_map(|(_, disks)| disks).filter_map(named).collect()
     }
 
-    /// A write of the guest's firmware that is only in this node's memory: the volume, the time since then, and the
+    /// A write of the guest's firmware or TPM that is only in this node's memory: the volume, the time since then, and the
     /// reason.
     pub(super) fn unsaved(&self) -> Option<(VolumeId, Duration, String)> {
-        let (lasts, why) = self.firmware.as_ref()?.unsaved()?;
-        Some((self.variables_of()?, lasts, why))
-    }
-
-    /// The volume with the variables of its firmware.
-    fn variables_of(&self) -> Option<VolumeId> {
-        self.state().drives.iter().find(|attached| attached.role == DiskRole::Firmware).map(|attached| attached.volume)
+        self.small.iter().find_map(|(volume, handle)| handle.unsaved().map(|(lasts, why)| (*volume, lasts, why)))
     }
 
     /// The volume of the guest's disk at this place.
@@ -621,6 +651,7 @@ pub(super) struct Sockets {
     pub(super) disks: Vec<DiskFd>,
     pub(super) discs: Vec<DiscFd>,
     pub(super) firmware: Option<FirmwareFd>,
+    pub(super) tpm: Option<TpmVolume>,
 }
 
 pub(super) fn locked<T>(of: &StdMutex<T>) -> MutexGuard<'_, T> {

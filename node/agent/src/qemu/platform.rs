@@ -38,12 +38,12 @@ impl QemuHost {
         self.maker.accelerator
     }
 
-    /// The build of the UEFI firmware for guests.
+    /// The build of the UEFI firmware for guests, with Secure Boot or without.
     ///
     /// # Errors
     /// The reason why there is none, in words.
-    pub fn uefi(&self) -> Result<&str, &str> {
-        self.maker.uefi.as_ref().map(Uefi::build).map_err(String::as_str)
+    pub fn uefi(&self, secure_boot: bool) -> Result<&str, &str> {
+        self.maker.uefi.get(secure_boot).map(Uefi::build)
     }
 
     /// Missing restrictions of guests: a keyword for each, and the reason.
@@ -93,9 +93,15 @@ impl Platform for QemuHost {
             facts = facts.with_lack(what, &why);
         }
         facts = facts.with_x86_64_level(x86_64_level(self.accelerator()));
-        match self.uefi() {
+        match self.uefi(false) {
             Ok(build) => facts = facts.with_uefi(build),
             Err(why) => tracing::info!(why, "VMs cannot boot by UEFI here"),
+        }
+        if let Ok(build) = self.uefi(true) {
+            facts = facts.with_secure_boot(build);
+        }
+        if super::tpm::program().is_ok() {
+            facts = facts.with_tpm();
         }
         if !kvm_usable() {
             return facts;

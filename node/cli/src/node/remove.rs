@@ -28,7 +28,7 @@ node's daemon.
 
 --give-up-data is for a lost host that alone has all of a volume. The volume continues with an older copy if another node has one. Otherwise
 it is deleted, with its snapshots there, and so is a VM that boots from it. That VM's other volumes stay. A VM that had only its firmware's
-variables there gets an empty volume for them. The command is refused while another copy exists that cannot be used now.
+variables or its TPM's state there gets an empty volume for them. The command is refused while another copy exists that cannot be used now.
 
 DANGER: with --lost you assert that the host is OFF: powered down, or permanently cut off from every network and storage. If it still
 runs, cut off from the cluster but not from the users, the VMs that you start elsewhere run TWICE. Work that their guests do on the
@@ -171,6 +171,9 @@ fn told(view: &RemovedView) -> String {
     }
     if !view.new_firmware.is_empty() {
         rows.push(("new UEFI variables", some(&view.new_firmware)));
+    }
+    if !view.new_tpm.is_empty() {
+        rows.push(("new TPM, without its keys", some(&view.new_tpm)));
     }
     let mut text = list(rows);
     if let Some(first) = view.poorer.first() {

@@ -2,17 +2,14 @@
 
 use std::{
     path::{Path, PathBuf},
-    str::FromStr,
     time::Duration,
 };
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection,
-    VCPUS_DEFAULT, VmView, Watchdog, file::VmFile, size::memory_mib,
+    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection, VmView, Watchdog,
+    file::VmFile, size::memory_mib,
 };
-use pollux_state::limits::NIC_MTU;
-use pollux_wire::id::MacAddr;
 
 use super::{
     super::{
@@ -21,6 +18,7 @@ use super::{
         output::{note, show},
         suggest,
     },
+    card::{mtu, nic},
     first::First,
     installer::Installer,
     place::Wishes,
@@ -39,6 +37,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
 From an installer, on its screen:
   pollux vm create db --iso debian-13-netinst.iso --disk-size 64G --nic br0
   pollux vm screen db
+  pollux vm create win --windows --iso win11.iso --iso virtio-win.iso \\
+      --disk-size 64G --nic br0,vlan=20
 
 From a distribution's cloud image, in one step; the image and the keys are files on this node:
   pollux vm create web --image debian-13-genericcloud-amd64.qcow2 \\
@@ -58,6 +58,7 @@ A file:
   [[nic]]
   bridge = \"br0\"                # and mac = \"52:54:00:...\" for a fixed address
   mtu = 9000                    # if every node's bridge carries such frames
+  vlan = 20                     # or trunk = \"10-30,40\"
   [place]                       # as for `pollux vm place`
   labels = [\"ssd\"]
   apart-from = [\"web2\"]
@@ -74,10 +75,10 @@ pub(crate) struct Create {
     /// TOML file with the definition of the VM; see below.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Guest memory, in MiB or with a unit [default: 256M; with --iso 2G].
+    /// Guest memory, in MiB or with a unit [default: 256M; with --iso 2G; with --windows 4G].
     #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
     memory: Option<u64>,
-    /// Processors [default: 1].
+    /// Processors [default: 1; with --windows 2].
     #[arg(long, value_name = "COUNT")]
     vcpus: Option<u32>,
     /// Kernel image. Without one, the firmware boots the first volume.
@@ -98,7 +99,20 @@ pub(crate) struct Create {
     /// Volume for the variables of UEFI firmware [default: a new one, NAME-firmware, in the pools of the first volume].
     #[arg(long, value_name = "VOLUME")]
     firmware_vars: Option<String>,
-    /// A network card on a bridge; repeatable. Replaces the cards of the file.
+    /// Let UEFI firmware start only signed loaders. Implies --firmware uefi.
+    #[arg(long)]
+    secure_boot: bool,
+    /// Give it a TPM 2.0. Such a VM cannot be in lockstep.
+    #[arg(long)]
+    tpm: bool,
+    /// Volume for the state of that TPM [default: a new one, NAME-tpm, in the pools of the first volume].
+    #[arg(long, value_name = "VOLUME")]
+    tpm_state: Option<String>,
+    /// A machine for Windows: UEFI, Secure Boot, a TPM, a screen, a clock in local time, and Hyper-V's interfaces under KVM.
+    #[arg(long)]
+    windows: bool,
+    /// A network card on a bridge; repeatable. Replaces the cards of the file. BRIDGE,vlan=20 puts it into a VLAN; BRIDGE,trunk=10-30,40 lets the guest tag
+    /// frames for these.
     #[arg(long = "nic", value_name = "BRIDGE[,mac=ADDRESS][,mtu=BYTES]", value_parser = nic)]
     nics: Vec<CreateNic>,
     /// MTU in bytes of the network cards without one in `--nic`; the bridges of every node must carry it [default: 1500].
@@ -299,7 +313,10 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
         };
         return Err(Failure::usage("the VM has nothing to boot from").todo(todo));
     }
-    let firmware = flags.firmware.map(Firmware::from).or(file.firmware).unwrap_or_default();
+    let windows = flags.windows || file.windows.unwrap_or_default();
+    let secure_boot = flags.secure_boot.then_some(true).or(file.secure_boot);
+    let needs_uefi = if windows { Some("--windows") } else { secure_boot.filter(|on| *on).map(|_| "Secure Boot") };
+    let firmware = firmware(flags.firmware.map(Firmware::from).or(file.firmware), needs_uefi, kernel.is_some())?;
     let firmware_vars = flags.firmware_vars.or(file.firmware_vars);
     check_firmware(firmware, firmware_vars.as_deref(), kernel.is_some())?;
     Ok(CreateVm {
@@ -307,12 +324,8 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
             Failure::usage("the file gives the VM no name")
                 .todo("add `name = \"...\"` to it, or put the name after `create`")
         })?,
-        memory_mib: flags.memory.or(file.memory).unwrap_or(if installs {
-            INSTALL_MEMORY_MIB_DEFAULT
-        } else {
-            MEMORY_MIB_DEFAULT
-        }),
-        vcpus: flags.vcpus.or(file.vcpus).unwrap_or(VCPUS_DEFAULT),
+        memory_mib: flags.memory.or(file.memory).or((installs && !windows).then_some(INSTALL_MEMORY_MIB_DEFAULT)),
+        vcpus: flags.vcpus.or(file.vcpus),
         kernel: kernel.unwrap_or_default(),
         initrd: path(flags.initrd, file.initrd, "--initrd")?.unwrap_or_default(),
         append: flags.append.or(file.append).unwrap_or_default(),
@@ -322,6 +335,10 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
         discs: if installs { Vec::new() } else { file.discs },
         firmware,
         firmware_vars,
+        secure_boot,
+        tpm: flags.tpm.then_some(true).or(file.tpm),
+        tpm_state: flags.tpm_state.or(file.tpm_state),
+        windows,
         machine: flags.machine.or(file.machine).unwrap_or_default(),
         cpu: flags.cpu.or(file.cpu).unwrap_or_default(),
         hotplug: if flags.no_hotplug { Some(false) } else { file.hotplug },
@@ -338,6 +355,17 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
     })
 }
 
+/// The firmware that was `given`, or UEFI for the setting that `needs` it.
+fn firmware(given: Option<Firmware>, needs: Option<&str>, kernel: bool) -> Result<Firmware, Failure> {
+    let Some(needs) = needs else { return Ok(given.unwrap_or_default()) };
+    if kernel || given == Some(Firmware::Bios) {
+        let (by, option) = if kernel { ("from a kernel", "--kernel") } else { ("by a BIOS", "--firmware bios") };
+        return Err(Failure::usage(format!("{needs} needs UEFI firmware, and the VM boots {by}"))
+            .todo(format!("remove {option}, or go without {needs}")));
+    }
+    Ok(Firmware::Uefi)
+}
+
 /// Checks that UEFI goes with a volume, and variables with UEFI.
 fn check_firmware(firmware: Firmware, vars: Option<&str>, kernel: bool) -> Result<(), Failure> {
     match (firmware, vars) {
@@ -349,41 +377,6 @@ fn check_firmware(firmware: Firmware, vars: Option<&str>, kernel: bool) -> Resul
             .todo("remove either the firmware or the kernel")),
         (Firmware::Bios, None) | (Firmware::Uefi, _) => Ok(()),
     }
-}
-
-/// `BRIDGE`, and after it perhaps `,mac=ADDRESS` and `,mtu=BYTES`.
-pub(super) fn nic(text: &str) -> Result<CreateNic, String> {
-    let mut parts = text.split(',');
-    let bridge = parts.next().unwrap_or_default();
-    if bridge.is_empty() || bridge.contains('=') {
-        return Err("the bridge comes first: BRIDGE or BRIDGE,mac=ADDRESS,mtu=BYTES".to_owned());
-    }
-    let mut nic = CreateNic { bridge: bridge.to_owned(), mac: None, mtu: None };
-    for part in parts {
-        match part.split_once('=') {
-            Some(("mac", mac)) if nic.mac.is_none() => {
-                MacAddr::from_str(mac)
-                    .map_err(|_| format!("{mac} is not an Ethernet address such as 52:54:00:12:34:56"))?;
-                nic.mac = Some(mac.to_owned());
-            }
-            Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
-            Some((word @ ("mac" | "mtu"), _)) => return Err(format!("{word} is given twice")),
-            _ => {
-                return Err(format!(
-                    "{part} is not an option of a network card; only mac=ADDRESS and mtu=BYTES may follow the bridge"
-                ));
-            }
-        }
-    }
-    Ok(nic)
-}
-
-/// Parses the MTU of a network card, in bytes.
-pub(super) fn mtu(text: &str) -> Result<u32, String> {
-    text.parse()
-        .ok()
-        .filter(|bytes| NIC_MTU.contains(bytes))
-        .ok_or_else(|| format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
 }
 
 #[cfg(test)]
@@ -400,7 +393,7 @@ mod tests {
             name: Some("template".into()),
             memory: Some(1024),
             kernel: Some("/srv/vmlinuz".into()),
-            nic: vec![CreateNic { bridge: "br0".into(), mac: None, mtu: Some(1500) }],
+            nic: vec![CreateNic { bridge: "br0".into(), mtu: Some(1500), ..CreateNic::default() }],
             autostart: Some(false),
             ..VmFile::default()
         };
@@ -415,8 +408,8 @@ mod tests {
 
         let vm = request(flags, file, here()).unwrap();
 
-        assert_eq!((vm.name.as_str(), vm.vcpus, vm.start), ("web", 2, false), "from the flags");
-        assert_eq!((vm.memory_mib, vm.kernel.as_str(), vm.autostart), (1024, "/srv/vmlinuz", false), "from the file");
+        assert_eq!((vm.name.as_str(), vm.vcpus(), vm.start), ("web", 2, false), "from the flags");
+        assert_eq!((vm.memory_mib(), vm.kernel.as_str(), vm.autostart), (1024, "/srv/vmlinuz", false), "from the file");
         assert_eq!((vm.machine.as_str(), vm.cpu.as_str()), ("", ""), "the cluster chooses");
         assert_eq!(vm.initrd, "/home/me/web.cpio", "a relative path starts where the user is");
         assert_eq!(
@@ -508,7 +501,7 @@ mod tests {
 
     #[test]
     fn a_network_card_is_a_bridge_and_perhaps_an_address() {
-        assert_eq!(nic("br0"), Ok(CreateNic { bridge: "br0".into(), mac: None, mtu: None }));
+        assert_eq!(nic("br0"), Ok(CreateNic { bridge: "br0".into(), ..CreateNic::default() }));
         assert_eq!(nic("br0,mac=52:54:00:00:00:0a").unwrap().mac.as_deref(), Some("52:54:00:00:00:0a"));
         assert!(nic("br0,mac=52:54").unwrap_err().contains("52:54 is not an Ethernet address"));
         assert!(nic("br0,model=e1000").unwrap_err().contains("model=e1000"));

@@ -53,7 +53,7 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
 /// The names of all its volumes.
 fn volumes(vm: &VmView) -> Vec<String> {
     let discs = vm.discs.iter().map(|disc| &disc.volume);
-    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(discs).cloned().collect()
+    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(&vm.tpm).chain(discs).cloned().collect()
 }
 
 /// The message about a deleted VM whose volumes stay.

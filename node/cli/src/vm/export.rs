@@ -29,8 +29,17 @@ pub(crate) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
 fn file(vm: VmView) -> VmFile {
     let next = *vm.next.unwrap_or_default();
     let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    let now = vm.nics.into_iter().map(|nic| CreateNic { bridge: nic.bridge, mac: Some(nic.mac), mtu: Some(nic.mtu) });
+    let now = vm.nics.into_iter().map(|nic| CreateNic {
+        bridge: nic.bridge,
+        mac: Some(nic.mac),
+        mtu: Some(nic.mtu),
+        vlan: nic.vlan,
+        trunk: nic.trunk,
+    });
     let pollux_api::PlaceVm { nodes, labels, apart_from, together_with } = vm.placement;
+    let windows = next.windows.unwrap_or(vm.windows);
+    // With `windows` both are on unless the file says otherwise.
+    let said = |has: bool| (has || windows).then_some(has);
     VmFile {
         name: Some(vm.name),
         memory: Some(next.memory_mib.unwrap_or(vm.memory_mib)),
@@ -44,6 +53,10 @@ fn file(vm: VmView) -> VmFile {
         discs: vm.discs.into_iter().map(|disc| disc.volume).collect(),
         firmware: vm.firmware.as_ref().map(|_| Firmware::Uefi),
         firmware_vars: vm.firmware,
+        secure_boot: said(next.secure_boot.unwrap_or(vm.secure_boot)),
+        tpm: said(vm.tpm.is_some()),
+        tpm_state: vm.tpm,
+        windows: windows.then_some(true),
         machine: Some(next.machine.unwrap_or(vm.machine)),
         cpu: Some(next.cpu.unwrap_or(vm.cpu)),
         hotplug: Some(next.hotplug.unwrap_or(vm.hotplug)),

@@ -1,5 +1,6 @@
 //! `pollux vm`: virtual machines.
 
+mod card;
 mod console;
 mod create;
 mod delete;

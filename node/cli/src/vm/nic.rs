@@ -10,7 +10,7 @@ use super::{
         output::show,
         suggest,
     },
-    create::nic,
+    card::{nic, place},
 };
 
 /// Verbs about network cards.
@@ -27,7 +27,7 @@ pub(crate) enum Nic {
 pub(crate) struct Add {
     /// Name of the VM.
     vm: String,
-    /// Bridge of the card, as for `pollux vm create --nic`.
+    /// Bridge of the card, with its options such as vlan=20, as for `pollux vm create --nic`.
     #[arg(value_name = "BRIDGE", value_parser = nic)]
     card: CreateNic,
 }
@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, verb: Nic) -> Result<(), Failure> {
     let client = &context.client;
     let (name, changed, what) = match verb {
         Nic::Add(Add { vm, card }) => {
-            let what = format!("has a network card on {} now", card.bridge);
+            let what = format!("has a network card on {} now", place(&card.bridge, card.vlan, card.trunk.as_deref()));
             let changed = client.add_nic(&vm, &card).await;
             (vm, changed, what)
         }
@@ -90,7 +90,13 @@ mod tests {
     #[test]
     fn a_card_is_meant_by_its_address_or_its_bridge() {
         let mut vm = web();
-        let card = |mac: &str, bridge: &str| pollux_api::NicView { mac: mac.into(), bridge: bridge.into(), mtu: 1500 };
+        let card = |mac: &str, bridge: &str| pollux_api::NicView {
+            mac: mac.into(),
+            bridge: bridge.into(),
+            mtu: 1500,
+            vlan: None,
+            trunk: None,
+        };
         vm.nics =
             vec![card("52:54:00:00:00:0a", "br0"), card("52:54:00:00:00:0b", "br1"), card("52:54:00:00:00:0c", "br1")];
         assert_eq!(address(&vm, "br0").ok().as_deref(), Some("52:54:00:00:00:0a"));

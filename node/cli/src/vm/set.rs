@@ -7,7 +7,8 @@ use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchd
 
 use super::{
     super::{Context, exit::Failure, output::show, suggest},
-    create::{FirmwareKind, PriorityKind, WatchdogKind, mtu, nic},
+    card::{mtu, nic},
+    create::{FirmwareKind, PriorityKind, WatchdogKind},
     spec, view, wait,
 };
 
@@ -18,8 +19,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --watchdog restart          # when its guest hangs
   pollux vm set web --priority high             # first when its host dies
 
-Changes of a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. --volume and \
---firmware need a stopped VM. `pollux volume attach` and `pollux vm nic add` work while it runs.";
+Changes of a running VM apply at its next start, such as by `pollux vm restart`; until then `pollux vm show` lists them. --volume, \
+--firmware, --secure-boot and --tpm need a stopped VM. `pollux volume attach` and `pollux vm nic add` work while it runs.";
 
 pub(crate) const RESTARTED: &str = "The guest gets a press of its power button, shuts down, and boots again with the pending changes of \
 `pollux vm set`. Its memory and connections are lost.";
@@ -58,7 +59,7 @@ struct Wishes {
     /// Kernel command line.
     #[arg(long, value_name = "WORDS")]
     append: Option<String>,
-    /// A network card on this bridge, as for `pollux vm create`; repeatable. Replaces all cards.
+    /// A network card on this bridge, as for `pollux vm create`; repeatable. Replaces all cards, with their VLANs.
     #[arg(long = "nic", value_name = "BRIDGE", value_parser = nic)]
     nics: Vec<CreateNic>,
     /// Remove all network cards.
@@ -79,6 +80,18 @@ struct Wishes {
     /// Volume for the variables of UEFI firmware [default: a new one].
     #[arg(long, value_name = "VOLUME")]
     firmware_vars: Option<String>,
+    /// Let UEFI firmware start only signed loaders. A change gives the VM new variables, without the boot entries of the old ones.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    secure_boot: Option<bool>,
+    /// Give it a TPM 2.0. The volume of a TPM that is removed stays.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    tpm: Option<bool>,
+    /// Volume for the state of that TPM [default: a new one].
+    #[arg(long, value_name = "VOLUME")]
+    tpm_state: Option<String>,
+    /// Give it a clock in local time, and Hyper-V's interfaces under KVM. Changes nothing else.
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
+    windows: Option<bool>,
     /// Let volumes and network cards come and go while it runs. Its network cards get other names in the guest.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     hotplug: Option<bool>,
@@ -182,6 +195,10 @@ fn request(wishes: Wishes) -> Result<SetVm, Failure> {
         watchdog: wishes.watchdog.map(Watchdog::from),
         priority: wishes.priority.map(Priority::from),
         screen: wishes.screen,
+        secure_boot: wishes.secure_boot,
+        tpm: wishes.tpm,
+        tpm_state: wishes.tpm_state,
+        windows: wishes.windows,
     })
 }
 

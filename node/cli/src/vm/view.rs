@@ -102,7 +102,7 @@ fn protected(vm: &VmView) -> String {
 
 /// Reason why it does not run, or does not work fully.
 fn why(vm: &VmView) -> String {
-    let unsaved = || vm.unsaved.as_ref().map(|why| format!("firmware variables not saved: {why}"));
+    let unsaved = || vm.unsaved.as_ref().map(|why| format!("{} not saved: {why}", small(vm)));
     let cut_off = || vm.cut_off.as_ref().map(|why| format!("network card disconnected: {why}"));
     vm.stop_cause.clone().or_else(|| vm.trouble.clone()).or_else(cut_off).or_else(unsaved).unwrap_or_default()
 }
@@ -132,7 +132,7 @@ pub(crate) fn single(vm: &VmView, now: u64) -> String {
     if let Some(unsaved) = &vm.unsaved {
         rows.push((
             "unsaved",
-            format!("firmware variables: {unsaved}; they are saved once this is repaired, and move with the VM"),
+            format!("{}: {unsaved}; they are saved once this is repaired, and move with the VM", small(vm)),
         ));
     }
     if let Some(addresses) = vm.addresses.as_ref().filter(|addresses| !addresses.is_empty()) {
@@ -174,7 +174,10 @@ pub(crate) fn single(vm: &VmView, now: u64) -> String {
         }),
     );
     rows.extend(vm.screen.then(|| ("screen", format!("yes: `pollux vm screen {}`", vm.name))));
-    rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("UEFI, its variables in volume {volume}"))));
+    let uefi = if vm.secure_boot { "UEFI with Secure Boot" } else { "UEFI" };
+    rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("{uefi}, its variables in volume {volume}"))));
+    rows.extend(vm.tpm.iter().map(|volume| ("tpm", format!("2.0, its state in volume {volume}"))));
+    rows.extend(vm.windows.then(|| ("windows", WINDOWS.to_owned())));
     if vm.protection != Protection::None {
         rows.push(("protection", protection(vm, now)));
         rows.extend(vm.unprotected.map(|time| ("unprotected", unprotected(time))));
@@ -229,6 +232,14 @@ pub(crate) fn rank(vm: &VmView) -> Option<&'static str> {
     }
 }
 
+/// The data of a VM that may be unsaved.
+fn small(vm: &VmView) -> &'static str {
+    if vm.tpm.is_some() { "firmware variables or TPM keys" } else { "firmware variables" }
+}
+
+/// The hardware that `--windows` adds.
+const WINDOWS: &str = "a clock in local time, and Hyper-V's interfaces under KVM";
+
 /// Changes that a VM gets at its next start.
 pub(crate) fn differences(next: &SetVm) -> String {
     let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, screen, .. } = next;
@@ -236,7 +247,10 @@ pub(crate) fn differences(next: &SetVm) -> String {
         path.as_ref().map(|path| if path.is_empty() { format!("no {what}") } else { format!("{what} {path}") })
     };
     let cards = nics.as_ref().map(|nics| {
-        let cards: Vec<String> = nics.iter().map(|nic| format!("one on {}", nic.bridge)).collect();
+        let cards: Vec<String> = nics
+            .iter()
+            .map(|nic| format!("one on {}", super::card::place(&nic.bridge, nic.vlan, nic.trunk.as_deref())))
+            .collect();
         format!("other network cards ({})", if cards.is_empty() { "none".to_owned() } else { cards.join(", ") })
     });
     let all = [
@@ -249,6 +263,8 @@ pub(crate) fn differences(next: &SetVm) -> String {
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
         cards,
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
+        next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
+        next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
         screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
         watchdog.map(|watchdog| match watchdog {
             Watchdog::None => "no watchdog".to_owned(),
@@ -309,7 +325,8 @@ fn costs(cost: &LockstepCost) -> String {
     )
 }
 
-fn card(NicView { mac, bridge, mtu }: &NicView) -> String {
+fn card(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {
+    let bridge = super::card::place(bridge, *vlan, trunk.as_deref());
     let wide = if *mtu == NIC_MTU_DEFAULT { String::new() } else { format!(", MTU {mtu}") };
     format!("{mac} on {bridge}{wide}")
 }
@@ -343,9 +360,18 @@ pub(crate) mod tests {
             more_addresses: 0,
             memory_mib: 256,
             vcpus: 1,
-            nics: vec![NicView { mac: "52:54:00:00:00:01".into(), bridge: "br0".into(), mtu: 1500 }],
+            nics: vec![NicView {
+                mac: "52:54:00:00:00:01".into(),
+                bridge: "br0".into(),
+                mtu: 1500,
+                vlan: None,
+                trunk: None,
+            }],
             disks: Vec::new(),
             firmware: None,
+            secure_boot: false,
+            tpm: None,
+            windows: false,
             kernel: "/boot/vmlinuz".into(),
             initrd: String::new(),
             append: "console=ttyS0".into(),

@@ -21,11 +21,13 @@ fn in_sync(volume: &VolumeView) -> usize {
     volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Insync).count()
 }
 
-/// The VM that has it, with a remark if it is for the firmware.
+/// The VM that has it, with a remark if it is no disk.
 fn user(volume: &VolumeView) -> String {
     let vm = volume.vm.as_deref().unwrap_or_default();
     if volume.firmware {
         format!("{vm} (firmware)")
+    } else if volume.tpm {
+        format!("{vm} (TPM)")
     } else if volume.disc {
         format!("{vm} (disc)")
     } else {

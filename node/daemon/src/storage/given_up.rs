@@ -12,7 +12,10 @@ use pollux_state::{
     volume::Volume,
 };
 
-use super::{firmware::NewFirmware, views};
+use super::{
+    small::{FIRMWARE, Kind, SmallVolume, TPM},
+    views,
+};
 use crate::{
     api::{Down, try_out},
     daemon::Daemon,
@@ -35,6 +38,8 @@ pub(crate) struct GivenUp {
     pub(crate) vms: Vec<String>,
     /// VMs whose firmware makes its variables anew.
     pub(crate) new_firmware: Vec<String>,
+    /// VMs that get a new TPM.
+    pub(crate) new_tpm: Vec<String>,
 }
 
 /// One step.
@@ -42,7 +47,7 @@ pub(crate) struct GivenUp {
 pub(crate) enum GiveUp {
     /// An entry for the log.
     Put(Box<Command>),
-    /// A VM gets an empty volume for the variables of its firmware. The old one stays until a later step.
+    /// A VM gets an empty volume for its firmware or its TPM. The old one stays until a later step.
     Renew(Renewal),
 }
 
@@ -50,7 +55,7 @@ pub(crate) enum GiveUp {
 #[derive(Debug)]
 pub(crate) struct Renewal {
     /// The volume that has to be created.
-    pub(crate) firmware: NewFirmware,
+    pub(crate) volume: SmallVolume,
     vm: VmId,
     /// Its other volumes.
     disks: Vec<Disk>,
@@ -58,7 +63,7 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     /// Gives the VM the volume that was `made`.
-    pub(crate) fn command(&self, made: Option<Disk>) -> Command {
+    pub(crate) fn command(&self, made: Vec<Disk>) -> Command {
         let disks = Some(self.disks.iter().cloned().chain(made).collect());
         VmCommand::ChangeVm { vm: self.vm, change: Change { disks, ..Change::default() } }.into()
     }
@@ -81,14 +86,14 @@ pub(crate) fn plan(
     operator: &str,
     down: &Down,
 ) -> Result<GivenUp, ApiError> {
-    let firmware = |volume: &Volume| {
+    let small = |volume: &Volume| {
         let user = volume.user.and_then(|vm| state.vms.get(&vm));
-        user.is_some_and(|vm| vm.spec.firmware() == Some(volume.id))
+        user.is_some_and(|vm| [vm.spec.firmware(), vm.spec.tpm()].contains(&Some(volume.id)))
     };
-    // A volume is deleted after its snapshots, and a snapshot after the clones that are being made of it. The firmware's come last: a VM that is
+    // A volume is deleted after its snapshots, and a snapshot after the clones that are being made of it. Those of firmware and TPM come last: a VM that is
     // deleted needs no other.
     let order =
-        |volume: &Volume| (firmware(volume), volume.unmade().next().is_none(), volume.snapshot.is_none(), volume.id);
+        |volume: &Volume| (small(volume), volume.unmade().next().is_none(), volume.snapshot.is_none(), volume.id);
     let mut lost: Vec<(bool, bool, bool, VolumeId)> = only_on(&state, node).map(order).collect();
     lost.sort_unstable();
     let mut trial = Trial { daemon, node, operator, down, state, given_up: GivenUp::default() };
@@ -118,22 +123,17 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Gives the VM an empty volume for the variables of its firmware in place of `lost`.
-    fn renew(&mut self, vm: &Vm, lost: VolumeId) -> Result<(), ApiError> {
-        let name = &vm.spec.name;
-        let first = vm.spec.data_disks().next().and_then(|disk| self.state.volumes.get(&disk.volume));
-        let Some(first) = first else {
-            return Err(ApiError::internal(format!("VM {name} boots by UEFI and has no volume to boot from")));
-        };
-        let firmware = NewFirmware::instead(&self.state, name, first, self.down)?;
-        let (volume, create) = firmware.clone().create();
-        let tried = try_out(self.daemon, &self.state, [&create])?;
-        let made = tried.volumes.values().find(|it| it.name == volume).map(|it| Disk::firmware(it.id));
+    /// Gives the VM an empty volume in place of `lost`.
+    fn renew(&mut self, vm: &Vm, kind: Kind, lost: VolumeId) -> Result<(), ApiError> {
+        let volume = SmallVolume::instead(kind, &self.state, &vm.spec, self.down)?;
+        let tried = try_out(self.daemon, &self.state, [&volume.create()])?;
+        let made = volume.disk_in(&tried).into_iter().collect();
         let disks = vm.spec.disks.iter().filter(|disk| disk.volume != lost).cloned().collect();
-        let renewal = Renewal { firmware, vm: vm.id, disks };
+        let renewal = Renewal { volume, vm: vm.id, disks };
         self.state = try_out(self.daemon, &tried, [&renewal.command(made)])?;
         self.given_up.steps.push(GiveUp::Renew(renewal));
-        self.given_up.new_firmware.push(name.clone());
+        let renewed = if kind == FIRMWARE { &mut self.given_up.new_firmware } else { &mut self.given_up.new_tpm };
+        renewed.push(vm.spec.name.clone());
         Ok(())
     }
 
@@ -163,7 +163,9 @@ impl Trial<'_> {
                 self.step(VmCommand::DeleteVm { vm: vm.id })?;
                 self.given_up.vms.push(vm.spec.name);
             } else if vm.spec.firmware() == Some(id) {
-                self.renew(&vm, id)?;
+                self.renew(&vm, FIRMWARE, id)?;
+            } else if vm.spec.tpm() == Some(id) {
+                self.renew(&vm, TPM, id)?;
             } else {
                 self.step(VolumeCommand::DetachVolume { vm: vm.id, volume: id, expect })?;
             }

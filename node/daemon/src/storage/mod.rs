@@ -5,7 +5,6 @@
 
 mod along;
 mod comparisons;
-pub(super) mod firmware;
 mod given_up;
 mod live;
 mod measure;
@@ -13,6 +12,7 @@ mod new_volumes;
 mod pools;
 mod problems;
 mod room;
+pub(super) mod small;
 mod transfers;
 mod verifying;
 mod views;

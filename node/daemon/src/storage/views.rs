@@ -79,6 +79,7 @@ pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: O
         }),
         vm,
         disc: user.is_some_and(|vm| vm.spec.discs().any(|(disc, _)| disc == volume.id)),
+        tpm: user.is_some_and(|vm| vm.spec.tpm() == Some(volume.id)),
         firmware: user.is_some_and(|vm| vm.spec.firmware() == Some(volume.id)),
         generation: volume.generation.0,
         version: volume.version,

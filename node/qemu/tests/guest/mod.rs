@@ -95,6 +95,8 @@ impl World {
             disks: Vec::new(),
             agent: None,
             firmware: None,
+            tpm: None,
+            windows: false,
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,

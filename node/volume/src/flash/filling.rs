@@ -42,16 +42,7 @@ pub async fn prepare(
         return Err(PrepareError::Small { has, needs });
     }
     let bytes = u32::try_from(needs).map_err(|_| PrepareError::Other)?;
-    let Outcome::Read(pieces) = perform(disk, Operation::Read { offset: 0, bytes }).await? else {
-        unreachable!("a read ends in what was read");
-    };
-    let mut content = Vec::with_capacity(template.len());
-    for piece in pieces {
-        match piece {
-            Piece::Data(data) => content.extend_from_slice(&data),
-            Piece::Zeroes(count) => content.resize(content.len() + count as usize, 0),
-        }
-    }
+    let content = read(disk, bytes).await?;
     if is_new(&content, template) {
         // The beginning identifies the content, so it is written last: a disk that is only half initialised is
         // initialised again.
@@ -64,6 +55,21 @@ pub async fn prepare(
         return Ok(template.to_vec());
     }
     if known(&content) { Ok(content) } else { Err(PrepareError::Other) }
+}
+
+/// The first `bytes` of a disk.
+pub(super) async fn read(disk: &mut impl Disk, bytes: u32) -> Result<Vec<u8>, DiskError> {
+    let Outcome::Read(pieces) = perform(disk, Operation::Read { offset: 0, bytes }).await? else {
+        unreachable!("a read ends in what was read");
+    };
+    let mut content = Vec::with_capacity(bytes as usize);
+    for piece in pieces {
+        match piece {
+            Piece::Data(data) => content.extend_from_slice(&data),
+            Piece::Zeroes(count) => content.resize(content.len() + count as usize, 0),
+        }
+    }
+    Ok(content)
 }
 
 /// True for zeros only, or a partly written template.

@@ -22,6 +22,8 @@
 
 mod filling;
 mod queue;
+mod saver;
+mod slots;
 
 use std::{
     pin::Pin,
@@ -40,6 +42,8 @@ use self::queue::{Queue, What};
 use crate::drive::Drive;
 
 pub use filling::{PrepareError, prepare};
+pub use saver::{Saver, Saving};
+pub use slots::{SlotError, load};
 
 /// A guest's write is acknowledged within this time, in milliseconds. The whole guest stands still until then.
 const ANSWER_MS_MAX: u64 = 100;
@@ -75,7 +79,7 @@ struct Unsaved {
     why: Option<String>,
 }
 
-/// Observes a [`Flash`].
+/// Observes a [`Flash`] or a [`Saver`].
 #[derive(Debug, Clone)]
 pub struct FlashHandle(watch::Receiver<Option<Unsaved>>);
 

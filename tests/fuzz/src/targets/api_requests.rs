@@ -40,13 +40,15 @@ fn creates(request: CreateVm) {
             assert!(mac.to_string().eq_ignore_ascii_case(text), "{text} was read as {mac}");
             Some(mac)
         })?;
-        Some(Nic { mac, bridge: nic.bridge, mtu: nic.mtu.unwrap_or(NIC_MTU_DEFAULT) })
+        let trunk = nic.trunk.as_deref().map(str::parse).transpose().ok()?.unwrap_or_default();
+        Some(Nic { mac, bridge: nic.bridge, mtu: nic.mtu.unwrap_or(NIC_MTU_DEFAULT), vlan: nic.vlan, trunk })
     };
+    let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
     let Some(nics) = request.nics.into_iter().map(nic).collect::<Option<Vec<_>>>() else { return };
     let spec = VmSpec {
         name: request.name,
-        memory_mib: request.memory_mib,
-        vcpus: request.vcpus,
+        memory_mib,
+        vcpus,
         kernel: request.kernel,
         initrd: request.initrd,
         append: request.append,
@@ -60,6 +62,8 @@ fn creates(request: CreateVm) {
         uuid: None,
         watchdog: Watchdog::None,
         screen: false,
+        secure_boot,
+        windows: request.windows,
         priority: Priority::Normal,
     };
     match spec.validate() {

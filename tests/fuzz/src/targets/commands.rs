@@ -245,7 +245,7 @@ fn device(input: &mut Unstructured<'_>) -> Result<Device> {
         return Ok(Device::Disk(VolumeId(input.int_in_range(1..=3)?)));
     }
     let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);
-    Ok(Device::Nic(Nic { mac, bridge: "br0".into(), mtu: NIC_MTU_DEFAULT }))
+    Ok(Device::Nic(Nic::new(mac, "br0".into(), NIC_MTU_DEFAULT)))
 }
 
 fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
@@ -266,11 +266,13 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         uuid: None,
         watchdog: Watchdog::None,
         screen: false,
+        secure_boot: false,
+        windows: false,
         priority: Priority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {
         let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);
-        spec.nics.push(Nic { mac, bridge: "br0".into(), mtu: NIC_MTU_DEFAULT });
+        spec.nics.push(Nic::new(mac, "br0".into(), NIC_MTU_DEFAULT));
     }
     if input.ratio(1, 2)? {
         spec.disks.push(Disk::data(VolumeId(input.int_in_range(1..=3)?)));
@@ -283,7 +285,7 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         4 => spec.cpu = text(input)?,
         5 => spec.memory_mib = input.arbitrary()?,
         6 => spec.vcpus = input.arbitrary()?,
-        7 => spec.nics.push(Nic { mac: MacAddr(input.arbitrary()?), bridge: text(input)?, mtu: input.arbitrary()? }),
+        7 => spec.nics.push(Nic::new(MacAddr(input.arbitrary()?), text(input)?, input.arbitrary()?)),
         _ => {}
     }
     Ok(if input.arbitrary()? { spec.with_ports() } else { spec })

@@ -10,9 +10,9 @@ use pollux_disk::{
     Disk,
     nbd::{End, ServeOptions, serve},
 };
-use pollux_qemu::are_variables;
+use pollux_qemu::{are_variables, has_keys};
 use pollux_replication::GuestError;
-use pollux_volume::{Drive, Flash, FlashHandle, prepare};
+use pollux_volume::{Drive, Flash, FlashHandle, Saving, load_state, prepare};
 use pollux_wire::fault::in_words;
 use tokio::{
     net,
@@ -25,6 +25,9 @@ use super::super::failed;
 /// Maximum time to put the writes of an ended guest on stable storage.
 pub(super) const FINISH_MAX: Duration = Duration::from_secs(3);
 
+/// The refusal of variables with which Secure Boot would be off without a word.
+const NO_KEYS: &str = "its variables have no keys for Secure Boot; give the VM an empty volume for them (`pollux vm set --firmware-vars`)";
+
 /// Both ends of a connection between QEMU and a drive.
 pub(super) fn connection() -> Result<(net::UnixStream, OwnedFd), GuestError> {
     let (ours, theirs) = UnixStream::pair().map_err(failed("a disk's socket"))?;
@@ -32,9 +35,6 @@ pub(super) fn connection() -> Result<(net::UnixStream, OwnedFd), GuestError> {
     let ours = net::UnixStream::from_std(ours).map_err(failed("a disk's socket"))?;
     Ok((ours, theirs.into()))
 }
-
-/// Reports when the variables of a firmware are ready, or the reason why they cannot be.
-pub(super) type Prepared = oneshot::Receiver<Result<FlashHandle, String>>;
 
 /// A drive's end of its connection with QEMU.
 pub(super) struct Served {
@@ -64,6 +64,7 @@ impl Served {
         self,
         mut drive: Drive,
         template: Bytes,
+        secure_boot: bool,
         standby: bool,
         told: oneshot::Sender<Result<FlashHandle, String>>,
     ) {
@@ -75,6 +76,7 @@ impl Served {
                 return;
             }
             match prepare(&mut drive, &template, are_variables).await {
+                Ok(content) if secure_boot && !has_keys(&content) => return drop(told.send(Err(NO_KEYS.to_owned()))),
                 Ok(content) => content,
                 // The maker of the machine gives up.
                 Err(error) => return drop(told.send(Err(in_words(&error)))),
@@ -87,6 +89,29 @@ impl Served {
         self.serve(&mut flash).await;
         if !flash.finish(FINISH_MAX).await {
             tracing::warn!(vm, volume, "not all of its firmware's variables are on stable storage");
+        }
+    }
+
+    /// Keeps the state of a TPM. A machine that boots waits for the last one; any other gets it with its device state.
+    pub(super) async fn tpm(
+        self,
+        mut drive: Drive,
+        saving: Saving,
+        standby: bool,
+        told: oneshot::Sender<Result<Bytes, String>>,
+    ) {
+        let Self { stop, vm, volume, .. } = self;
+        let state = async {
+            if standby || !drive.filled().await {
+                return standby.then(|| Ok(Bytes::new()));
+            }
+            Some(load_state(&mut drive).await.map_err(|error| in_words(&error)))
+        };
+        let Some(Some(state)) = stop.run_until_cancelled(state).await else { return };
+        // A maker that no longer waits ends the drives, too.
+        let _ = told.send(state);
+        if !saving.run(drive, &stop, FINISH_MAX).await {
+            tracing::warn!(vm, volume, "the last state of its TPM may not be on stable storage");
         }
     }
 

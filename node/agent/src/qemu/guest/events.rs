@@ -21,9 +21,19 @@ impl QemuGuest {
     /// Forwards the events of its machine until that has ended.
     pub(in crate::qemu) async fn report(self: Arc<Self>, events: mpsc::Sender<GuestEvent>) {
         let mut again_at: Option<Instant> = None;
+        let mut tpm_has_failed = false;
         loop {
             let said = tokio::select! {
                 said = self.machine.next_event() => said,
+                // Without its TPM the guest could neither move nor be saved.
+                why = self.drives.tpm_fails(), if !tpm_has_failed => {
+                    tpm_has_failed = true;
+                    self.run.resume_is_over().await;
+                    if events.send(GuestEvent::Failed(why)).await.is_err() {
+                        return;
+                    }
+                    continue;
+                }
                 () = sleep_until(again_at.unwrap_or_else(Instant::now)), if again_at.is_some() => {
                     let issued = self.issue_again().await;
                     again_at = (!issued).then(|| Instant::now() + Duration::from_millis(AGAIN_MS));

@@ -57,7 +57,8 @@ impl Api {
                 continue;
             }
             let is_own = |name: &str| {
-                names.iter().chain([&vm.name]).any(|it| it == name) || name == format!("{}-firmware", vm.name)
+                names.iter().chain([&vm.name]).any(|it| it == name)
+                    || matches!(name.strip_prefix(vm.name.as_str()), Some("-firmware" | "-tpm"))
             };
             let name = disc_name(disc, |name| is_own(name) || state.volumes.values().any(|it| it.name == name));
             let import = ImportVolume {

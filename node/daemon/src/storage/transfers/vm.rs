@@ -1,7 +1,7 @@
 //! A new VM from an image: its volumes, then the VM, as one piece of work of this daemon. Nobody has to wait for it.
 //!
 //! ```text
-//!   check everything -> volume for cloud-init -> volume from the image -> volume for the firmware -> the VM
+//!   check everything -> volume for cloud-init -> volume from the image -> volumes for firmware and TPM -> the VM
 //! ```
 //!
 //! If a step fails, the volumes made so far are deleted. If the daemon ends, the next one deletes them, by a [`Note`].
@@ -20,7 +20,12 @@ use pollux_state::{
     spec::check_name,
 };
 
-use super::{super::firmware::NewFirmware, end, import::Prepared, note::Note};
+use super::{
+    super::small::{FIRMWARE, SmallVolume},
+    end,
+    import::Prepared,
+    note::Note,
+};
 use crate::{
     api::{Api, refused, try_out},
     jobs::Teller,
@@ -37,9 +42,6 @@ pub(super) struct Parts {
     pub(super) seed: Option<Prepared>,
     pub(super) images: Vec<Prepared>,
 }
-
-/// The volume for the variables of its firmware: its name, and the command that creates it.
-type Firmware = Option<(String, Command)>;
 
 impl Api {
     pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
@@ -83,7 +85,6 @@ impl Api {
         let then = try_out(&self.0, state, &volumes)?;
         let new = Box::pin(self.check_new(&then, vm.clone())).await?;
         self.can_start_new(&new).await?;
-        let firmware = new.firmware.map(NewFirmware::create);
 
         let (now, bytes) = (self.0.wall.now(), parts.images.first().map(Prepared::file_bytes).unwrap_or_default());
         let teller = self.0.transfers.begin(TransferKind::Import, &vm.name, path, bytes, now)?;
@@ -91,14 +92,20 @@ impl Api {
         let view = teller.borrow().clone();
         let api = Self(Arc::clone(&self.0));
         self.worker()?
-            .work(carry(async move { end(&teller, Box::pin(api.make_all(vm, parts, firmware, &teller)).await) }));
+            .work(carry(async move { end(&teller, Box::pin(api.make_all(vm, parts, &new.small, &teller)).await) }));
         Ok(view)
     }
 
     /// Makes the volumes and the VM, or nothing.
-    async fn make_all(&self, vm: CreateVm, parts: Parts, firmware: Firmware, teller: &Teller) -> Result<(), ApiError> {
+    async fn make_all(
+        &self,
+        vm: CreateVm,
+        parts: Parts,
+        small: &[SmallVolume],
+        teller: &Teller,
+    ) -> Result<(), ApiError> {
         let mut note = Note::new(&self.0.dir, self.0.minter().mint(), &vm.name);
-        let Err(error) = self.make_each(vm, parts, firmware, &mut note, teller).await else {
+        let Err(error) = self.make_each(vm, parts, small, &mut note, teller).await else {
             note.end();
             return Ok(());
         };
@@ -113,7 +120,7 @@ impl Api {
         &self,
         mut vm: CreateVm,
         parts: Parts,
-        firmware: Firmware,
+        small: &[SmallVolume],
         note: &mut Note,
         teller: &Teller,
     ) -> Result<(), ApiError> {
@@ -130,9 +137,10 @@ impl Api {
         if let Some(create) = empty {
             self.new_volume(create, Some(&mut *note)).await?;
         }
-        if let Some((name, create)) = firmware {
-            self.new_volume(create, Some(note)).await?;
-            vm.firmware_vars = Some(name);
+        for volume in small {
+            self.new_volume(volume.create(), Some(&mut *note)).await?;
+            let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
+            *named = Some(volume.name.clone());
         }
         // Its node was asked before the copy. What it lacks since then may come back, and the start waits for it.
         let new = Box::pin(self.check_new(&*self.state().await, vm)).await?;

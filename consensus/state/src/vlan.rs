@@ -1,0 +1,119 @@
+//! The VLANs of a network card (IEEE 802.1Q).
+
+use alloc::{boxed::Box, format, string::String, vec::Vec};
+use core::{fmt, ops::RangeInclusive, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    limits::{NAME_MAX, TRUNK_RANGES_MAX, VLANS},
+    text::clip,
+};
+
+/// The VLANs whose frames a card's guest sends and receives with their tags. As text: `10-30,40`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trunk(Box<[(u16, u16)]>);
+
+impl Trunk {
+    /// True if it has no VLAN.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Its VLANs, in rising order.
+    pub fn ranges(&self) -> impl Iterator<Item = RangeInclusive<u16>> {
+        self.0.iter().map(|(first, last)| *first..=*last)
+    }
+
+    /// Checks one that was not parsed from text. The error is for people.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.0.len() > TRUNK_RANGES_MAX {
+            return Err(format!("a trunk has at most {TRUNK_RANGES_MAX} ranges of VLANs, not {}", self.0.len()));
+        }
+        let mut before = 0;
+        for &(first, last) in &self.0 {
+            check(first).and(check(last))?;
+            if first <= before || last < first {
+                return Err(format!("{first}-{last} is out of order; give the lower VLAN first"));
+            }
+            before = last;
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for Trunk {
+    type Err = String;
+
+    /// Ranges may come in any order, and overlap.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let range = |part: &str| {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            let (first, last) = (parse(first)?, parse(last)?);
+            if last < first {
+                Err(format!("{first}-{last} is empty; give the lower VLAN first"))
+            } else {
+                Ok((first, last))
+            }
+        };
+        let mut ranges = text.split(',').map(range).collect::<Result<Vec<_>, String>>()?;
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, kept| {
+            let joins = next.0 <= kept.1 + 1;
+            if joins {
+                kept.1 = kept.1.max(next.1);
+            }
+            joins
+        });
+        let trunk = Self(ranges.into());
+        trunk.check().map(|()| trunk)
+    }
+}
+
+impl fmt::Display for Trunk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (first, last)) in self.0.iter().enumerate() {
+            write!(f, "{}{first}", if at == 0 { "" } else { "," })?;
+            if last != first {
+                write!(f, "-{last}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Parses the number of a VLAN.
+///
+/// # Errors
+/// The reason, for people.
+pub fn parse(text: &str) -> Result<u16, String> {
+    let number = text.parse().ok().filter(|number| VLANS.contains(number));
+    number.ok_or_else(|| no_vlan(format_args!("{:?}", clip(text, NAME_MAX))))
+}
+
+pub(crate) fn check(number: u16) -> Result<(), String> {
+    if VLANS.contains(&number) { Ok(()) } else { Err(no_vlan(number)) }
+}
+
+fn no_vlan(given: impl fmt::Display) -> String {
+    format!("{given} is no VLAN; give {} to {}", VLANS.start(), VLANS.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::ToString;
+
+    use super::*;
+
+    #[test]
+    fn a_trunk_is_read_in_any_order_and_written_in_one() {
+        let read = |text: &str| text.parse::<Trunk>().map(|trunk| trunk.to_string());
+        assert_eq!(read("40,10-30,20-25,31").as_deref(), Ok("10-31,40"));
+        assert_eq!(read("1-4094").as_deref(), Ok("1-4094"));
+        for wrong in ["", "0", "4095", "30-10", "10-", "1-2-3", "ten", "1,3,5,7,9,11,13,15,17"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+        assert!(Trunk([(10, 20), (20, 30)].into()).check().is_err());
+    }
+}

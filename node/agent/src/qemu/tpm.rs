@@ -1,0 +1,68 @@
+//! The TPM of a guest: its process, and the task that takes its states to their volume. Both end with the machine.
+
+use std::{os::fd::OwnedFd, path::PathBuf};
+
+use bytes::Bytes;
+use pollux_cgroup::Group;
+use pollux_qemu::{SWTPM, StateFrom, Tpm, TpmLaunch, find_swtpm};
+use pollux_replication::GuestError;
+use pollux_volume::Saver;
+use pollux_wire::fault::in_words;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{Maker, Order, failed};
+
+/// A TPM's end of its volume.
+pub(super) struct TpmVolume {
+    /// The state to start with.
+    pub(super) state: Bytes,
+    pub(super) saver: Saver,
+    /// Gets the reason if the TPM fails.
+    pub(super) failure: watch::Sender<Option<String>>,
+    /// Cancelled when the machine's drives end.
+    pub(super) stop: CancellationToken,
+}
+
+/// The program for TPMs, or the reason why there is none, in words.
+pub(crate) fn program() -> Result<PathBuf, String> {
+    find_swtpm().ok_or_else(|| format!("{SWTPM} is not installed, which a VM with a TPM needs"))
+}
+
+impl Maker {
+    /// Starts the TPM of a machine, and returns QEMU's end of it.
+    pub(super) async fn tpm(
+        &self,
+        order: &Order,
+        volume: TpmVolume,
+        group: Option<&Group>,
+    ) -> Result<OwnedFd, GuestError> {
+        let TpmVolume { state, saver, failure, stop } = volume;
+        let launch = TpmLaunch {
+            name: order.spec.name.clone(),
+            binary: program().map_err(GuestError)?,
+            state,
+            identity: self.users.of(order.vm),
+            cgroup: group.map(Group::procs),
+        };
+        let (tpm, socket) = Tpm::start(&self.spawner, launch).await.map_err(failed("its TPM"))?;
+        let keep = move |state, from| {
+            let saver = saver.clone();
+            async move {
+                match from {
+                    StateFrom::Guest => saver.save(state).await,
+                    StateFrom::Machine => saver.offer(state),
+                }
+            }
+        };
+        let vm = order.spec.name.clone();
+        self.tasks.spawn(stop.run_until_cancelled_owned(async move {
+            if let Err(error) = tpm.serve(keep).await {
+                let why = format!("its TPM failed: {}", in_words(&error));
+                tracing::error!(vm, "{why}");
+                failure.send_replace(Some(why));
+            }
+        }));
+        Ok(socket)
+    }
+}

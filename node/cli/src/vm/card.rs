@@ -1,0 +1,81 @@
+//! A network card on the command line: `BRIDGE[,OPTION=VALUE]...`.
+
+use std::str::FromStr;
+
+use pollux_api::CreateNic;
+use pollux_state::{
+    limits::NIC_MTU,
+    vlan::{self, Trunk},
+};
+use pollux_wire::id::MacAddr;
+
+/// The form of a card, for messages.
+const FORM: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES]";
+
+/// Parses a card of that form.
+pub(super) fn nic(text: &str) -> Result<CreateNic, String> {
+    let mut parts = text.split(',').peekable();
+    let bridge = parts.next().unwrap_or_default();
+    if bridge.is_empty() || bridge.contains('=') {
+        return Err(format!("the bridge comes first: {FORM}"));
+    }
+    let mut nic = CreateNic { bridge: bridge.to_owned(), ..CreateNic::default() };
+    while let Some(part) = parts.next() {
+        match part.split_once('=') {
+            Some(("mac", mac)) if nic.mac.is_none() => {
+                MacAddr::from_str(mac)
+                    .map_err(|_| format!("{mac} is not an Ethernet address such as 52:54:00:12:34:56"))?;
+                nic.mac = Some(mac.to_owned());
+            }
+            Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
+            Some(("vlan", number)) if nic.vlan.is_none() => nic.vlan = Some(vlan::parse(number)?),
+            Some(("trunk", first)) if nic.trunk.is_none() => {
+                // Its ranges are separated by commas, too.
+                let more = std::iter::from_fn(|| parts.next_if(|part| !part.contains('=')));
+                let ranges: Vec<&str> = std::iter::once(first).chain(more).collect();
+                nic.trunk = Some(Trunk::from_str(&ranges.join(","))?.to_string());
+            }
+            Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => return Err(format!("{word} is given twice")),
+            _ => return Err(format!("{part} is not an option of a network card; give {FORM}")),
+        }
+    }
+    Ok(nic)
+}
+
+/// Parses the MTU of a network card, in bytes.
+pub(super) fn mtu(text: &str) -> Result<u32, String> {
+    text.parse()
+        .ok()
+        .filter(|bytes| NIC_MTU.contains(bytes))
+        .ok_or_else(|| format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
+}
+
+/// The bridge and the VLANs of a card, for people.
+pub(super) fn place(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
+    match (vlan, trunk) {
+        (None, None) => bridge.to_owned(),
+        (Some(vlan), None) => format!("{bridge} in VLAN {vlan}"),
+        (None, Some(trunk)) => format!("{bridge} with trunk {trunk}"),
+        (Some(vlan), Some(trunk)) => format!("{bridge} in VLAN {vlan} with trunk {trunk}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_card_has_a_vlan_or_a_trunk_or_both() {
+        let both = nic("br0,trunk=40,10-30,vlan=5,mtu=9000").unwrap();
+        assert_eq!((both.vlan, both.trunk.as_deref(), both.mtu), (Some(5), Some("10-30,40"), Some(9000)));
+        for (wrong, words) in [
+            ("br0,vlan=0", "give 1 to 4094"),
+            ("br0,vlan=10,20", "20 is not an option"),
+            ("br0,vlan=1,vlan=2", "twice"),
+            ("br0,trunk=", "is no VLAN"),
+            ("br0,trunk=30-10", "the lower VLAN first"),
+        ] {
+            assert!(nic(wrong).unwrap_err().contains(words), "{wrong}: {:?}", nic(wrong));
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The VLANs of a guest's port on a bridge that filters them (IEEE 802.1Q).
+//!
+//! The bridge adds, removes and checks the tags; QEMU, the wire and the gate pass frames as they are.
+
+use std::ops::RangeInclusive;
+
+use crate::netlink::Member;
+
+/// The EtherType of a tag.
+const TAG: [u8; 2] = [0x81, 0];
+/// Offset of the tag in a frame: behind both addresses.
+const TAG_AT: usize = 12;
+const TAG_BYTES: usize = 4;
+
+/// The VLANs of a port. The default has none, and leaves the port as its bridge makes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Vlans {
+    /// The VLAN of frames without a tag.
+    pub untagged: Option<u16>,
+    /// The VLANs whose frames keep their tags: rising ranges without `untagged`.
+    pub tagged: Vec<RangeInclusive<u16>>,
+}
+
+impl Vlans {
+    /// True for the default.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.untagged.is_none() && self.tagged.is_empty()
+    }
+
+    /// The numbers of all of them.
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u16> {
+        self.untagged.into_iter().chain(self.tagged.iter().cloned().flatten())
+    }
+
+    /// The entries that the bridge needs for them.
+    pub(crate) fn members(&self) -> Vec<Member> {
+        let untagged = self.untagged.map(Member::untagged);
+        untagged.into_iter().chain(self.tagged.iter().cloned().map(Member::tagged)).collect()
+    }
+
+    /// True if a port with these entries is in exactly these VLANs.
+    pub(crate) fn are(&self, members: &[Member]) -> bool {
+        let each = |members: &[Member]| {
+            let mut all: Vec<_> = members.iter().flat_map(Member::each).collect();
+            all.sort_unstable();
+            all
+        };
+        each(members) == each(&self.members())
+    }
+
+    /// A frame without a tag, once for each VLAN, as the guest would send it there.
+    pub(crate) fn copies(&self, frame: &[u8]) -> Vec<Vec<u8>> {
+        let (addresses, rest) = frame.split_at(TAG_AT.min(frame.len()));
+        let plain = (self.untagged.is_some() || self.is_empty()).then(|| frame.to_vec());
+        let tagged = self.tagged.iter().cloned().flatten();
+        plain.into_iter().chain(tagged.map(|vlan| [addresses, &TAG, &vlan.to_be_bytes(), rest].concat())).collect()
+    }
+}
+
+/// The addresses of a frame, and everything behind its tag, if it has one.
+pub(crate) fn around_tag(frame: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (addresses, rest) = frame.split_at_checked(TAG_AT)?;
+    Some((addresses, if rest.starts_with(&TAG) { rest.get(TAG_BYTES..)? } else { rest }))
+}
+
+/// VLANs for people: `5, 10-30`.
+pub(crate) fn in_words(numbers: impl Iterator<Item = u16>) -> String {
+    let mut ranges: Vec<(u16, u16)> = Vec::new();
+    for number in numbers {
+        match ranges.last_mut() {
+            Some((_, last)) if last.checked_add(1) == Some(number) => *last = number,
+            _ => ranges.push((number, number)),
+        }
+    }
+    let word = |(first, last): (u16, u16)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    ranges.into_iter().map(word).collect::<Vec<_>>().join(", ")
+}

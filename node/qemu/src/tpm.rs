@@ -1,0 +1,190 @@
+//! A guest's TPM 2.0: one swtpm, with the daemon between it and QEMU ([ADR 0043]).
+//!
+//! ```text
+//!   QEMU <-- control, commands --> Tpm::serve <-- the same --> swtpm --> a memory file
+//!                                      +-- each new state --> the caller
+//! ```
+//!
+//! swtpm is idle between an answer and the next request. So its file is read whole there, and the answer waits until the caller
+//! has the new state. QEMU carries all of the TPM in its device states, so a machine that loads one starts with an empty TPM.
+//! Dropping the [`Tpm`] kills the process.
+//!
+//! [ADR 0043]: ../../../docs/adr/0043-a-tpm-behind-the-daemon.md
+
+mod file;
+mod passing;
+
+use std::{
+    ffi::OsString,
+    io,
+    os::fd::{AsRawFd, OwnedFd},
+    path::PathBuf,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::UnixStream,
+};
+
+use self::{file::StateFile, passing::pair};
+use crate::{Child, Exit, ExitStatus, Identity, SpawnError, Spawner, spawner::Companion};
+
+/// The program, and Debian's package that has it.
+pub const SWTPM: &str = "swtpm";
+/// Longest command or answer, in bytes: four times the buffer of QEMU's device.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// An answer begins with a tag of two bytes, and its whole length in four.
+const HEAD_BYTES: usize = 6;
+/// Time within which a process exits that has begun to end.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
+
+/// The swtpm of this host, by the daemon's `PATH`.
+#[must_use]
+pub fn find_swtpm() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
+    std::env::split_paths(&path).map(|dir| dir.join(SWTPM)).find(|program| program.is_absolute() && program.is_file())
+}
+
+/// The definition of a TPM to start.
+#[derive(Debug)]
+pub struct TpmLaunch {
+    /// The VM's name, for messages.
+    pub name: String,
+    /// The swtpm to start, an absolute path.
+    pub binary: PathBuf,
+    /// Its permanent state; empty: it is new, or its machine will load a device state.
+    pub state: Bytes,
+    /// As [`crate::Launch::identity`].
+    pub identity: Option<Identity>,
+    /// As [`crate::Launch::cgroup`].
+    pub cgroup: Option<PathBuf>,
+}
+
+/// A TPM was not started, or serves its guest no longer.
+#[derive(Debug, thiserror::Error)]
+pub enum TpmError {
+    /// The process could not be started.
+    #[error(transparent)]
+    Spawn(#[from] SpawnError),
+    /// The process has ended.
+    #[error("swtpm ended with {0}")]
+    Exited(Exit),
+    /// A socket or its file failed.
+    #[error("cannot talk to swtpm, or read its state")]
+    Io(#[from] io::Error),
+}
+
+/// The origin of a new state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateFrom {
+    /// A command of the guest, which waits for its answer.
+    Guest,
+    /// QEMU, which has reset the TPM or loaded a device state. The whole machine waits.
+    Machine,
+}
+
+/// A running swtpm.
+#[derive(Debug)]
+pub struct Tpm {
+    child: Child,
+    file: StateFile,
+    control: Channel,
+}
+
+/// Our ends of one channel.
+#[derive(Debug)]
+struct Channel {
+    qemu: UnixStream,
+    swtpm: UnixStream,
+}
+
+impl Tpm {
+    /// Starts a swtpm, and returns QEMU's end of its control channel. It must be [served](Self::serve) before QEMU starts.
+    ///
+    /// # Errors
+    /// See [`TpmError`]; no process is left.
+    pub async fn start(spawner: &Spawner, launch: TpmLaunch) -> Result<(Self, OwnedFd), TpmError> {
+        let TpmLaunch { name, binary, state, identity, cgroup } = launch;
+        let file = StateFile::with(state)?;
+        let (shared, (qemu, qemus), (swtpm, control)) = (file.share()?, pair()?, pair()?);
+        let store = format!("backend-uri=file:///proc/self/fd/{}", shared.as_raw_fd());
+        let channel = format!("type=unixio,clientfd={}", control.as_raw_fd());
+        let arguments = ["socket", "--tpm2", "--tpmstate", &store, "--ctrl", &channel].map(OsString::from).into();
+        let descriptors = vec![shared, control];
+        let companion = Companion { name, binary, title: SWTPM, arguments, descriptors, identity, cgroup };
+        let child = spawner.spawn_companion(companion).await?;
+        Ok((Self { child, file, control: Channel { qemu, swtpm } }, qemus))
+    }
+
+    /// Passes requests and answers on until QEMU has ended. Each new permanent state goes to `keep` before the answer that
+    /// depends on it goes to QEMU.
+    ///
+    /// # Errors
+    /// The TPM has failed before its QEMU ended.
+    pub async fn serve<F: Future<Output = ()>>(mut self, keep: impl Fn(Bytes, StateFrom) -> F) -> Result<(), TpmError> {
+        let Err(error) = self.relay(keep).await else { return Ok(()) };
+        let Ok(exit) = tokio::time::timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
+        // A QEMU that ends in order tells it to, and follows.
+        if exit.status == ExitStatus::Code(0)
+            && let Ok(Ok(0) | Err(_)) = tokio::time::timeout(EXIT_GRACE, self.control.qemu.read(&mut [0])).await
+        {
+            return Ok(());
+        }
+        Err(TpmError::Exited(exit))
+    }
+
+    /// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
+    async fn relay<F: Future<Output = ()>>(&mut self, keep: impl Fn(Bytes, StateFrom) -> F) -> io::Result<()> {
+        let mut commands: Option<Channel> = None;
+        let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
+        loop {
+            let (answer, from, to) = tokio::select! {
+                biased;
+                asked = passing::receive(&self.control.qemu, &mut request) => {
+                    let Ok((bytes @ 1.., passed)) = asked else { return Ok(()) };
+                    // The only descriptor that QEMU passes is its channel for commands. swtpm gets one of ours instead.
+                    let mut theirs = None;
+                    if let Some(passed) = passed {
+                        let (swtpm, end) = pair()?;
+                        (commands, theirs) = (Some(Channel { qemu: passing::watched(passed.into())?, swtpm }), Some(end));
+                    }
+                    passing::send(&mut self.control.swtpm, &request[..bytes], theirs).await?;
+                    continue;
+                }
+                read = self.control.swtpm.read(&mut reply) => match read? {
+                    0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                    bytes => (reply[..bytes].to_vec(), StateFrom::Machine, &mut self.control.qemu),
+                },
+                // Like swtpm, take one read for one command: the length in it is the guest's word.
+                Some((read, channel)) = async { let it = commands.as_mut()?; Some((it.qemu.read(&mut command).await, it)) } => {
+                    let Ok(bytes @ 1..) = read else { return Ok(()) };
+                    channel.swtpm.write_all(&command[..bytes]).await?;
+                    (answer(&mut channel.swtpm).await?, StateFrom::Guest, &mut channel.qemu)
+                }
+            };
+            if let Some(state) = self.file.changed()? {
+                keep(state, from).await;
+            }
+            if to.write_all(&answer).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Reads the answer to one command.
+async fn answer(swtpm: &mut UnixStream) -> io::Result<Vec<u8>> {
+    let mut head = [0; HEAD_BYTES];
+    swtpm.read_exact(&mut head).await?;
+    let [_, _, length @ ..] = head;
+    let length = u32::from_be_bytes(length) as usize;
+    if !(HEAD_BYTES..=MESSAGE_BYTES_MAX).contains(&length) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("an answer has {length} bytes")));
+    }
+    let mut answer = head.to_vec();
+    answer.resize(length, 0);
+    swtpm.read_exact(&mut answer[HEAD_BYTES..]).await?;
+    Ok(answer)
+}

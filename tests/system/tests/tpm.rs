@@ -1,0 +1,177 @@
+//! A guest with a TPM: a value in it is there wherever and however the VM goes on.
+
+use std::{fs, net::Ipv4Addr, time::Duration};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use pollux_system_tests::{
+    World, census,
+    cli::exit,
+    client::Client,
+    waiting::{SETTLE, until},
+};
+use serde_json::Value;
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
+/// Longest wait for a command in the guest.
+const COMMAND: Duration = Duration::from_secs(30);
+
+/// The owner, an index of its storage, and the session of the owner's empty password (TPM 2.0, part 3, section 31).
+const OWNER: &str = "40000001";
+const INDEX: &str = "01000001";
+const SESSION: &str = "00000009 40000009 0000 00 0000";
+
+/// Gives the TPM a command, without its tag and length. Returns the answer from its code on. Both are in hexadecimal.
+fn asks(guest: &Client, command: &str) -> String {
+    let command = command.replace(' ', "");
+    let whole = format!("8002{:08x}{command}", 6 + command.len() / 2);
+    let line = format!(
+        "echo {whole} | busybox xxd -r -p > /command && exec 3<> /dev/tpm0 && busybox dd if=/command bs=4096 2> /dev/null >&3 && \
+         busybox dd bs=4096 count=1 2> /dev/null <&3 | busybox xxd -p"
+    );
+    let ran = guest.run(&line, COMMAND);
+    assert!(ran.code == 0 && ran.output.len() >= 20, "{}", ran.output);
+    ran.output[12..].trim().to_owned()
+}
+
+/// Makes the index: four bytes that the owner reads and writes.
+fn defines(guest: &Client) {
+    asks(guest, &format!("0000012a {OWNER} {SESSION} 0000 000e {INDEX} 000b 02020002 0000 0004"));
+}
+
+fn writes(guest: &Client, value: u32) {
+    let answer = asks(guest, &format!("00000137 {OWNER} {INDEX} {SESSION} 0004 {value:08x} 0000"));
+    assert!(answer.starts_with("00000000"), "{answer}");
+}
+
+fn reads(guest: &Client) -> Option<u32> {
+    let answer = asks(guest, &format!("0000014e {OWNER} {INDEX} {SESSION} 0004 0000"));
+    answer.starts_with("00000000").then(|| u32::from_str_radix(&answer[20..28], 16).unwrap())
+}
+
+/// A register that a reset clears.
+fn measurement(guest: &Client) -> String {
+    guest.run("busybox cat /sys/class/tpm/tpm0/pcr-sha256/16", COMMAND).output
+}
+
+fn swtpms(world: &World, node: &str) -> Vec<i32> {
+    census::processes(&world.host(node), "swtpm").unwrap()
+}
+
+fn has_none(world: &World, node: &str) {
+    until("its swtpm to end", SETTLE, || match &swtpms(world, node)[..] {
+        [] => Ok(()),
+        left => Err(format!("{left:?}")),
+    });
+}
+
+#[test]
+fn long_a_value_in_a_tpm_outlives_daemon_move_host_and_stop() {
+    let world = World::start(3);
+    let pollux = |line: &str| world.pollux("n3", &line.split(' ').collect::<Vec<_>>());
+    world.have_pools();
+    world.make_volume("data", "8M", &["n1", "n2"]);
+    world.run_with("n1", &["--keep-guests", "2m"]);
+    let guest = world.create("web", "n1", ADDRESS, &["--volume", "data", "--tpm", "--protect", "restart"]);
+    let boot = guest.boot();
+    pollux("vm protect web lockstep").refused(exit::USAGE, &["cannot protect a VM with a TPM"]);
+
+    // A new TPM has nothing. Its process is as confined as QEMU.
+    assert_eq!(reads(&guest), None);
+    defines(&guest);
+    writes(&guest, 1);
+    let cleared = measurement(&guest);
+    asks(&guest, &format!("00000182 00000010 {SESSION} 00000001 000b {}", "5a".repeat(32)));
+    let measured = measurement(&guest);
+    assert_ne!(measured, cleared);
+    let confinement = |process: i32| {
+        let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+        let user = status.lines().find(|line| line.starts_with("Uid:")).map(str::to_owned);
+        (user, fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap())
+    };
+    assert_eq!(confinement(swtpms(&world, "n1")[0]), confinement(census::qemus(&world.host("n1")).unwrap()[0]));
+
+    // All of it goes on with the next daemon, and on another host.
+    world.stop("n1");
+    world.start_again("n1");
+    assert_eq!((guest.boot(), reads(&guest), measurement(&guest)), (boot.clone(), Some(1), measured.clone()));
+    world.moves("n3", "n2");
+    assert_eq!((guest.boot(), reads(&guest), measurement(&guest)), (boot.clone(), Some(1), measured));
+    has_none(&world, "n1");
+
+    // Its host dies right after the TPM has answered.
+    writes(&guest, 3);
+    world.kill("n2");
+    has_none(&world, "n2");
+    world.runs_on("n1");
+    assert_ne!(guest.boot(), boot);
+    assert_eq!((reads(&guest), measurement(&guest)), (Some(3), cleared));
+    world.start_again("n2");
+    ["data", "web-tpm"].iter().for_each(|volume| world.in_sync("n3", volume, &["n1", "n2"]));
+
+    // It is stopped, and starts on the other host.
+    writes(&guest, 2);
+    let _: Value = pollux("vm stop web --force").json();
+    has_none(&world, "n1");
+    let _: Value = pollux("vm start web --node n2 --wait").json();
+    guest.boot();
+    assert_eq!(reads(&guest), Some(2));
+
+    // A guest does not go on without its TPM.
+    kill(Pid::from_raw(swtpms(&world, "n2")[0]), Signal::SIGTERM).unwrap();
+    until("the reason to be told", SETTLE, || {
+        let events = pollux("events").json::<Value>().to_string();
+        if events.contains("its TPM failed: swtpm ended with") { Ok(()) } else { Err(events) }
+    });
+}
+
+#[test]
+fn a_tpm_is_in_snapshots_and_returns_from_their_backups() {
+    let world = World::start(1);
+    let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    let _pool = world.sharing_pool("n1");
+    world.make_volume_in("small", "data", "8M", &["n1"]);
+    let guest = world.create("web", "n1", ADDRESS, &["--volume", "data", "--tpm"]);
+    guest.boot();
+    defines(&guest);
+    writes(&guest, 1);
+    let _: Value = pollux("snapshot create web mon").json();
+    writes(&guest, 2);
+
+    let backup = world.host("n1").dir().unwrap().join("tpm.qcow2");
+    let _: Value = pollux(&format!("volume export web-tpm@mon --to {}", backup.display())).json();
+    let _: Value = pollux(&format!("volume import back --from {} --pool n1:small", backup.display())).json();
+    for line in ["vm stop web --force", "vm set web --tpm-state back", "vm start web --wait"] {
+        let _: Value = pollux(line).json();
+    }
+    guest.boot();
+    assert_eq!(reads(&guest), Some(1));
+}
+
+#[test]
+fn a_tpm_comes_and_goes_and_overwrites_no_other_data() {
+    let world = World::start(1);
+    let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    world.have_pools();
+    ["root", "other"].iter().for_each(|name| world.make_volume(name, "1M", &["n1"]));
+    pollux("vm create web --kernel /vmlinuz --tpm").refused(exit::USAGE, &["VM web has none"]);
+
+    let _: Value = pollux("vm create web --volume root --no-start").json();
+    assert_eq!(pollux("vm set web --tpm yes").json::<Value>()["tpm"], "web-tpm");
+    pollux("volume detach web-tpm").refused(exit::CONFLICT, &["keeps its state in it"]);
+    assert_eq!(pollux("vm set web --tpm no").json::<Value>()["tpm"], Value::Null);
+    pollux("vm set web --tpm yes").refused(exit::CONFLICT, &["volume web-tpm already"]);
+
+    // Like many file systems, this begins with zeros.
+    let (file, data) = (world.replica_file("n1", "other", "n1"), [vec![0; 1 << 16], vec![7; 15 << 16]].concat());
+    fs::write(&file, &data).unwrap();
+    let _: Value = pollux("vm set web --tpm-state other").json();
+    let _ = pollux("vm start web");
+    until("the VM not to start", SETTLE, || {
+        let why = world.vm("n1", "web").stop_cause.unwrap_or_default();
+        if why.contains("volume other: it holds something else than the state of a TPM") { Ok(()) } else { Err(why) }
+    });
+    assert!(fs::read(&file).unwrap() == data);
+}
