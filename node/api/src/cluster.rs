@@ -41,6 +41,9 @@ pub struct ClusterView {
     pub vms_running: u64,
     /// Problems, the worst first.
     pub problems: Vec<Problem>,
+    /// Protected VMs that no other node could take if their host were lost now; `problems` says why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cannot_restart: Vec<String>,
     /// Last failovers that worked.
     #[serde(default)]
     pub failovers: FailoversView,

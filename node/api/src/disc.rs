@@ -55,7 +55,7 @@ pub struct InstallVm {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
     /// One replica of each new volume in each of these pools (`NODE:POOL`), at most three. By default they are beside the first volume that
-    /// is named, or else in the pools with the most free space, on two nodes.
+    /// is named, or else as for an image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<String>,
 }

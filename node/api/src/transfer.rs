@@ -70,7 +70,8 @@ pub struct VmImage {
     /// Format of the file; by default detected from the content, as for an import.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ImageFormat>,
-    /// One replica in each of these pools (`NODE:POOL`), at most three; by default in the pools with the most free space, on two nodes.
+    /// One replica in each of these pools (`NODE:POOL`), at most three; by default in the pools with the most free space, on two nodes. The VM's
+    /// node is one of them, unless it has less than half as much as another.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<String>,
     /// Size of the volume in bytes; by default the size of the disk in the image.

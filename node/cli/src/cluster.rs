@@ -16,7 +16,7 @@ use super::{
     Context,
     exit::{Exit, Failure},
     node,
-    output::{Format, age, list, note, now_ms, show, span},
+    output::{Format, age, list, note, now_ms, show, span, span_of_outage},
     suggest,
 };
 
@@ -232,14 +232,6 @@ fn last_proven(FailoversView { lockstep, restart }: &FailoversView, now: u64) ->
     format!("last proven: lockstep {}; restart {}", told(lockstep), told(restart))
 }
 
-/// Tenths of a second count in lockstep.
-fn span_of_outage(ms: u32) -> String {
-    match ms {
-        1_000..60_000 => format!("{}.{}s", ms / 1_000, ms / 100 % 10),
-        _ => span(ms.into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -305,6 +297,7 @@ mod tests {
             nodes: vec![node("n1", Health::Alive, 0), node("n2", Health::Alive, 120), node("n3", Health::Down, 95_000)],
             vms: 2,
             vms_running: 1,
+            cannot_restart: Vec::new(),
             problems: vec![Problem {
                 what: "node n3 has been silent for 1m35s".into(),
                 todo: "see whether its host and its daemon run".into(),

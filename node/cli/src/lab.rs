@@ -1,9 +1,10 @@
 //! `pollux lab`: a test cluster on this machine. The package `pollux-lab` does the work.
 //!
-//! Blocking, as nothing else happens in the meantime; `lab exec` becomes the command that it was given.
+//! Blocking but for `lab web`, as nothing else happens in the meantime; `lab exec` becomes the command that it was given.
 
 mod shell;
 mod tour;
+mod web;
 
 use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 
@@ -24,6 +25,7 @@ A cluster of three nodes on this machine, as root; the host's own network is not
   pollux lab up              # and how to protect a VM and kill its host
   eval $(pollux lab env n1)  # from here on, `pollux` asks n1's daemon
   pollux cluster status
+  pollux lab web             # its web page, for a browser on this machine
   pollux lab exec n1 -- ip address
   pollux lab exec lan -- ping -c 3 10.78.0.10   # `lan`: the clients' network
 Cause failures:
@@ -47,6 +49,8 @@ pub(crate) enum Lab {
     /// Print shell commands after which `pollux` asks a node's daemon.
     #[command(after_help = shell::EXAMPLES)]
     Env(OneNode),
+    /// Serve the lab's web page to browsers on this machine, and print a key for it. A lab without pools gets some.
+    Web(web::Web),
     /// Cut cables of the cluster's network. The guests' network is not affected.
     Cut(CutCable),
     /// Repair cut cables.
@@ -139,11 +143,12 @@ pub(crate) struct Pause {
     with_vms: bool,
 }
 
-pub(crate) fn run(format: Format, verb: Lab) -> Result<(), Failure> {
+pub(crate) async fn run(format: Format, verb: Lab) -> Result<(), Failure> {
     match verb {
         Lab::Up(verb) => up(format, verb),
         Lab::Exec(verb) => exec(&verb),
         Lab::Env(verb) => shell::export(format, &verb),
+        Lab::Web(verb) => web::run(format, verb).await,
         Lab::Cut(verb) => told(format, &Made::open(&verb.lab.name)?.cut(verb.cable)?),
         Lab::Heal(verb) => told(format, &Made::open(&verb.lab.name)?.heal(verb.cable)?),
         Lab::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),

@@ -266,7 +266,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn Daemon) -> Result<(), Failure> 
         Noun::Top(verb) => top::run(&context, verb).await,
         Noun::Debug(verb) => Box::pin(debug::run(&context, verb)).await,
         Noun::Chaos(verb) => chaos::run(&context, verb).await,
-        Noun::Lab(verb) => lab::run(format, verb),
+        Noun::Lab(verb) => lab::run(format, verb).await,
         Noun::Metrics => metrics::run(&context).await,
         Noun::ExitCodes => output::show(format, &Exit::listed(), |_| Exit::table()),
         Noun::Completions(verb) => completions::run(&context, &verb).await,

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use pollux_api::{OperationKind, OperationResult, OperationView};
+use pollux_words::operation::state;
 
 use super::{
     Context,
@@ -67,16 +68,6 @@ pub(crate) async fn run(context: &Context, verb: Op) -> Result<(), Failure> {
                 Some(OperationResult::Failed) | None => conclude(context.format, &end),
             }
         }
-    }
-}
-
-fn state(operation: &OperationView) -> String {
-    match operation.result {
-        Some(OperationResult::Succeeded) => "succeeded".to_owned(),
-        Some(OperationResult::Failed) => "failed".to_owned(),
-        Some(OperationResult::Cancelled) => "cancelled".to_owned(),
-        None if operation.cancel => "being cancelled".to_owned(),
-        None => operation.progress.as_ref().map_or_else(|| operation.phase.clone(), |progress| progress.phase.clone()),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Output of the verbs: text for people, JSON and YAML for scripts.
 
 mod tables;
-mod units;
 
 use std::io::{self, Write};
 
@@ -9,8 +8,8 @@ use serde::Serialize;
 
 use super::exit::{Exit, Failure};
 
+pub(crate) use pollux_words::units::{age, by_date, bytes, mib, moment, now_ms, span, span_of, span_of_outage};
 pub(crate) use tables::{list, table};
-pub(crate) use units::{age, bytes, mib, moment, now_ms, span, span_of};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]

@@ -7,7 +7,7 @@ use super::{
     Context,
     confirm::confirm,
     exit::Failure,
-    output::{age, bytes, moment, now_ms, show, table},
+    output::{age, by_date, bytes, moment, now_ms, show, table},
     suggest,
 };
 
@@ -172,13 +172,6 @@ async fn told<T>(context: &Context, of: &Of, answer: Result<T, pollux_api::ApiEr
         }
         Err(error) => Err(suggest::for_vm(&context.client, &of.of, error).await),
     }
-}
-
-/// Such as `s20261223-131500`, in UTC.
-fn by_date(now: u64) -> String {
-    let digits: String = moment(now).chars().filter(|letter| letter.is_ascii_digit()).collect();
-    let (day, time) = digits.split_at_checked(8).unwrap_or((&digits, ""));
-    format!("s{day}-{time}")
 }
 
 fn created(of: &Of, taken: &SnapshotView) -> String {

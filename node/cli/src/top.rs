@@ -325,6 +325,7 @@ mod tests {
                 nodes: vec![node("n1"), node("n2")],
                 vms: 2,
                 vms_running: 1,
+                cannot_restart: Vec::new(),
                 healthy: false,
                 problems: vec![Problem {
                     what: "node n2 is down: nothing heard from it for 40 s".into(),

@@ -153,7 +153,8 @@ async fn tell_key(context: &Context, made: &KeyView) -> Result<(), Failure> {
         if context.format == Format::Table && !open.is_empty() {
             let some = open[..open.len().min(3)].join(",");
             note(&format!(
-                "\nOn another machine, put the key into ~/.config/pollux/key, and run\n  export POLLUX_CLUSTER={some}"
+                "\nOpen one of these addresses in a browser, and sign in with the key. For the command line on another machine, put it into \
+                 ~/.config/pollux/key, and run\n  export POLLUX_CLUSTER={some}"
             ));
         }
         break;

@@ -190,7 +190,8 @@ impl Cluster for Api {
         problems.extend(storage::shortages_of(&state, &room));
         problems.extend(storage::differences_of(&state, &compared));
         problems.extend(troubles);
-        problems.extend(super::problems::of_healing(&state, &down, self.0.wall.now()));
+        let (gaps, cannot_restart) = super::problems::of_healing(&state, &down, self.0.wall.now());
+        problems.extend(gaps);
         Ok(ClusterView {
             id: self.0.identity.cluster().to_string(),
             healthy: problems.is_empty(),
@@ -214,6 +215,7 @@ impl Cluster for Api {
                 .count() as u64,
             nodes,
             problems,
+            cannot_restart,
             failovers: sight.failovers(),
             unprotected: super::views::unprotected(state.vms.values(), pollux_agent::host_ms()),
         })

@@ -211,13 +211,14 @@ pub(super) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &Down) -> Opti
     Some(problem(format!("VM {name} runs on node {host}, which is {}", fault.told()), dead_hosts::END_FAULT))
 }
 
-/// Gaps in self-healing: users paused it, or no node could take the VMs of a dead host.
-pub(super) fn of_healing(state: &ClusterState, down: &Down, now: UnixMs) -> Vec<Problem> {
+/// Gaps in self-healing: users paused it, or no node could take the VMs of a dead host. Also the names of those VMs.
+pub(super) fn of_healing(state: &ClusterState, down: &Down, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
     if !state.vms.values().any(|vm| vm.protection != Protection::None) {
-        return Vec::new();
+        return Default::default();
     }
-    let halt = halts(state, down, now).map(|halt| halted(halt, now));
-    halt.into_iter().chain(without_room(state, down)).collect()
+    let (halt, (without_room, vms)) =
+        (halts(state, down, now).map(|halt| halted(halt, now)), without_room(state, down));
+    (halt.into_iter().chain(without_room).collect(), vms)
 }
 
 fn halted(halt: Halt, now: UnixMs) -> Problem {
@@ -238,8 +239,8 @@ fn halted(halt: Halt, now: UnixMs) -> Problem {
     }
 }
 
-/// Nodes whose VMs could not restart elsewhere.
-fn without_room(state: &ClusterState, down: &Down) -> Vec<Problem> {
+/// Nodes whose VMs could not restart elsewhere, and those VMs.
+fn without_room(state: &ClusterState, down: &Down) -> (Vec<Problem>, Vec<String>) {
     let scheduler = Scheduler::new(state, down.clone());
     // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
     let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
@@ -256,6 +257,7 @@ fn without_room(state: &ClusterState, down: &Down) -> Vec<Problem> {
             None => losses.push((why.clone(), vec![node.name.as_str()], vms.collect())),
         }
     }
+    let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
     let told = losses.into_iter().map(|(why, nodes, vms)| {
         problem(
             format!("if node {} is lost, {} cannot restart: {why}", nodes.join(" or "), named("VM", vms)),
@@ -263,7 +265,7 @@ fn without_room(state: &ClusterState, down: &Down) -> Vec<Problem> {
              placement rules (`pollux vm place`), or end the protection of less important VMs (`pollux vm protect NAME none`)",
         )
     });
-    told.collect()
+    (told.collect(), all)
 }
 
 /// Hosts whose VMs may use more memory than there is. That is allowed, because few VMs use all of theirs at once; if

@@ -9,13 +9,14 @@
 //!      <- VmView | ApiError ---------- JSON, or {kind, message, todo} ----------- Result<_, ApiError>
 //! ```
 //!
-//! Access to it is decided by the socket's mode and group. The same routes are served to users from afar on a [`port`].
+//! Access to it is decided by the socket's mode and group. The same routes are served to users from afar on a [`port`], with the web page.
 //!
 //! **In:** requests of people and programs. **Out:** calls of a [`Backend`], and its answers as JSON; the OpenAPI document.
 //!
 //! It must never depend on the daemon, nor on the cluster's log and state: whoever links the client gets no more than HTTP.
 
 mod answering;
+mod attach;
 mod backend;
 pub mod caller;
 pub mod client;

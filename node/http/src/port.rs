@@ -1,12 +1,13 @@
 //! The API for users from afar, over TLS. Its limits are its own, so nothing that happens here locks anybody out of the socket.
 //!
 //! ```text
-//!   TCP --> a place for its address --> TLS --> [`guard`]: who is it, from which page, may they? --> the routes of the socket
+//!   TCP --> a place for its address --> TLS --> [`guard`]: who is it, from which page, may they? --> the routes of the socket, or the [`page`]
 //! ```
 
 mod audit;
 mod guard;
 mod limits;
+mod page;
 mod sessions;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -48,7 +49,8 @@ pub async fn serve(
     stop: CancellationToken,
 ) {
     let (tasks, places) = (TaskTracker::new(), Places::default());
-    let router = guard::guarded(routes::router(backend.clone(), stop.clone(), tasks.clone()), backend);
+    let api = routes::router(backend.clone(), stop.clone(), tasks.clone());
+    let router = guard::guarded(api.merge(page::routes(backend.clone())), backend);
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, from)) => {

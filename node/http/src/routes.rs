@@ -10,7 +10,6 @@ use axum::{
     routing::{MethodFilter, delete, get, on, put},
 };
 use futures::StreamExt;
-use hyper_util::rt::TokioIo;
 use pollux_api::{
     ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, EventsView, LOG_NEXT_HEADER, SCREEN_PROTOCOL,
     UserRole, VmLog,
@@ -24,8 +23,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Backend, METRICS_TYPE,
     answering::{Answer, Asked, Body, Context, Refused, Role, encode, json, read, write},
-    caller::Revoked,
-    console::Duplex,
+    attach::attach,
     openapi::{self, Answers, Route, of},
     verbs::{types::*, verbs},
 };
@@ -116,7 +114,7 @@ const OTHERS: &[Route] = &[
         method: "GET",
         path: "/v1/vms/{name}/console",
         least: UserRole::Operator,
-        what: "Open a guest's serial console; needs `Upgrade: pollux-console`",
+        what: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
         query: Some(of::<ConsoleQuery>),
         takes: &[],
         answers: Answers::Console,
@@ -126,7 +124,7 @@ const OTHERS: &[Route] = &[
         method: "GET",
         path: "/v1/vms/{name}/screen",
         least: UserRole::Operator,
-        what: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`",
+        what: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
         query: None,
         takes: &[],
         answers: Answers::Console,
@@ -292,40 +290,6 @@ async fn console(
 async fn screen(State(context): State<Context>, Path(name): Path<String>, request: Request) -> Answer {
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
-}
-
-/// Turns the connection of a request into one to `what`, which speaks `protocol`.
-async fn attach(
-    context: Context,
-    mut request: Request,
-    (what, protocol): (&str, &'static str),
-    opening: impl Future<Output = Result<Box<dyn Duplex>, ApiError>>,
-) -> Answer {
-    if request.headers().get(header::UPGRADE).is_none_or(|asked| asked != protocol) {
-        return Err(ApiError::invalid(format!("a request for a {what} needs the header `Upgrade: {protocol}`")).into());
-    }
-    let protocol = HeaderValue::from_static(protocol);
-    let place = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
-        ApiError::unavailable(format!("{CONSOLES_MAX} consoles are already attached through this daemon"))
-            .todo("detach one of them, or use another node")
-    })?;
-    let mut console = read(opening).await?;
-    let revoked = request.extensions_mut().remove::<Revoked>().unwrap_or_default();
-    let upgraded = hyper::upgrade::on(&mut request);
-    context.tasks.spawn(context.stop.run_until_cancelled_owned(async move {
-        // A client that went away before it had its answer wants no console.
-        if let Ok(client) = upgraded.await {
-            let mut client = TokioIo::new(client);
-            tokio::select! {
-                // Either side may end it at any time; there is nothing to be said about how.
-                _ = tokio::io::copy_bidirectional(&mut client, &mut console) => {}
-                () = revoked.wait() => {}
-            }
-        }
-        drop(place);
-    }));
-    let headers = [(header::CONNECTION, HeaderValue::from_static("upgrade")), (header::UPGRADE, protocol)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
 async fn no_such_path(request: Request) -> Refused {

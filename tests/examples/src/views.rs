@@ -1,8 +1,8 @@
 //! Views as a healthy cluster answers them, for tests of what is made of them.
 
 use pollux_api::{
-    Health, LogState, NodeRole, NodeView, PoolState, PoolView, ReplicaState, ReplicaView, VerificationView,
-    VerifiedReplica, VolumeHealth, VolumeView,
+    Desired, Health, LogState, NicView, NodeRole, NodeView, Phase, PoolState, PoolView, Priority, Protection,
+    ReplicaState, ReplicaView, Runtime, VerificationView, VerifiedReplica, VmView, VolumeHealth, VolumeView, Watchdog,
 };
 
 /// The id of an operation.
@@ -129,5 +129,69 @@ pub fn verification(volume: &VolumeView, repair: bool) -> VerificationView {
         started: 0,
         ended: None,
         error: None,
+    }
+}
+
+/// A VM that runs on n1.
+#[must_use]
+pub fn web() -> VmView {
+    VmView {
+        id: 1,
+        name: "web".into(),
+        desired: Desired::Running,
+        phase: Phase::Running,
+        node: Some("n1".into()),
+        peer: None,
+        home: "n1".into(),
+        generation: 3,
+        runtime: Runtime::Running,
+        trouble: None,
+        unsaved: None,
+        cut_off: None,
+        addresses: None,
+        agent_silent_since: None,
+        more_addresses: 0,
+        memory_mib: 256,
+        vcpus: 1,
+        nics: vec![NicView {
+            mac: "52:54:00:00:00:01".into(),
+            bridge: "br0".into(),
+            mtu: 1500,
+            vlan: None,
+            trunk: None,
+        }],
+        disks: Vec::new(),
+        firmware: None,
+        secure_boot: false,
+        tpm: None,
+        windows: false,
+        kernel: "/boot/vmlinuz".into(),
+        initrd: String::new(),
+        append: "console=ttyS0".into(),
+        machine: "pc-q35-7.2".into(),
+        cpu: "qemu64".into(),
+        uuid: None,
+        hotplug: true,
+        watchdog: Watchdog::None,
+        screen: false,
+        discs: Vec::new(),
+        priority: Priority::Normal,
+        autostart: true,
+        since: 1_700_000_000_000,
+        created: 1_700_000_000_000,
+        stop_cause: None,
+        failed_starts: 0,
+        waits_for: None,
+        at_risk: false,
+        unprotected: None,
+        placement: pollux_api::PlaceVm::default(),
+        operation: None,
+        protection: Protection::None,
+        max_latency_ms: None,
+        max_held_back_percent: None,
+        second_node: None,
+        secondary: None,
+        restarting: false,
+        next: None,
     }
 }

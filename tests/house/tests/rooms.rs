@@ -12,7 +12,9 @@ state: wire
 raft: link state wire
 api:
 trust:
-http: api trust
+words: api
+page: api words
+http: api page trust words
 home: link state
 hooks: state
 mirror: wire
@@ -34,7 +36,7 @@ daemon: agent api disk home hooks http image leader link mirror net pools qemu r
 lab: cgroup
 probe:
 chaos: api http lab probe state
-cli: api chaos home http lab link screen seed state trust wire
+cli: api chaos home http lab link screen seed state trust wire words
 pollux: api cli daemon home wire
 ";
 

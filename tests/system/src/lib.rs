@@ -18,6 +18,7 @@
 //! The stories run the programs that are built; `cargo build -p pollux` comes before them. They need root and QEMU.
 
 mod ballast;
+pub mod browser;
 pub mod census;
 pub mod cli;
 pub mod client;

@@ -26,6 +26,7 @@ mod odd_disk;
 mod older_copy;
 mod out_of_memory;
 mod own_group;
+mod page;
 mod pair_table;
 mod plugged;
 mod pools;

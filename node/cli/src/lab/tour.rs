@@ -55,6 +55,9 @@ pub(super) fn text(status: &LabStatus, program: &str, guest: Option<&Path>) -> S
                 .to_owned(),
         );
     }
+    parts.push(format!(
+        "For all this in a browser, and a VM from an installer's ISO image: `{program} lab web{named}`\n"
+    ));
     format!("\n{}", parts.join("\n"))
 }
 

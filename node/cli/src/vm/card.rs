@@ -50,16 +50,6 @@ pub(super) fn mtu(text: &str) -> Result<u32, String> {
         .ok_or_else(|| format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
 }
 
-/// The bridge and the VLANs of a card, for people.
-pub(super) fn place(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
-    match (vlan, trunk) {
-        (None, None) => bridge.to_owned(),
-        (Some(vlan), None) => format!("{bridge} in VLAN {vlan}"),
-        (None, Some(trunk)) => format!("{bridge} with trunk {trunk}"),
-        (Some(vlan), Some(trunk)) => format!("{bridge} in VLAN {vlan} with trunk {trunk}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

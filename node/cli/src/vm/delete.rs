@@ -2,6 +2,7 @@
 
 use clap::Args;
 use pollux_api::{Desired, Phase, VmView};
+use pollux_words::vm::volumes;
 
 use super::super::{
     Context,
@@ -48,12 +49,6 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
         Ok(vm) => show(context.format, &vm, |vm| format!("VM {} is deleted with its volumes ({with})\n", vm.name)),
         Err(error) => Err(suggest::for_vm(client, name, error).await),
     }
-}
-
-/// The names of all its volumes.
-fn volumes(vm: &VmView) -> Vec<String> {
-    let discs = vm.discs.iter().map(|disc| &disc.volume);
-    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(&vm.tpm).chain(discs).cloned().collect()
 }
 
 /// The message about a deleted VM whose volumes stay.

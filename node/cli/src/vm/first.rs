@@ -43,7 +43,7 @@ pub(crate) struct First {
     /// Size of that volume, if larger than the disk in the image. Most cloud images grow their file system to it at the first boot [default with --iso: 32G].
     #[arg(long, value_name = "SIZE", value_parser = size, requires = "medium")]
     pub(super) disk_size: Option<u64>,
-    /// Pool for a replica of it; up to three [default: the pools with the most free space, on two nodes]. `fast` means the pools of that name.
+    /// Pool for a replica of it; up to three [default: the pools with the most free space, on its own node and another]. `fast` means the pools of that name.
     #[arg(long = "pool", value_name = "NODE:POOL", requires = "medium")]
     pub(super) pools: Vec<String>,
     /// User data for cloud-init in the guest: a file that begins with `#cloud-config`, or a script.

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use pollux_api::{CreateNic, VmView};
+use pollux_words::vm::bridge_and_vlans;
 
 use super::{
     super::{
@@ -10,7 +11,7 @@ use super::{
         output::show,
         suggest,
     },
-    card::{nic, place},
+    card::nic,
 };
 
 /// Verbs about network cards.
@@ -46,7 +47,10 @@ pub(crate) async fn run(context: &Context, verb: Nic) -> Result<(), Failure> {
     let client = &context.client;
     let (name, changed, what) = match verb {
         Nic::Add(Add { vm, card }) => {
-            let what = format!("has a network card on {} now", place(&card.bridge, card.vlan, card.trunk.as_deref()));
+            let what = format!(
+                "has a network card on {} now",
+                bridge_and_vlans(&card.bridge, card.vlan, card.trunk.as_deref())
+            );
             let changed = client.add_nic(&vm, &card).await;
             (vm, changed, what)
         }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{
     audit::Line,
     limits::{Refusals, Turns},
+    page,
     sessions::{Hash, SESSION_FOR, Sessions},
 };
 use crate::{
@@ -35,7 +36,7 @@ const COOKIE_TERMS: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time for which a node without a leader goes by the users that it knows, in milliseconds.
 const CUT_OFF_MS_MAX: u64 = 60_000;
-/// A guest chooses what its console's log says: no browser may run that, or keep it.
+/// A guest chooses what its console's log says: no browser may run that, or keep it. The page and its files say otherwise.
 const HEADERS: [(header::HeaderName, &str); 3] = [
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -80,7 +81,9 @@ async fn admit(
     next: Next,
 ) -> Response {
     let mut answer = guard.answer(from, request, next).await;
-    answer.headers_mut().extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    for (name, value) in HEADERS {
+        answer.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
     if answer.status() == StatusCode::UNAUTHORIZED {
         answer.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         // A stranger keeps no place.
@@ -109,9 +112,10 @@ impl Guard {
     }
 
     async fn answer(self: Arc<Self>, from: IpAddr, mut request: Request, next: Next) -> Response {
+        let is_page = is_for_page(&request);
         let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
-        // Without a route there is nothing but the answer that says so.
-        let route = path.filter(|path| path != SESSION);
+        // Each user gets the pages, and the answer that there is no such route.
+        let route = path.filter(|path| path != SESSION && path != page::FILES && !is_page);
         let least = route.as_ref().map_or(UserRole::Viewer, |path| routes::least_user(request.method(), path));
         let changes = ![Method::GET, Method::HEAD].contains(request.method());
         let known = proof(request.headers()).and_then(|proof| Some((proof, self.user(proof)?)));
@@ -128,7 +132,10 @@ impl Guard {
         let Some(user) = self.user(proof) else { return self.turn_away(from, request).await };
         let acts = changes || request.headers().contains_key(header::UPGRADE);
         let what = format!("call {} {}", request.method(), route.unwrap_or_default());
-        let allowed = is_own_page(request.headers(), proof, acts).and_then(|()| caller::may(&user, least, &what));
+        // A link may lead here from anywhere: the other site cannot read the page, or put it into a frame.
+        let is_link = is_page && request.headers().get("sec-fetch-dest").is_some_and(|into| into == "document");
+        let origin = if is_link { Ok(()) } else { is_own_page(request.headers(), proof, acts) };
+        let allowed = origin.and_then(|()| caller::may(&user, least, &what));
         let mut line = (acts || allowed.is_err()).then(|| Line::of(&user.name, from, &request));
         let answer = match allowed {
             Ok(()) => {
@@ -146,6 +153,9 @@ impl Guard {
 
     /// A key is too long to be guessed, so nobody is locked out. The pause and the silence protect the log.
     async fn turn_away(&self, from: IpAddr, request: Request) -> Response {
+        if let Some(file) = page::public_file(request.uri().path()).filter(|_| request.method() == Method::GET) {
+            return ([(header::CONNECTION, "close")], file).into_response();
+        }
         let why = if request.headers().contains_key(header::AUTHORIZATION) {
             "the cluster does not know this key: it was replaced, its user was removed, or it is of another cluster"
         } else {
@@ -156,10 +166,17 @@ impl Guard {
         } else {
             sleep(PAUSE).await;
         }
+        if is_for_page(&request) {
+            return page::sign_in(request.headers());
+        }
         let error = ApiError::new(ErrorKind::Unauthorized, why);
         Refused(error.todo("an admin makes a key with `pollux user add NAME` or `pollux user key NAME`"))
             .into_response()
     }
+}
+
+fn is_for_page(request: &Request) -> bool {
+    request.extensions().get::<MatchedPath>().is_some_and(|route| page::is_page(request.method(), route.as_str()))
 }
 
 /// A key counts before a cookie, also a wrong one.

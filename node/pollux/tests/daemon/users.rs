@@ -61,6 +61,13 @@ impl User {
         head_of(&mut self.opens(request, headers))
     }
 
+    /// All of the answer.
+    fn whole(&self, request: &str, headers: &[&str]) -> String {
+        let mut answer = String::new();
+        self.opens(request, &[headers, &["connection: close"]].concat()).read_to_string(&mut answer).unwrap();
+        answer
+    }
+
     fn status(&self, request: &str, headers: &[&str]) -> u16 {
         self.head(request, headers)[9..12].parse().unwrap()
     }
@@ -251,4 +258,93 @@ fn a_cookie_counts_for_the_nodes_own_page_and_no_longer_than_its_key() {
     assert_eq!((ops.status("GET /v1/vms", &[&cookie]), ops.status("GET /v1/vms", &[&ops.bearer()])), (401, 401));
     let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
     assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console stays open: {ended:?}");
+}
+
+#[test]
+fn strangers_get_the_form_and_other_sites_only_a_link_to_the_page() {
+    let cluster = Cluster::with_web();
+    let ops = cluster.user("ops", "operator");
+    let cookie = ops.signs_in();
+    let form = ops.whole("GET /vms/web", &[]);
+    assert!(form.starts_with("HTTP/1.1 401") && form.contains("id=\"sign-in\""), "{form}");
+    assert_eq!(form.split_once("<html").unwrap().1, ops.whole("GET /vms/other", &[]).split_once("<html").unwrap().1);
+    let page = ops.whole("GET /vms/web", &[&cookie]);
+    assert!(
+        page.contains("script-src 'self';") && page.contains("frame-ancestors 'none'") && page.contains("no-store")
+    );
+
+    let root = form.split('"').find_map(|word| word.strip_suffix("page.css")).unwrap();
+    let library = format!("GET {root}lib/@xterm/xterm/lib/xterm.mjs");
+    assert_eq!((ops.status(&format!("GET {root}page.css"), &[]), ops.status(&library, &[])), (200, 401));
+    assert_eq!(
+        (ops.status(&library, &[&cookie]), ops.status(&format!("GET {root}../../etc/passwd"), &[&cookie])),
+        (200, 404)
+    );
+
+    let next_door = |into| ops.status("GET /", &[&cookie, "sec-fetch-site: same-site", into]);
+    assert_eq!(
+        ["sec-fetch-dest: document", "sec-fetch-dest: iframe", "sec-fetch-dest: empty"].map(next_door),
+        [200, 403, 403]
+    );
+    assert_eq!(ops.status("GET /v1/vms", &[&cookie, "sec-fetch-site: same-site", "sec-fetch-dest: document"]), 403);
+    assert_eq!(ops.status("POST /vms/web", &[&cookie, OWN_PAGE]), 403);
+
+    let socket = [
+        "connection: upgrade",
+        "upgrade: websocket",
+        "sec-websocket-version: 13",
+        "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==",
+    ];
+    let opens = |more: &[&str]| ops.opens("GET /v1/vms/web/console", &[&socket, more].concat());
+    let viewer = cluster.user("viewer", "viewer").signs_in();
+    for (more, status) in [
+        ([&cookie, "origin: https://elsewhere.example"], "403"),
+        ([&viewer, OWN_PAGE], "403"),
+        (["a: b", OWN_PAGE], "401"),
+    ] {
+        assert_eq!(&head_of(&mut opens(&more))[9..12], status, "{more:?}");
+    }
+    let mut console = opens(&[&cookie, OWN_PAGE]);
+    assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
+    cluster.run("user set ops --role viewer").done();
+    let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console stays open: {ended:?}");
+}
+
+#[test]
+fn a_page_offers_what_the_role_may_do_and_shows_text_as_text() {
+    let cluster = Cluster::with_web();
+    cluster.pool("n1", "main");
+    cluster.run("vm stop web --force").done();
+    cluster.run("node drain n1 --reason <img/src=x>`<b>` --without web").done();
+    let rights = pollux_http::rights();
+    let least = |request: &str| {
+        let (method, path) = request.split('?').next().unwrap().split_once(' ').unwrap();
+        let fits = |route: &str| {
+            let (route, path): (Vec<_>, Vec<_>) = (route.split('/').collect(), path.split('/').collect());
+            route.len() == path.len()
+                && route.iter().zip(path).all(|(known, part)| *known == part || known.starts_with('{'))
+        };
+        rights
+            .iter()
+            .find(|route| route.0 == method && fits(route.1))
+            .unwrap_or_else(|| panic!("no route for {request}"))
+            .2
+    };
+    let offered = [UserRole::Viewer, UserRole::Operator, UserRole::Admin].map(|role| {
+        let user = cluster.user(&role.to_string(), &role.to_string());
+        let paths = ["/", "/events", "/vms/web", "/hosts/n1", "/vms/%3Cimg%2Fsrc=x%3E"];
+        let pages = paths.map(|path| user.whole(&format!("GET {path}"), &[&user.bearer()]));
+        assert!(
+            pages[4].starts_with("HTTP/1.1 404") && pages[3..].iter().all(|page| page.contains("&lt;img/src=x&gt;"))
+        );
+        let all = pages.concat();
+        assert!(!all.contains("<img/") && !all.contains("<b>"));
+        assert_eq!(all.contains("class=\"stage\""), role > UserRole::Viewer);
+        all.split("data-request=\"").skip(1).map(|rest| rest.split('"').next().unwrap().to_owned()).collect::<Vec<_>>()
+    });
+    let [viewer, operator, admin] = offered;
+    let (of_operators, of_admins): (Vec<_>, Vec<_>) = admin.into_iter().partition(|it| least(it) < UserRole::Admin);
+    assert!(viewer.is_empty() && of_operators.len() > 3 && of_admins.len() > 2, "{of_operators:?} {of_admins:?}");
+    assert_eq!(operator, of_operators);
 }

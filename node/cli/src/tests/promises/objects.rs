@@ -140,6 +140,7 @@ pub(super) fn all_given() -> Vec<(&'static str, Shape)> {
         ("lab", lab()),
         ("lab-down", Shape::like(&json!({ "name": "x", "was_up": true }))),
         ("lab-env", Shape::like(&json!({ "POLLUX_DIR": "x", "POLLUX_SOCKET": "x" }))),
+        ("lab-web", Shape::like(&json!({ "url": "x", "key": "x" }))),
         ("balanced", Shape::of::<BalanceView>()),
         ("cloned", Shape::of::<ClonedView>()),
         ("drain-plan", Shape::of::<DrainPlan>()),

@@ -44,6 +44,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("lab status", "lab"),
     ("lab stop", "lab"),
     ("lab up", "lab"),
+    ("lab web", "lab-web"),
     ("man", "manual"),
     ("metrics", "nothing"),
     ("node check", "list of check"),

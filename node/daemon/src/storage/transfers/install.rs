@@ -4,7 +4,6 @@ use pollux_api::{
     ApiError, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportVolume, InstallVm, TransferView,
     disc_name,
 };
-use pollux_http::Storage as _;
 use pollux_state::{
     ClusterState, Command,
     limits::{DISC_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
@@ -12,7 +11,7 @@ use pollux_state::{
 
 use super::{
     super::{pool_named, pools, volume_named},
-    vm::{Parts, is_free, roomiest},
+    vm::{Parts, is_free},
 };
 use crate::api::{Api, refused};
 
@@ -33,7 +32,7 @@ impl Api {
         let places = match first {
             _ if !pools.is_empty() => pools,
             Some(volume) => places_of(&state, volume)?,
-            None => roomiest(self.pools().await?)?,
+            None => self.default_pools(&vm).await?,
         };
         let mut parts = Parts::default();
         if vm.volumes.is_empty() {

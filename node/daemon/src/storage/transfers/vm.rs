@@ -44,12 +44,17 @@ pub(super) struct Parts {
 }
 
 impl Api {
+    /// The pools for the volumes of a new VM whose user names none.
+    pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
+        roomiest(self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
+    }
+
     pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
         let ImportVm { mut vm, image, seed } = request;
         let (state, name, path) = (self.state().await, vm.name.clone(), image.path.clone());
         is_free(&state, &name)?;
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
-        let pools = if image.pools.is_empty() { roomiest(self.pools().await?)? } else { image.pools };
+        let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
         let of = |path, format, size_bytes, bytes_max| ImportVolume {
             path,
             format,
@@ -182,10 +187,14 @@ fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
     Err(ApiError::invalid(why).todo(format!("choose a name of at most {most} letters")))
 }
 
-/// The pools with most room, on different nodes.
-pub(super) fn roomiest(mut pools: Vec<PoolView>) -> Result<Vec<String>, ApiError> {
+/// The pools with most room, on different nodes. The VM's `home` is among them unless it has less than half as much as another: else
+/// the guest would read over the network.
+fn roomiest(mut pools: Vec<PoolView>, home: &str) -> Result<Vec<String>, ApiError> {
     pools.retain(|pool| pool.state == PoolState::Ready);
-    pools.sort_by_key(|pool| (Reverse(pool.free_bytes), pool.place.clone()));
+    let half = pools.iter().filter_map(|pool| pool.free_bytes).max().map(|most| most / 2);
+    pools.sort_by_key(|pool| {
+        (pool.node != home || pool.free_bytes < half, Reverse(pool.free_bytes), pool.place.clone())
+    });
     let mut nodes = BTreeSet::new();
     let apart = pools.into_iter().filter(|pool| nodes.insert(pool.node.clone()));
     let chosen: Vec<String> = apart.map(|pool| pool.place).take(REPLICAS).collect();
@@ -225,10 +234,11 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_goes_where_most_room_is_on_two_nodes() {
+    fn the_disk_goes_to_the_vms_node_and_where_most_room_is() {
         let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
         let pools = vec![free("n1", "a", 5), free("n1", "b", 9), free("n2", "a", 1), free("n3", "a", 7)];
-        assert_eq!(roomiest(pools).unwrap(), ["n1:b", "n3:a"]);
-        assert!(roomiest(Vec::new()).unwrap_err().todo.contains("pollux pool add"));
+        let of = |home| roomiest(pools.clone(), home).unwrap();
+        assert_eq!(["n1", "n2", "n3"].map(of), [["n1:b", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:b"]]);
+        assert!(roomiest(Vec::new(), "n1").unwrap_err().todo.contains("pollux pool add"));
     }
 }

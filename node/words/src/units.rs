@@ -3,23 +3,27 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Now, in milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
+#[must_use]
+pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Time from `then` to `now`, both in milliseconds since 1970. Clocks differ; the future counts as now.
-pub(crate) fn age(now: u64, then: u64) -> String {
+#[must_use]
+pub fn age(now: u64, then: u64) -> String {
     span(now.saturating_sub(then))
 }
 
 /// [`span`], of a limit that somebody gave.
-pub(crate) fn span_of(limit: Duration) -> String {
+#[must_use]
+pub fn span_of(limit: Duration) -> String {
     span(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A length of time in its two largest units.
-pub(crate) fn span(ms: u64) -> String {
+#[must_use]
+pub fn span(ms: u64) -> String {
     let s = ms / 1000;
     match s {
         0 => format!("{ms}ms"),
@@ -31,12 +35,14 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// A moment by the calendar.
-pub(crate) fn moment(ms: u64) -> String {
+#[must_use]
+pub fn moment(ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
 /// An amount of bytes in the unit that suits it.
-pub(crate) fn bytes(count: u64) -> String {
+#[must_use]
+pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if count < 1024 {
         return format!("{count} B");
@@ -55,8 +61,26 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// An amount of MiB.
-pub(crate) fn mib(count: u64) -> String {
+#[must_use]
+pub fn mib(count: u64) -> String {
     bytes(count.saturating_mul(1024 * 1024))
+}
+
+/// The length of an outage. Tenths of a second count in lockstep.
+#[must_use]
+pub fn span_of_outage(ms: u32) -> String {
+    match ms {
+        1_000..60_000 => format!("{}.{}s", ms / 1_000, ms / 100 % 10),
+        _ => span(ms.into()),
+    }
+}
+
+/// A name for a snapshot of this moment, such as `s20261223-131500`, in UTC.
+#[must_use]
+pub fn by_date(now: u64) -> String {
+    let digits: String = moment(now).chars().filter(|letter| letter.is_ascii_digit()).collect();
+    let (day, time) = digits.split_at_checked(8).unwrap_or((&digits, ""));
+    format!("s{day}-{time}")
 }
 
 #[cfg(test)]

@@ -1,0 +1,114 @@
+// The dialog of an action. It is a copy outside the part of the page that is renewed, so nothing changes under the user's hands.
+
+import { call } from "./api.js";
+import { propose, read } from "./form.js";
+import { insert, newVm } from "./images.js";
+import { renew } from "./live.js";
+import { element, notice, prose, showFailure } from "./notice.js";
+import { offerKeyboard, screen } from "./stage.js";
+
+const once = ({ request, body }) => call(request, body);
+const FLOWS = {
+  newVm,
+  insert,
+  ctrlAltDel: () => screen().ctrlAltDel(),
+  type: ({ body: { text = "", enter } }) => screen().type(enter ? `${text}\n` : text),
+  leave: (asked) => once(asked).then(() => location.assign("/")),
+};
+
+/** Shows the dry run of a move. */
+async function forecast(form, place) {
+  const { request, body, command } = read(form);
+  place.replaceChildren("Checking…");
+  let lines;
+  try {
+    const [{ obstacles, notes, forecast }] = (await call(request.replace(/migrate$/, "preflight"), body)).targets;
+    lines = [...obstacles.map(({ what }) => `Not possible: ${what}`), ...notes.map(({ what }) => what)];
+    if (forecast?.why_not) lines.unshift(`Not expected to end: ${forecast.why_not}`);
+    else if (forecast)
+      lines.unshift(
+        `Expect about ${Math.ceil(forecast.total_ms / 1000)} s, with a pause of ${forecast.blackout_ms} ms.`,
+      );
+    else if (!obstacles.length) lines.unshift("Nothing is in the way.");
+  } catch (failure) {
+    lines = [`No dry run: ${failure.message}`];
+  }
+  const isCurrent = read(form).command === command && !form.querySelector("fieldset").disabled;
+  if (isCurrent) place.replaceChildren(...lines.map((line) => element("p", ...prose(line))));
+}
+
+export function open(button) {
+  const form = button.nextElementSibling.content.firstElementChild.cloneNode(true);
+  const [fields, outlook, code, failure, submit] = [
+    "fieldset",
+    ".outlook",
+    ".command code",
+    ".failure",
+    "button:not([type])",
+  ].map((part) => form.querySelector(part));
+  const [dialog, closed] = [element("dialog", form), new AbortController()];
+  dialog.ariaLabel = form.querySelector("h2").textContent;
+
+  const tell = (text, share) => {
+    const bar = element("progress");
+    if (share >= 0) bar.value = share;
+    outlook.replaceChildren(element("p", text), bar);
+  };
+  // Lines break between words, and not after the dashes of a flag.
+  const showCommand = () =>
+    code.replaceChildren(
+      ...read(form)
+        .command.split(/( )/)
+        .map((word) => (word.startsWith("--") ? element("span", word) : word)),
+    );
+  const hold = (event) => event.preventDefault();
+
+  form.addEventListener("input", ({ target }) => propose(target));
+  form.addEventListener("input", showCommand);
+  // The key that opened the dialog may still be down.
+  form.addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && hold(event));
+  const close = form.querySelector("[data-close]");
+  close.onclick = () => dialog.close();
+  form.querySelector("[data-copy]").onclick = ({ target }) =>
+    navigator.clipboard.writeText(code.textContent).then(
+      () => (target.textContent = "Copied"),
+      () => getSelection().selectAllChildren(code),
+    );
+  dialog.addEventListener("close", () => {
+    closed.abort();
+    dialog.remove();
+  });
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    const asked = read(form);
+    fields.disabled = submit.disabled = true;
+    failure.replaceChildren();
+    // Esc must not end an upload of minutes; the button does.
+    dialog.addEventListener("cancel", hold);
+    try {
+      await (FLOWS[form.dataset.flow] ?? once)(asked, tell, closed.signal);
+      dialog.close();
+      // The firmware waits two seconds for Esc.
+      if (/\/(start|restart|screen)$/.test(asked.request)) offerKeyboard();
+      notice(`Accepted: \`${asked.command}\``);
+    } catch (error) {
+      if (dialog.open) showFailure(failure, error);
+      else if (error !== closed.signal.reason) notice(`Failed: ${error.message}`);
+      // A request that may have happened is not offered again.
+      fields.disabled = submit.disabled = error.kind === "unknown";
+      outlook.replaceChildren();
+      (submit.disabled ? close : submit).focus();
+    }
+    dialog.removeEventListener("cancel", hold);
+    renew();
+  });
+  if (form.dataset.flow === "move") {
+    form.addEventListener("change", () => forecast(form, outlook));
+    forecast(form, outlook);
+  }
+
+  showCommand();
+  document.body.append(dialog);
+  dialog.showModal();
+  (form.querySelector("select, input:not([type=checkbox])") ?? submit).focus();
+}

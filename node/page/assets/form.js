@@ -1,0 +1,67 @@
+// A dialog's form as a request and as a command. `src/action.rs` writes the attributes that are read here.
+
+/** A word as a shell needs it. */
+function quoted(word) {
+  return /^[\w./:,=@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
+function merge(into, from) {
+  for (const [name, value] of Object.entries(from)) {
+    if (value instanceof Object && name in into) merge(into[name], value);
+    else into[name] = value;
+  }
+}
+
+/** `{a: [{b: value}]}` for "a.0.b". */
+function at(place, value) {
+  return place.split(".").reduceRight((inner, name) => (name === "0" ? [inner] : { [name]: inner }), value);
+}
+
+export function isInstaller(file) {
+  return /\.iso$/i.test(file.name);
+}
+
+/** The part of one field: its words, and its piece of the body. */
+function part(field) {
+  const { flag, scale, preset } = field.dataset;
+  const with_ = (words, value) => [words, field.name ? at(field.name, value) : {}];
+  if (preset !== undefined) {
+    const chosen = field.selectedOptions[0].dataset;
+    return [chosen.flag, JSON.parse(chosen.body)];
+  }
+  if (flag === undefined || field.value === "" || (field.type === "checkbox" && !field.checked)) return ["", {}];
+  if (field.type === "checkbox") return with_(flag, true);
+  if (field.type === "file") {
+    const [file] = field.files;
+    return [(isInstaller(file) ? flag : flag.replace("--iso", "--screen --image")) + quoted(file.name), {}];
+  }
+  if (scale) {
+    // Sizes are whole numbers of MiB.
+    const mib = Math.round(field.valueAsNumber * 1024);
+    return with_(flag + (mib % 1024 ? `${mib}M` : `${mib / 1024}G`), (mib / 1024) * scale);
+  }
+  return with_(flag + quoted(field.value), field.type === "number" ? field.valueAsNumber : field.value);
+}
+
+/** Follows a change of a field: a choice may propose values for others, which the user's own typing outlasts. */
+export function propose(changed) {
+  changed.dataset.typed = "";
+  if (!("preset" in changed.dataset)) return;
+  const proposals = [...changed.options].map((option) => JSON.parse(option.dataset.proposes));
+  for (const name of proposals.flatMap(Object.keys)) {
+    const field = changed.form.elements[name];
+    if (!("typed" in field.dataset)) field.value = proposals[changed.selectedIndex][name] ?? field.defaultValue;
+  }
+}
+
+/** All that the form says now. */
+export function read(form) {
+  let command = form.dataset.command;
+  const body = JSON.parse(form.dataset.body);
+  for (const [words, piece] of [...form.querySelectorAll("input, select")].map(part)) {
+    command += words;
+    merge(body, piece);
+  }
+  const files = [...form.querySelectorAll("[type=file]")].map((field) => field.files[0]);
+  return { request: form.dataset.request, command, body, files };
+}

@@ -1,0 +1,74 @@
+//! Installs the libraries of `package-lock.json` with npm, and writes the table of their files that `src/files.rs` includes.
+//!
+//! A build without a registry names a directory that has them already: `POLLUX_NODE_MODULES`.
+
+use std::{
+    env,
+    error::Error,
+    fs, io,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+const MANIFESTS: [&str; 2] = ["package.json", "package-lock.json"];
+const READY: &str = "POLLUX_NODE_MODULES";
+/// The files and directories that browsers get, unchanged.
+const SERVED: [&str; 10] = [
+    "@novnc/novnc/core",
+    "@novnc/novnc/vendor",
+    "@novnc/novnc/AUTHORS",
+    "@novnc/novnc/LICENSE.txt",
+    "@novnc/novnc/docs/LICENSE.MPL-2.0",
+    "@xterm/xterm/lib/xterm.mjs",
+    "@xterm/xterm/css/xterm.css",
+    "@xterm/xterm/LICENSE",
+    "idiomorph/dist/idiomorph.esm.js",
+    "idiomorph/LICENSE",
+];
+
+fn main() {
+    println!("cargo::rerun-if-env-changed={READY}");
+    MANIFESTS.iter().for_each(|name| println!("cargo::rerun-if-changed={name}"));
+    if let Err(error) = write_table() {
+        let error = error.to_string().replace('\n', " ");
+        println!("cargo::error=the page's libraries are missing: {error}. See CONTRIBUTING.md, \"The page\"");
+    }
+}
+
+fn write_table() -> Result<(), Box<dyn Error>> {
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let modules = env::var_os(READY).map_or_else(|| install(&out), |ready| Ok(fs::canonicalize(ready)?))?;
+    let mut files = Vec::new();
+    for name in SERVED {
+        collect(&modules.join(name), &mut files).map_err(|error| format!("{name}: {error}"))?;
+    }
+    files.sort();
+    let mut table = String::new();
+    for file in &files {
+        table += &format!("({:?}, include_bytes!({file:?})),\n", file.strip_prefix(&modules)?);
+    }
+    Ok(fs::write(out.join("libraries.rs"), format!("&[{table}]"))?)
+}
+
+/// npm compares each package with its hash in the lock file, and runs none of its scripts.
+fn install(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
+    for name in MANIFESTS {
+        fs::copy(name, out.join(name))?;
+    }
+    let words =
+        ["ci", "--omit=dev", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund", "--no-update-notifier"];
+    let npm = Command::new("npm").args(words).current_dir(out).output();
+    let npm = npm.map_err(|error| format!("npm cannot be started ({error}); deploy/packages installs it"))?;
+    if !npm.status.success() {
+        return Err(String::from_utf8_lossy(&npm.stderr).into());
+    }
+    Ok(out.join("node_modules"))
+}
+
+fn collect(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    if fs::metadata(path)?.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| collect(&entry?.path(), files));
+    }
+    files.push(path.to_owned());
+    Ok(())
+}

@@ -1,0 +1,17 @@
+//! All that the page offers. Overrides, such as `vm release` and `node remove --lost`, are not among it: they need somebody who has looked at a host.
+
+pub(crate) mod devices;
+pub(crate) mod host;
+pub(crate) mod new_vm;
+pub(crate) mod snapshots;
+pub(crate) mod vm;
+
+use pollux_api::OperationView;
+
+use crate::action::Action;
+
+pub(crate) fn cancel(OperationView { id, vm, .. }: &OperationView) -> Action {
+    let (request, command) = (format!("POST /v1/operations/{id}/cancel"), format!("op cancel {id:.8}"));
+    Action::new("Cancel it", format!("Cancel the operation on {vm}"), request, command)
+        .about("An operation that is past its point of no return still succeeds.")
+}

@@ -1,0 +1,205 @@
+//! The state of a VM, and its parts.
+
+use std::time::Duration;
+
+use pollux_api::{
+    Desired, LockstepCost, NicView, Phase, Protection, Runtime, SecondaryView, SetVm, Unprotected, VmView, Watchdog,
+};
+
+use crate::units::{age, bytes, mib};
+
+/// The MTU of Ethernet, which is not worth a word.
+const MTU_USUAL: u32 = 1500;
+/// The hardware that `--windows` adds.
+pub const WINDOWS: &str = "a clock in local time, and Hyper-V's interfaces under KVM";
+
+/// Current state of a VM, in a word or two.
+#[must_use]
+pub fn state(vm: &VmView) -> String {
+    let peer = vm.peer.as_deref().unwrap_or("another node");
+    match (vm.phase, vm.runtime) {
+        (Phase::Stopped, _) if vm.desired == Desired::Running && vm.failed_starts > 0 => {
+            format!("fails to start ({}x)", vm.failed_starts)
+        }
+        (Phase::Stopped, _) if vm.desired == Desired::Running => "to be started".to_owned(),
+        (Phase::Stopped, _) => "stopped".to_owned(),
+        (Phase::Moving, Runtime::Saving) => format!("switching to {peer}"),
+        (Phase::Moving, _) => format!("moving to {peer}"),
+        (Phase::Arriving, _) => format!("arriving from {peer}"),
+        (Phase::Running, _) if vm.desired == Desired::Stopped => "stopping".to_owned(),
+        (Phase::Running, _) if vm.restarting => "restarting".to_owned(),
+        (Phase::Running, _) => runtime(vm.runtime).to_owned(),
+    }
+}
+
+/// The activity of its node.
+#[must_use]
+pub fn runtime(runtime: Runtime) -> &'static str {
+    match runtime {
+        Runtime::None => "no QEMU yet",
+        Runtime::Starting => "starting",
+        Runtime::Running => "running",
+        Runtime::Paused => "paused",
+        Runtime::Waiting => "waiting for its lease",
+        Runtime::Sending => "sending",
+        Runtime::Saving => "saving",
+        Runtime::Receiving => "receiving",
+        Runtime::Stopping => "stopping",
+        Runtime::Fenced => "fenced",
+        Runtime::Unknown => "unknown",
+    }
+}
+
+/// Time for which it has been in its [`state`]. The log knows when a node got the right to run the VM, and not when the guest was paused.
+#[must_use]
+pub fn lasts(vm: &VmView, now: u64) -> Option<String> {
+    let is_known = match vm.phase {
+        Phase::Stopped | Phase::Moving | Phase::Arriving => true,
+        Phase::Running => vm.runtime == Runtime::Running && vm.desired == Desired::Running && !vm.restarting,
+    };
+    is_known.then(|| age(now, vm.since))
+}
+
+/// Its state and since when, in a few words.
+#[must_use]
+pub fn state_and_age(vm: &VmView, now: u64) -> String {
+    match lasts(vm, now) {
+        Some(age) => format!("{}, for {age}", state(vm)),
+        None => format!("{}; on {} for {}", state(vm), place(vm), age(now, vm.since)),
+    }
+}
+
+/// The node that runs it, or its home in brackets.
+#[must_use]
+pub fn place(vm: &VmView) -> String {
+    vm.node.clone().unwrap_or_else(|| format!("({})", vm.home))
+}
+
+/// Reason why it does not run, or does not work fully.
+#[must_use]
+pub fn why(vm: &VmView) -> String {
+    let unsaved = || vm.unsaved.as_ref().map(|why| format!("{} not saved: {why}", small(vm)));
+    let cut_off = || vm.cut_off.as_ref().map(|why| format!("network card disconnected: {why}"));
+    vm.stop_cause.clone().or_else(|| vm.trouble.clone()).or_else(cut_off).or_else(unsaved).unwrap_or_default()
+}
+
+/// Current protection against the loss of its host.
+#[must_use]
+pub fn protection(vm: &VmView, now: u64) -> String {
+    if vm.protection == Protection::Restart {
+        let how = "restart: when its host dies, it boots on another node";
+        return if vm.at_risk { format!("{how}; NOT YET, its node has not confirmed it") } else { how.to_owned() };
+    }
+    match &vm.secondary {
+        Some(SecondaryView { node, protects: true, since, successor, .. }) => {
+            let next = successor.as_ref().map(|next| format!("; {next} is getting a copy, to replace it"));
+            format!("lockstep: {node} has been ready to take over for {}{}", age(now, *since), next.unwrap_or_default())
+        }
+        Some(SecondaryView { node, protects: false, since, .. }) => {
+            format!("lockstep: NOT YET, copying to {node} for {}", age(now, *since))
+        }
+        None if vm.phase == Phase::Stopped => "lockstep, once it runs".to_owned(),
+        None if vm.phase != Phase::Running => {
+            "lockstep: NOT NOW, it gets a second node again after its move".to_owned()
+        }
+        None => "lockstep: NOT NOW, it has no second node; see `pollux vm why` and `pollux events`".to_owned(),
+    }
+}
+
+/// Time without protection.
+#[must_use]
+pub fn unprotected(Unprotected { today_ms, total_ms }: Unprotected) -> String {
+    let time = |ms: u64| match ms {
+        0..60_000 => format!("{:.1} s", Duration::from_millis(ms).as_secs_f64()),
+        _ => humantime::format_duration(Duration::from_secs(ms / 1_000)).to_string(),
+    };
+    format!("{} today (UTC), {} altogether", time(today_ms), time(total_ms))
+}
+
+/// Current cost of lockstep for the guest.
+#[must_use]
+pub fn costs(cost: &LockstepCost) -> String {
+    let ms = |us: u32| format!("{:.1}", f64::from(us) / 1_000.0);
+    let held =
+        if cost.held_bytes > 0 { format!(", {} of output waiting", bytes(cost.held_bytes)) } else { String::new() };
+    let delay = match (cost.delay_us_p50, cost.delay_us_p99) {
+        (0, 0) => "no output lately".to_owned(),
+        (median, most) => format!("output delayed by {} ms (p99 {} ms)", ms(median), ms(most)),
+    };
+    format!(
+        "{delay}; runs {} % of the time, {} pauses a second of {} ms (p99 {} ms), {} sent for each{held}; its clock is {:.1} s behind",
+        cost.speed_percent,
+        cost.epochs_per_10_s / 10,
+        ms(cost.pause_us_p50),
+        ms(cost.pause_us_p99),
+        bytes(cost.epoch_bytes),
+        Duration::from_millis(cost.clock_behind_ms).as_secs_f64(),
+    )
+}
+
+/// Changes that a VM gets at its next start.
+#[must_use]
+pub fn differences(next: &SetVm) -> String {
+    let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, screen, .. } = next;
+    let path = |what: &str, path: &Option<String>| {
+        path.as_ref().map(|path| if path.is_empty() { format!("no {what}") } else { format!("{what} {path}") })
+    };
+    let cards = nics.as_ref().map(|nics| {
+        let cards: Vec<String> = nics
+            .iter()
+            .map(|nic| format!("one on {}", bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref())))
+            .collect();
+        format!("other network cards ({})", if cards.is_empty() { "none".to_owned() } else { cards.join(", ") })
+    });
+    let all = [
+        memory_mib.map(|memory| format!("{} of memory", mib(memory))),
+        vcpus.map(|vcpus| format!("{vcpus} processors")),
+        cpu.as_ref().map(|cpu| format!("processors of model {cpu}")),
+        machine.as_ref().map(|machine| format!("machine type {machine}")),
+        path("kernel", kernel),
+        path("initrd", initrd),
+        append.as_ref().map(|append| format!("kernel command line '{append}'")),
+        cards,
+        hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
+        next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
+        next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
+        screen.map(|has| if has { "a screen" } else { "no screen" }.to_owned()),
+        watchdog.map(|watchdog| match watchdog {
+            Watchdog::None => "no watchdog".to_owned(),
+            Watchdog::Restart => "a watchdog".to_owned(),
+        }),
+    ];
+    all.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// A network card.
+#[must_use]
+pub fn card(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {
+    let bridge = bridge_and_vlans(bridge, *vlan, trunk.as_deref());
+    let wide = if *mtu == MTU_USUAL { String::new() } else { format!(", MTU {mtu}") };
+    format!("{mac} on {bridge}{wide}")
+}
+
+/// The names of all its volumes.
+#[must_use]
+pub fn volumes(vm: &VmView) -> Vec<String> {
+    let discs = vm.discs.iter().map(|disc| &disc.volume);
+    vm.disks.iter().map(|disk| &disk.volume).chain(&vm.firmware).chain(&vm.tpm).chain(discs).cloned().collect()
+}
+
+/// The data of a VM that may be unsaved.
+#[must_use]
+pub fn small(vm: &VmView) -> &'static str {
+    if vm.tpm.is_some() { "firmware variables or TPM keys" } else { "firmware variables" }
+}
+
+/// The place of a card in the network.
+#[must_use]
+pub fn bridge_and_vlans(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
+    match (vlan, trunk) {
+        (None, None) => bridge.to_owned(),
+        (Some(vlan), None) => format!("{bridge} in VLAN {vlan}"),
+        (None, Some(trunk)) => format!("{bridge} with trunk {trunk}"),
+        (Some(vlan), Some(trunk)) => format!("{bridge} in VLAN {vlan} with trunk {trunk}"),
+    }
+}
