@@ -19,7 +19,7 @@ pub struct Counters {
     pub refused_stale: u64,
     /// Frames of the guest refused because their generation is not committed yet.
     pub refused_ahead: u64,
-    /// Frames of the guest too short to have an Ethernet header, or with segments of an unknown kind.
+    /// Frames of the guest too short to have an Ethernet header, with segments of an unknown kind, or with two tags on a card in VLANs.
     pub malformed_out: u64,
     /// Frames of the guest larger than its card carries.
     pub oversize_out: u64,

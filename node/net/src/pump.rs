@@ -239,6 +239,7 @@ impl Pump {
         match frames::fits(frame, self.tap.frame_bytes_max()) {
             Err(Misfit::Short) => return self.counters.malformed_out += 1,
             Err(Misfit::Oversize) => return self.counters.oversize_out += 1,
+            Ok(()) if self.tap.vlans().hides_a_tag(frames::ethernet(frame)) => return self.counters.malformed_out += 1,
             Ok(()) => {}
         }
         // Judged one by one, directly before the write: no answer is kept for a later frame.

@@ -1,6 +1,7 @@
 //! The VLANs of a guest's port on a bridge that filters them (IEEE 802.1Q).
 //!
-//! The bridge adds, removes and checks the tags; QEMU, the wire and the gate pass frames as they are.
+//! The bridge adds, removes and checks the tags; QEMU, the wire and the gate pass frames as they are. It looks at one tag only, so
+//! the port drops frames with more.
 
 use std::ops::RangeInclusive;
 
@@ -8,6 +9,8 @@ use crate::netlink::Member;
 
 /// The EtherType of a tag.
 const TAG: [u8; 2] = [0x81, 0];
+/// That of a provider's tag (802.1ad), which the bridge takes for no tag at all.
+const SERVICE_TAG: [u8; 2] = [0x88, 0xa8];
 /// Offset of the tag in a frame: behind both addresses.
 const TAG_AT: usize = 12;
 const TAG_BYTES: usize = 4;
@@ -47,6 +50,13 @@ impl Vlans {
             all
         };
         each(members) == each(&self.members())
+    }
+
+    /// True if a frame of the guest has a tag that the bridge would not check. Where its VLAN has no tag of its own, such as the native one of
+    /// a switch, that tag would choose another.
+    pub(crate) fn hides_a_tag(&self, frame: &[u8]) -> bool {
+        let is_tag = |(_, rest): (_, &[u8])| rest.starts_with(&TAG) || rest.starts_with(&SERVICE_TAG);
+        !self.is_empty() && around_tag(frame).is_some_and(is_tag)
     }
 
     /// A frame without a tag, once for each VLAN, as the guest would send it there.

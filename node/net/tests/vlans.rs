@@ -35,6 +35,9 @@ fn cards_keep_to_their_vlans_on_debians_kernel() {
         in_a_namespace(a_card_speaks_and_hears_in_its_vlan_alone);
         in_a_namespace(a_card_without_a_vlan_is_in_the_default_one);
         in_a_namespace(a_trunk_passes_its_own_tags_alone);
+        in_a_namespace(async || assert_eq!(after_two_tags(access(1)).await, (2, None)));
+        // The control: the bridge alone lets that frame into VLAN 30.
+        in_a_namespace(async || assert_eq!(after_two_tags(Vlans::default()).await, (1, Some(30))));
         in_a_namespace(each_vlan_hears_the_announcement_in_lockstep_too);
         in_a_namespace(a_card_gets_its_vlan_back_and_is_never_up_in_another);
         return in_a_namespace(an_uplink_must_carry_the_vlans);
@@ -80,6 +83,16 @@ async fn a_trunk_passes_its_own_tags_alone() {
         world.hands_over(&tagged(WORLD, number, vlan)).await;
     }
     assert_eq!(heard(async || guest.sees().await).await, (7, Some(30)));
+}
+
+/// The first that the world hears of a frame with its own tag around another, and of a plain one.
+async fn after_two_tags(vlans: Vlans) -> (u32, Option<u16>) {
+    let (world, guest) = network(vlans).await;
+    let mut doubled = tagged(GUEST, 1, Some(30));
+    doubled.splice(12..12, [0x81, 0, 0, 1]);
+    guest.hands_over(&plain(&doubled));
+    guest.hands_over(&plain(&tagged(GUEST, 2, None)));
+    heard(async || world.sees().await).await
 }
 
 async fn each_vlan_hears_the_announcement_in_lockstep_too() {

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
+    sync::Mutex,
 };
 
 use self::{file::StateFile, passing::pair};
@@ -37,6 +38,11 @@ pub const SWTPM: &str = "swtpm";
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// An answer begins with a tag of two bytes, and its whole length in four.
 const HEAD_BYTES: usize = 6;
+/// swtpm waits for the rest of a command that is shorter than its header. It gets no such command, and the guest gets TPM_RC_COMMAND_SIZE.
+const COMMAND_BYTES_MIN: usize = 10;
+const TOO_SHORT: [u8; 10] = [0x80, 1, 0, 0, 0, 10, 0, 0, 1, 0x42];
+/// Time for an answer. The longest commands make keys, in seconds.
+const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Time within which a process exits that has begun to end.
 const EXIT_GRACE: Duration = Duration::from_secs(2);
 
@@ -119,12 +125,12 @@ impl Tpm {
     }
 
     /// Passes requests and answers on until QEMU has ended. Each new permanent state goes to `keep` before the answer that
-    /// depends on it goes to QEMU.
+    /// depends on it goes to QEMU. `busy` is locked from a command until then.
     ///
     /// # Errors
     /// The TPM has failed before its QEMU ended.
-    pub async fn serve<F: Future<Output = ()>>(mut self, keep: impl Fn(Bytes, StateFrom) -> F) -> Result<(), TpmError> {
-        let Err(error) = self.relay(keep).await else { return Ok(()) };
+    pub async fn serve<F: Future<Output = ()>>(mut self, busy: &Mutex<()>, keep: impl Fn(Bytes, StateFrom) -> F) -> Result<(), TpmError> {
+        let Err(error) = self.relay(busy, keep).await else { return Ok(()) };
         let Ok(exit) = tokio::time::timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // A QEMU that ends in order tells it to, and follows.
         if exit.status == ExitStatus::Code(0)
@@ -136,10 +142,11 @@ impl Tpm {
     }
 
     /// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
-    async fn relay<F: Future<Output = ()>>(&mut self, keep: impl Fn(Bytes, StateFrom) -> F) -> io::Result<()> {
+    async fn relay<F: Future<Output = ()>>(&mut self, busy: &Mutex<()>, keep: impl Fn(Bytes, StateFrom) -> F) -> io::Result<()> {
         let mut commands: Option<Channel> = None;
         let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
         loop {
+            let mut working = None;
             let (answer, from, to) = tokio::select! {
                 biased;
                 asked = passing::receive(&self.control.qemu, &mut request) => {
@@ -160,18 +167,28 @@ impl Tpm {
                 // Like swtpm, take one read for one command: the length in it is the guest's word.
                 Some((read, channel)) = async { let it = commands.as_mut()?; Some((it.qemu.read(&mut command).await, it)) } => {
                     let Ok(bytes @ 1..) = read else { return Ok(()) };
-                    channel.swtpm.write_all(&command[..bytes]).await?;
-                    (answer(&mut channel.swtpm).await?, StateFrom::Guest, &mut channel.qemu)
+                    working = Some(busy.lock().await);
+                    (execute(&mut channel.swtpm, &command[..bytes]).await?, StateFrom::Guest, &mut channel.qemu)
                 }
             };
             if let Some(state) = self.file.changed()? {
                 keep(state, from).await;
             }
+            drop(working);
             if to.write_all(&answer).await.is_err() {
                 return Ok(());
             }
         }
     }
+}
+
+/// Has swtpm carry out one command.
+async fn execute(swtpm: &mut UnixStream, command: &[u8]) -> io::Result<Vec<u8>> {
+    if command.len() < COMMAND_BYTES_MIN {
+        return Ok(TOO_SHORT.into());
+    }
+    swtpm.write_all(command).await?;
+    tokio::time::timeout(ANSWER_MAX, answer(swtpm)).await?
 }
 
 /// Reads the answer to one command.
@@ -187,4 +204,16 @@ async fn answer(swtpm: &mut UnixStream) -> io::Result<Vec<u8>> {
     answer.resize(length, 0);
     swtpm.read_exact(&mut answer[HEAD_BYTES..]).await?;
     Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn neither_half_a_command_nor_a_silent_swtpm_holds_the_relay() {
+        let (mut ours, _silent) = UnixStream::pair().unwrap();
+        assert_eq!(execute(&mut ours, &[0x80, 1, 0, 0, 0, 6]).await.unwrap(), TOO_SHORT);
+        assert_eq!(execute(&mut ours, &[0; COMMAND_BYTES_MIN]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
 }

@@ -67,6 +67,8 @@ pub(super) struct Drives {
     small: Vec<(VolumeId, FlashHandle)>,
     /// The reason why its TPM has failed.
     tpm_failure: watch::Sender<Option<String>>,
+    /// See [`TpmVolume::busy`].
+    tpm_busy: Arc<tokio::sync::Mutex<()>>,
     /// The generation under which the volumes are in use. Locked while they are being brought into use.
     under: Mutex<Option<Generation>>,
     /// Notified when the secondary has another epoch, or is gone.
@@ -138,6 +140,7 @@ impl Drives {
             state: StdMutex::default(),
             small: Vec::new(),
             tpm_failure: watch::Sender::default(),
+            tpm_busy: Arc::default(),
             under: Mutex::new(None),
             covered: Notify::new(),
             served: TaskTracker::new(),
@@ -200,7 +203,7 @@ impl Drives {
             if let Some((volume, ready, saver)) = tpm {
                 let state = made.prepared(volume, ready).await?;
                 theirs.tpm =
-                    Some(TpmVolume { state, saver, failure: made.tpm_failure.clone(), stop: made.stop.clone() });
+                    Some(TpmVolume { state, saver, busy: made.tpm_busy.clone(), failure: made.tpm_failure.clone(), stop: made.stop.clone() });
             }
             Ok(())
         };
@@ -451,7 +454,9 @@ impl Drives {
 
     /// Waits a moment for writes of the firmware and the TPM that are only in this node's memory. `false`: there are some left.
     pub(super) async fn has_saved(&self) -> bool {
-        self.unsaved_after(SETTLE_MAX).await.is_empty()
+        // A halt of the guest does not stop a command that it has given.
+        let is_idle = tokio::time::timeout(SETTLE_MAX, self.tpm_busy.lock()).await.is_ok();
+        is_idle && self.unsaved_after(SETTLE_MAX).await.is_empty()
     }
 
     /// The small volumes that lack writes after this time.

@@ -1,6 +1,6 @@
 //! The TPM of a guest: its process, and the task that takes its states to their volume. Both end with the machine.
 
-use std::{os::fd::OwnedFd, path::PathBuf};
+use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use pollux_cgroup::Group;
@@ -8,7 +8,7 @@ use pollux_qemu::{SWTPM, StateFrom, Tpm, TpmLaunch, find_swtpm};
 use pollux_replication::GuestError;
 use pollux_volume::Saver;
 use pollux_wire::fault::in_words;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{Maker, Order, failed};
@@ -18,6 +18,8 @@ pub(super) struct TpmVolume {
     /// The state to start with.
     pub(super) state: Bytes,
     pub(super) saver: Saver,
+    /// Locked while the TPM works on a command, whose state the saver does not have yet.
+    pub(super) busy: Arc<Mutex<()>>,
     /// Gets the reason if the TPM fails.
     pub(super) failure: watch::Sender<Option<String>>,
     /// Cancelled when the machine's drives end.
@@ -37,7 +39,7 @@ impl Maker {
         volume: TpmVolume,
         group: Option<&Group>,
     ) -> Result<OwnedFd, GuestError> {
-        let TpmVolume { state, saver, failure, stop } = volume;
+        let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
             name: order.spec.name.clone(),
             binary: program().map_err(GuestError)?,
@@ -57,7 +59,7 @@ impl Maker {
         };
         let vm = order.spec.name.clone();
         self.tasks.spawn(stop.run_until_cancelled_owned(async move {
-            if let Err(error) = tpm.serve(keep).await {
+            if let Err(error) = tpm.serve(&busy, keep).await {
                 let why = format!("its TPM failed: {}", in_words(&error));
                 tracing::error!(vm, "{why}");
                 failure.send_replace(Some(why));

@@ -164,6 +164,10 @@ impl Trial<'_> {
                 self.given_up.vms.push(vm.spec.name);
             } else if vm.spec.firmware() == Some(id) {
                 self.renew(&vm, FIRMWARE, id)?;
+            } else if vm.spec.tpm() == Some(id) && vm.spec.data_disks().next().is_none() {
+                // No pool is left for a new one.
+                let disks = Some(vm.spec.disks.iter().filter(|disk| disk.volume != id).cloned().collect());
+                self.step(VmCommand::ChangeVm { vm: vm.id, change: Change { disks, ..Change::default() } })?;
             } else if vm.spec.tpm() == Some(id) {
                 self.renew(&vm, TPM, id)?;
             } else {
