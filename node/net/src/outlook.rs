@@ -36,9 +36,9 @@ pub enum CutOff {
         /// The bridge.
         bridge: String,
     },
-    /// New ports are in a VLAN that ends here.
+    /// The card's VLAN, or that of new ports, ends here.
     #[error(
-        "its bridge {bridge} puts new ports into VLAN {vlan}, which no port that leads out of the host carries ({ports})"
+        "its bridge {bridge} would put its card into VLAN {vlan}, which no port that leads out of the host carries ({ports})"
     )]
     Vlan {
         /// The bridge.

@@ -129,7 +129,11 @@ impl Tpm {
     ///
     /// # Errors
     /// The TPM has failed before its QEMU ended.
-    pub async fn serve<F: Future<Output = ()>>(mut self, busy: &Mutex<()>, keep: impl Fn(Bytes, StateFrom) -> F) -> Result<(), TpmError> {
+    pub async fn serve<F: Future<Output = ()>>(
+        mut self,
+        busy: &Mutex<()>,
+        keep: impl Fn(Bytes, StateFrom) -> F,
+    ) -> Result<(), TpmError> {
         let Err(error) = self.relay(busy, keep).await else { return Ok(()) };
         let Ok(exit) = tokio::time::timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // A QEMU that ends in order tells it to, and follows.
@@ -142,7 +146,11 @@ impl Tpm {
     }
 
     /// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
-    async fn relay<F: Future<Output = ()>>(&mut self, busy: &Mutex<()>, keep: impl Fn(Bytes, StateFrom) -> F) -> io::Result<()> {
+    async fn relay<F: Future<Output = ()>>(
+        &mut self,
+        busy: &Mutex<()>,
+        keep: impl Fn(Bytes, StateFrom) -> F,
+    ) -> io::Result<()> {
         let mut commands: Option<Channel> = None;
         let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
         loop {

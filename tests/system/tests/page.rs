@@ -67,7 +67,7 @@ fn somebody_makes_a_vm_types_into_its_screen_moves_it_and_goes_on_typing_while_h
     browser.fills("Your key", &format!("plx_0123{ENTER}"));
     browser.sees("does not know this key");
     browser.signs_in();
-    browser.sees("All well: survives the loss of any one host.");
+    browser.sees("3 of 3");
     let command = installs(&world, &browser);
     assert!(
         command.ends_with(" web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0"),

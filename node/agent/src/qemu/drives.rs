@@ -202,8 +202,13 @@ impl Drives {
             }
             if let Some((volume, ready, saver)) = tpm {
                 let state = made.prepared(volume, ready).await?;
-                theirs.tpm =
-                    Some(TpmVolume { state, saver, busy: made.tpm_busy.clone(), failure: made.tpm_failure.clone(), stop: made.stop.clone() });
+                theirs.tpm = Some(TpmVolume {
+                    state,
+                    saver,
+                    busy: made.tpm_busy.clone(),
+                    failure: made.tpm_failure.clone(),
+                    stop: made.stop.clone(),
+                });
             }
             Ok(())
         };

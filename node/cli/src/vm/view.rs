@@ -172,7 +172,7 @@ pub(crate) fn runs(vm: &VmView) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use pollux_api::{LockstepCost, NicView, Runtime, SecondaryView, SetVm, Unprotected};
+    use pollux_api::{Runtime, SetVm};
     pub(crate) use pollux_examples::views::web;
 
     use super::*;
