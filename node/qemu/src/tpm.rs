@@ -27,6 +27,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
     sync::Mutex,
+    time::{Instant, sleep_until},
 };
 
 use self::{file::StateFile, passing::pair};
@@ -134,7 +135,7 @@ impl Tpm {
         busy: &Mutex<()>,
         keep: impl Fn(Bytes, StateFrom) -> F,
     ) -> Result<(), TpmError> {
-        let Err(error) = self.relay(busy, keep).await else { return Ok(()) };
+        let Err(error) = relay(&mut self.control, &mut self.file, busy, keep).await else { return Ok(()) };
         let Ok(exit) = tokio::time::timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // A QEMU that ends in order tells it to, and follows.
         if exit.status == ExitStatus::Code(0)
@@ -144,48 +145,55 @@ impl Tpm {
         }
         Err(TpmError::Exited(exit))
     }
+}
 
-    /// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
-    async fn relay<F: Future<Output = ()>>(
-        &mut self,
-        busy: &Mutex<()>,
-        keep: impl Fn(Bytes, StateFrom) -> F,
-    ) -> io::Result<()> {
-        let mut commands: Option<Channel> = None;
-        let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
-        loop {
-            let mut working = None;
-            let (answer, from, to) = tokio::select! {
-                biased;
-                asked = passing::receive(&self.control.qemu, &mut request) => {
-                    let Ok((bytes @ 1.., passed)) = asked else { return Ok(()) };
-                    // The only descriptor that QEMU passes is its channel for commands. swtpm gets one of ours instead.
-                    let mut theirs = None;
-                    if let Some(passed) = passed {
-                        let (swtpm, end) = pair()?;
-                        (commands, theirs) = (Some(Channel { qemu: passing::watched(passed.into())?, swtpm }), Some(end));
-                    }
-                    passing::send(&mut self.control.swtpm, &request[..bytes], theirs).await?;
-                    continue;
+/// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
+async fn relay<F: Future<Output = ()>>(
+    control: &mut Channel,
+    file: &mut StateFile,
+    busy: &Mutex<()>,
+    keep: impl Fn(Bytes, StateFrom) -> F,
+) -> io::Result<()> {
+    let mut commands: Option<Channel> = None;
+    let [mut request, mut reply, mut command] = [(); 3].map(|()| vec![0; MESSAGE_BYTES_MAX]);
+    let mut reply_by = None;
+    loop {
+        let mut working = None;
+        let (answer, from, to) = tokio::select! {
+            biased;
+            asked = passing::receive(&control.qemu, &mut request) => {
+                let Ok((bytes @ 1.., passed)) = asked else { return Ok(()) };
+                // The only descriptor that QEMU passes is its channel for commands. swtpm gets one of ours instead.
+                let mut theirs = None;
+                if let Some(passed) = passed {
+                    let (swtpm, end) = pair()?;
+                    (commands, theirs) = (Some(Channel { qemu: passing::watched(passed.into())?, swtpm }), Some(end));
                 }
-                read = self.control.swtpm.read(&mut reply) => match read? {
-                    0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                    bytes => (reply[..bytes].to_vec(), StateFrom::Machine, &mut self.control.qemu),
-                },
-                // Like swtpm, take one read for one command: the length in it is the guest's word.
-                Some((read, channel)) = async { let it = commands.as_mut()?; Some((it.qemu.read(&mut command).await, it)) } => {
-                    let Ok(bytes @ 1..) = read else { return Ok(()) };
-                    working = Some(busy.lock().await);
-                    (execute(&mut channel.swtpm, &command[..bytes]).await?, StateFrom::Guest, &mut channel.qemu)
+                passing::send(&mut control.swtpm, &request[..bytes], theirs).await?;
+                reply_by = Some(Instant::now() + ANSWER_MAX);
+                continue;
+            }
+            read = control.swtpm.read(&mut reply) => match read? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                bytes => {
+                    reply_by = None;
+                    (reply[..bytes].to_vec(), StateFrom::Machine, &mut control.qemu)
                 }
-            };
-            if let Some(state) = self.file.changed()? {
-                keep(state, from).await;
+            },
+            Some(()) = async { sleep_until(reply_by?).await; Some(()) } => return Err(io::ErrorKind::TimedOut.into()),
+            // Like swtpm, take one read for one command: the length in it is the guest's word.
+            Some((read, channel)) = async { let it = commands.as_mut()?; Some((it.qemu.read(&mut command).await, it)) } => {
+                let Ok(bytes @ 1..) = read else { return Ok(()) };
+                working = Some(busy.lock().await);
+                (execute(&mut channel.swtpm, &command[..bytes]).await?, StateFrom::Guest, &mut channel.qemu)
             }
-            drop(working);
-            if to.write_all(&answer).await.is_err() {
-                return Ok(());
-            }
+        };
+        if let Some(state) = file.changed()? {
+            keep(state, from).await;
+        }
+        drop(working);
+        if to.write_all(&answer).await.is_err() {
+            return Ok(());
         }
     }
 }
@@ -223,5 +231,29 @@ mod tests {
         let (mut ours, _silent) = UnixStream::pair().unwrap();
         assert_eq!(execute(&mut ours, &[0x80, 1, 0, 0, 0, 6]).await.unwrap(), TOO_SHORT);
         assert_eq!(execute(&mut ours, &[0; COMMAND_BYTES_MIN]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn swtpm_may_be_silent_for_long_only_while_it_owes_the_machine_no_reply() {
+        let ((mut qemus, qemu), (swtpm, mut swtpms)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
+        let (mut control, mut file) = (Channel { qemu, swtpm }, StateFile::with(Bytes::new()).unwrap());
+        let begun = Instant::now();
+        let machine = async {
+            qemus.write_u32(1).await.unwrap();
+            let request = swtpms.read_u32().await.unwrap();
+            swtpms.write_u32(request).await.unwrap();
+            qemus.read_u32().await.unwrap();
+            tokio::time::sleep(ANSWER_MAX * 2).await;
+            qemus.write_u32(2).await.unwrap();
+            tokio::time::sleep(ANSWER_MAX * 2).await;
+        };
+        let busy = Mutex::new(());
+        tokio::select! {
+            ended = relay(&mut control, &mut file, &busy, |_, _| async {}) => {
+                assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+                assert!(begun.elapsed() >= ANSWER_MAX * 3, "the first request had its reply");
+            }
+            () = machine => panic!("the relay still waits"),
+        }
     }
 }
