@@ -288,27 +288,52 @@ fn strangers_get_the_form_and_other_sites_only_a_link_to_the_page() {
     );
     assert_eq!(ops.status("GET /v1/vms", &[&cookie, "sec-fetch-site: same-site", "sec-fetch-dest: document"]), 403);
     assert_eq!(ops.status("POST /vms/web", &[&cookie, OWN_PAGE]), 403);
+}
 
+#[test]
+fn pages_and_their_sockets_refuse_other_origins_old_cookies_and_made_up_names() {
+    let cluster = Cluster::with_web();
+    let ops = cluster.user("ops", "operator");
+    let (cookie, viewer) = (ops.signs_in(), cluster.user("viewer", "viewer").signs_in());
     let socket = [
         "connection: upgrade",
         "upgrade: websocket",
         "sec-websocket-version: 13",
         "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==",
     ];
-    let opens = |more: &[&str]| ops.opens("GET /v1/vms/web/console", &[&socket, more].concat());
-    let viewer = cluster.user("viewer", "viewer").signs_in();
-    for (more, status) in [
-        ([&cookie, "origin: https://elsewhere.example"], "403"),
-        ([&viewer, OWN_PAGE], "403"),
-        (["a: b", OWN_PAGE], "401"),
-    ] {
-        assert_eq!(&head_of(&mut opens(&more))[9..12], status, "{more:?}");
+    let opens = |path: &str, more: &[&str]| ops.opens(&format!("GET /v1/vms/{path}"), &[&socket, more].concat());
+    let status = |path: &str, more: &[&str]| head_of(&mut opens(path, more))[9..12].to_owned();
+    let ends_with = |cookie: &str, command: &str| {
+        let mut console = opens("web/console", &[cookie, OWN_PAGE]);
+        assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
+        cluster.run(command).done();
+        let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "it outlasts {command}: {ended:?}");
+    };
+
+    let signed_out = ops.signs_in();
+    assert_eq!(ops.status("DELETE /v1/session", &[&signed_out, OWN_PAGE]), 200);
+    let removed = cluster.user("gone", "operator").signs_in();
+    ends_with(&removed, "user remove gone");
+    let (name, secret) = cookie.split_once('=').unwrap();
+    let made_up = format!("{name}={}", secret.chars().rev().collect::<String>());
+    let strangers = [signed_out.as_str(), &removed, &made_up, "a: b"];
+
+    for page in ["GET /", "GET /events", "GET /vms/web", "GET /hosts/n1"] {
+        assert_eq!(ops.status(page, &[&cookie]), 200, "{page}");
+        assert_eq!(strangers.map(|stranger| ops.status(page, &[stranger])), [401; 4], "{page}");
+        assert_eq!(ops.status(page, &[&cookie, "origin: https://elsewhere.example"]), 403, "{page}");
     }
-    let mut console = opens(&[&cookie, OWN_PAGE]);
-    assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
-    cluster.run("user set ops --role viewer").done();
-    let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-    assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console stays open: {ended:?}");
+    assert_eq!(["GET /vms/other", "GET /hosts/n9"].map(|page| ops.status(page, &[&cookie])), [404; 2]);
+    for kind in ["console", "screen"] {
+        let path = format!("web/{kind}");
+        assert_eq!(strangers.map(|stranger| status(&path, &[stranger, OWN_PAGE])), ["401"; 4], "{kind}");
+        for more in [[&cookie, "origin: https://elsewhere.example"], [&cookie, "a: b"], [&viewer, OWN_PAGE]] {
+            assert_eq!(status(&path, &more), "403", "{kind} {more:?}");
+        }
+        assert_eq!(status(&format!("other/{kind}"), &[&cookie, OWN_PAGE]), "404", "{kind}");
+    }
+    ends_with(&cookie, "user set ops --role viewer");
 }
 
 #[test]
