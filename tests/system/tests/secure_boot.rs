@@ -70,3 +70,35 @@ fn long_secure_boot_refuses_an_unsigned_loader_and_is_never_off_without_a_word()
     world.run_with("n1", &["--firmware", "/nowhere"]);
     pollux("vm start web").refused(exit::CONFLICT, &["no UEFI firmware with Secure Boot"]);
 }
+
+#[test]
+#[ignore = "an emulated firmware boots twice, in lockstep: deploy/test --all"]
+fn long_secure_boot_holds_when_the_host_of_a_guest_in_lockstep_dies() {
+    let world = World::start(3);
+    let pollux = |line: &str| world.pollux("n3", &line.split(' ').collect::<Vec<_>>());
+    world.have_pools();
+    let disk = world.host("n1").dir().unwrap().join("signed.img");
+    image::signed_disk(&disk);
+    world.import("root", &disk, &["n1", "n2"]);
+    let _: Value = pollux("vm create web --secure-boot --volume root --node n1 --wait").json();
+    let mut console = world.console("n3", "web", &[]);
+    // The firmware writes its variables while epochs are taken.
+    let _: Value = pollux("vm protect web lockstep").json();
+    console.shows("grub>", LOADS);
+    console.type_in("set word=kept; echo =$word=\r");
+    console.shows("=kept=", SETTLE);
+
+    world.kill("n1");
+    console.notes("attached to web on n2", SETTLE);
+    console.type_in("echo =$word=$lockdown=\r");
+    console.shows("=kept=y=", SETTLE);
+
+    // The copy of the firmware and of its keys is good for a new boot.
+    let greetings = console.times("GNU GRUB");
+    console.type_in("reboot\r");
+    until("the loader again", LOADS, || {
+        if console.times("GNU GRUB") > greetings { Ok(()) } else { Err("it has not greeted".to_owned()) }
+    });
+    console.type_in("echo =$word=$lockdown=\r");
+    console.shows("==y=", SETTLE);
+}
