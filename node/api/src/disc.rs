@@ -10,6 +10,8 @@ pub const SCREEN_PROTOCOL: &str = "rfb";
 pub const INSTALL_MEMORY_MIB_DEFAULT: u64 = 2048;
 /// The same for its disk, in bytes. It takes room as it is written.
 pub const INSTALL_DISK_BYTES_DEFAULT: u64 = 32 << 30;
+/// The same for Windows: the least that Windows 11 accepts.
+pub const WINDOWS_DISK_BYTES_DEFAULT: u64 = 64 << 30;
 
 /// A volume as a disc of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -51,7 +53,7 @@ pub struct InstallVm {
     /// One or two discs, in the order of their drives. Each is the name of a volume, or the absolute path of an ISO image on the answering node,
     /// which becomes a volume.
     pub discs: Vec<String>,
-    /// Size of the empty volume in bytes; 32 GiB by default.
+    /// Size of the empty volume in bytes; by default 32 GiB, with `windows` 64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
     /// One replica of each new volume in each of these pools (`NODE:POOL`), at most three. By default they are beside the first volume that

@@ -63,7 +63,7 @@ pub use create::{
 };
 pub use disc::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
-    SCREEN_PROTOCOL, disc_name,
+    SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, disc_name,
 };
 pub use error::{ApiError, ErrorKind};
 pub use event::{EventView, EventsView};

@@ -149,7 +149,10 @@ mod tests {
     #[test]
     fn a_field_says_what_it_is() {
         let schemas = &document()["components"]["schemas"];
-        assert_eq!(schemas["CreateVm"]["properties"]["vcpus"]["description"], "Processors.");
+        assert_eq!(
+            schemas["CreateVm"]["properties"]["vcpus"]["description"],
+            "Processors; by default 1, with `windows` 2."
+        );
         let parameters = document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|parameter| parameter["name"] == "wait_ms" && parameter["in"] == "query"));
     }

@@ -33,7 +33,10 @@ function part(field) {
   if (field.type === "checkbox") return with_(flag, true);
   if (field.type === "file") {
     const [file] = field.files;
-    return [(isInstaller(file) ? flag : flag.replace("--iso", "--screen --image")) + quoted(file.name), {}];
+    return [
+      (isInstaller(file) ? flag : flag.replace("--iso", "--screen --no-cloud-init --image")) + quoted(file.name),
+      {},
+    ];
   }
   if (scale) {
     // Sizes are whole numbers of MiB.

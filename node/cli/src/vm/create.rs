@@ -38,7 +38,7 @@ From an installer, on its screen:
   pollux vm create db --iso debian-13-netinst.iso --disk-size 64G --nic br0
   pollux vm screen db
   pollux vm create win --windows --iso win11.iso --iso virtio-win.iso \\
-      --disk-size 64G --nic br0,vlan=20
+      --nic br0,vlan=20
 
 From a distribution's cloud image, in one step; the image and the keys are files on this node:
   pollux vm create web --image debian-13-genericcloud-amd64.qcow2 \\

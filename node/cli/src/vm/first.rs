@@ -40,7 +40,7 @@ pub(crate) struct First {
     /// Format of the image: raw, qcow2 or vmdk [default: detected from its content].
     #[arg(long, value_name = "FORMAT", value_parser = image_format, requires = "image")]
     format: Option<ImageFormat>,
-    /// Size of that volume, if larger than the disk in the image. Most cloud images grow their file system to it at the first boot [default with --iso: 32G].
+    /// Size of that volume, if larger than the disk in the image. Most cloud images grow their file system to it at the first boot [default with --iso: 32G; with --windows too: 64G].
     #[arg(long, value_name = "SIZE", value_parser = size, requires = "medium")]
     pub(super) disk_size: Option<u64>,
     /// Pool for a replica of it; up to three [default: the pools with the most free space, on its own node and another]. `fast` means the pools of that name.
@@ -55,18 +55,34 @@ pub(crate) struct First {
     /// Host name of the guest [default: the VM's name].
     #[arg(long, value_name = "NAME", value_parser = seed::hostname, requires = "image")]
     hostname: Option<String>,
+    /// Give it no disk for cloud-init: the image is that of an installed machine.
+    #[arg(long, requires = "image", conflicts_with_all = ["cloud_init", "ssh_keys", "hostname"])]
+    no_cloud_init: bool,
 }
 
 /// The image and the cloud-init disk of a new VM, checked as far as this program can.
 pub(crate) struct Plan {
     image: VmImage,
-    seed: Vec<u8>,
+    seed: Option<Vec<u8>>,
 }
 
 impl First {
     /// The plan for the VM `name`, if an image was given.
     pub(crate) fn plan(&self, name: &str) -> Result<Option<Plan>, Failure> {
         let Some(image) = &self.image else { return Ok(None) };
+        let seed = if self.no_cloud_init { None } else { Some(self.seed(name, image)?) };
+        let image = VmImage {
+            path: absolute(image)?,
+            format: self.format,
+            pools: self.pools.clone(),
+            size_bytes: self.disk_size,
+            bytes_max: IMPORT_BYTES_MAX_DEFAULT,
+        };
+        Ok(Some(Plan { image, seed }))
+    }
+
+    /// The disk for cloud-init.
+    fn seed(&self, name: &str, image: &PathBuf) -> Result<Vec<u8>, Failure> {
         let refused = |path: &PathBuf, why: String| Failure::usage(format!("{}: {why}", path.display()));
         let read = |path: &PathBuf| fs::read(path).map_err(|error| refused(path, format!("cannot be read: {error}")));
         let user_data = match &self.cloud_init {
@@ -88,16 +104,13 @@ impl First {
         }
         let instance = format!("{name}-{}", super::now_ms());
         let hostname = self.hostname.clone().unwrap_or_else(|| name.to_owned());
-        let seed = Seed { instance, hostname, keys: all, user_data }.disk().map_err(Failure::usage)?;
-        let image = VmImage {
-            path: absolute(image)?,
-            format: self.format,
-            pools: self.pools.clone(),
-            size_bytes: self.disk_size,
-            bytes_max: IMPORT_BYTES_MAX_DEFAULT,
-        };
-        Ok(Some(Plan { image, seed }))
+        Seed { instance, hostname, keys: all, user_data }.disk().map_err(Failure::usage)
     }
+}
+
+fn in_a_file(bytes: &[u8]) -> std::io::Result<tempfile::NamedTempFile> {
+    let mut file = tempfile::NamedTempFile::new_in(std::env::temp_dir().canonicalize()?)?;
+    file.write_all(bytes).map(|()| file)
 }
 
 impl Plan {
@@ -107,14 +120,15 @@ impl Plan {
         if !self.image.pools.is_empty() {
             self.image.pools = choosing::places(client, &self.image.pools).await?;
         }
-        let failed = |error: std::io::Error| {
-            Failure::new(Exit::Internal, format!("cannot write the disk for cloud-init: {error}"))
-        };
-        let mut seed =
-            tempfile::NamedTempFile::new_in(std::env::temp_dir().canonicalize().map_err(failed)?).map_err(failed)?;
-        seed.write_all(&self.seed).map_err(failed)?;
+        let seed =
+            self.seed.as_deref().map(in_a_file).transpose().map_err(|error| {
+                Failure::new(Exit::Internal, format!("cannot write the disk for cloud-init: {error}"))
+            })?;
         let image = VmImage { path: for_daemon(client, self.image.path).await?, ..self.image };
-        let request = ImportVm { vm, image, seed: Some(for_daemon(client, absolute(seed.path())?).await?) };
+        let mut request = ImportVm { vm, image, seed: None };
+        if let Some(seed) = &seed {
+            request.seed = Some(for_daemon(client, absolute(seed.path())?).await?);
+        }
         let begun = match client.import_vm(&request).await {
             Ok(begun) => begun,
             Err(error) => return Err(wrong_name(client, &request.vm, &request.image.pools, error).await),

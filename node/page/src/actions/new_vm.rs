@@ -15,8 +15,6 @@ use crate::{
 const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \
                      `pollux vm create --image` with `--ssh-key`.";
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
-/// The least disk that Windows 11 accepts, in GiB.
-const WINDOWS_DISK_GIB: u64 = 64;
 
 pub(crate) fn new_vm(overview: &Overview) -> Action {
     // QEMU's emulation of AVX2 crashes graphical installers.
@@ -45,7 +43,7 @@ pub(crate) fn new_vm(overview: &Overview) -> Action {
         .field("Memory in GiB", "vm.memory_mib", " --memory ", memory)
         .explained(
             "Disk in GiB",
-            "Empty: 32, or the image's size.",
+            "Empty: 32, for Windows 64, or the image's size.",
             "disk_bytes",
             " --disk-size ",
             Input::Size { unit: 1, value: None },
@@ -64,7 +62,7 @@ fn systems() -> Input {
     Input::Preset(vec![
         Preset::new("Linux or another, by BIOS", "", json!({})),
         Preset::new("Linux or another, by UEFI", " --firmware uefi", json!({ "vm": { "firmware": "uefi" } })),
-        windows.proposing(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10, "disk_bytes": WINDOWS_DISK_GIB })),
+        windows.proposing(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
     ])
 }
 

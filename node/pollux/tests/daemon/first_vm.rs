@@ -41,4 +41,8 @@ fn a_vm_is_made_of_an_image_and_told_who_it_is() {
     let told = Command::new("blkid").args(["-p", "-o", "export"]).arg(&seed).output().expect("util-linux is there");
     let told = String::from_utf8_lossy(&told.stdout).into_owned();
     assert!(told.contains("LABEL=CIDATA") && told.contains("TYPE=vfat"), "{told}");
+
+    create("--no-cloud-init").failed(2, &["--ssh-key", "--no-cloud-init"]);
+    let installed = cluster.json(&format!("vm create old --image {image} --format raw --no-cloud-init --no-start"));
+    assert_eq!(installed["disks"].as_array().map(Vec::len), Some(1), "{installed}");
 }

@@ -2,7 +2,7 @@
 
 use pollux_api::{
     ApiError, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportVolume, InstallVm, TransferView,
-    disc_name,
+    WINDOWS_DISK_BYTES_DEFAULT, disc_name,
 };
 use pollux_state::{
     ClusterState, Command,
@@ -37,7 +37,8 @@ impl Api {
         let mut parts = Parts::default();
         if vm.volumes.is_empty() {
             is_free(&state, &vm.name)?;
-            let size = disk_bytes.unwrap_or(INSTALL_DISK_BYTES_DEFAULT);
+            let size =
+                disk_bytes.unwrap_or(if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT });
             let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
             pollux_state::spec::check_size(size).map_err(|refusal| refused(&refusal))?;
             let pools = places.iter().map(|place| Ok(pool_named(&state, place)?.id));
