@@ -63,8 +63,12 @@ export function open(button) {
     );
   const hold = (event) => event.preventDefault();
 
-  form.addEventListener("input", ({ target }) => propose(target));
-  form.addEventListener("input", showCommand);
+  // A tool that chooses for the user may raise only the second.
+  for (const kind of ["input", "change"])
+    form.addEventListener(kind, ({ target }) => {
+      propose(target);
+      showCommand();
+    });
   // The key that opened the dialog may still be down.
   form.addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && hold(event));
   const close = form.querySelector("[data-close]");

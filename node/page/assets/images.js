@@ -4,15 +4,29 @@ import { Failure, call, pause, upload } from "./api.js";
 import { isInstaller } from "./form.js";
 
 const LOOK_MS = 300;
+const LOOK_AGAIN_MS = 2_000;
+const LOOKS_MAX = 5;
 const DRIVES = 2;
 /** The page of a new VM starts it once the screen is there: an installer may wait only seconds for a key. */
 export const TO_START = "pollux-start";
+
+/** Asks how far an import is. A question without an answer says nothing about the import. */
+async function look({ id }) {
+  for (let left = LOOKS_MAX; ; left--) {
+    try {
+      return await call(`GET /v1/transfers/${id}`);
+    } catch ({ message }) {
+      if (left === 1) throw new Failure(`${message}; the import may go on`, "see `pollux volume list`", "unknown");
+    }
+    await pause(LOOK_AGAIN_MS);
+  }
+}
 
 async function follow(transfer, tell) {
   while (transfer.phase !== "ended") {
     tell(`Importing: ${transfer.phase}. That goes on if you close this.`, transfer.read_bytes / transfer.total_bytes);
     await pause(LOOK_MS);
-    transfer = await call(`GET /v1/transfers/${transfer.id}`);
+    transfer = await look(transfer);
   }
   if (transfer.error) throw new Failure(transfer.error.message, transfer.error.todo, transfer.error.kind);
 }

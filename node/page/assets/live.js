@@ -9,6 +9,9 @@ const EVERY_MS = 1_000;
 const OLD_MS = 6_000;
 
 let heardAt = Date.now();
+/** The moment from which this tab has been asking: a hidden one does not. */
+let askingSince = heardAt;
+let isSignedOut = false;
 /** Numbers of the last request, and of the last whose answer was shown. */
 let [asked, shown] = [0, 0];
 
@@ -24,7 +27,8 @@ export async function renew(isRoutine = false) {
     return;
   }
   // The same address has the form for signing in. An open dialog may have a failure to tell first.
-  if (answer.status === 401 && !document.querySelector("dialog")) return location.replace(location.pathname);
+  isSignedOut = answer.status === 401;
+  if (isSignedOut && !document.querySelector("dialog")) return location.replace(location.pathname);
   const next = new DOMParser().parseFromString(text, "text/html").getElementById("live");
   if (!next || number < shown) return;
   [heardAt, shown] = [Date.now(), number];
@@ -42,7 +46,8 @@ export async function renew(isRoutine = false) {
 
 function tellAge() {
   const [banner, live] = ["silence", "live"].map((id) => document.getElementById(id));
-  const age = Date.now() - heardAt;
+  if (document.hidden) askingSince = Date.now();
+  const age = Date.now() - Math.max(heardAt, askingSince);
   document.body.classList.toggle("old", age >= OLD_MS);
   if (age < OLD_MS) banner.hidden = true;
   if (age < OLD_MS || !banner.hidden) return;
@@ -52,15 +57,17 @@ function tellAge() {
     return same;
   });
   const time = new Date(heardAt).toLocaleTimeString();
-  banner.replaceChildren(
-    element("strong", `No news from ${live.dataset.node}: this page is as of ${time}.`),
-    ...others,
-  );
+  const why = isSignedOut ? "You are signed out" : `No news from ${live.dataset.node}`;
+  banner.replaceChildren(element("strong", `${why}: this page is as of ${time}.`), ...others);
   banner.hidden = false;
 }
 
 export async function keepCurrent() {
   setInterval(tellAge, EVERY_MS / 2);
+  document.addEventListener("visibilitychange", () => {
+    askingSince = Date.now();
+    if (!document.hidden) renew(true);
+  });
   for (;;) {
     await pause(EVERY_MS);
     if (!document.hidden) await renew(true);

@@ -50,13 +50,26 @@ fn installs(world: &World, browser: &Browser) -> String {
     command
 }
 
+/// Waits until the browser has the picture that another viewer gets, and returns its number of pixels that are not black.
+#[track_caller]
+fn has_the_picture(world: &World, browser: &Browser, more_than: usize) -> usize {
+    /// Pixels of the cursor, which blinks.
+    const CURSOR: usize = 18;
+    let mut screen = world.screen("n3", "web");
+    until("the browser to show the screen", SETTLE, || {
+        let lit = screen.picture().pixels().iter().filter(|[_, green, _]| *green > 0).count();
+        let shown: usize = serde_json::from_value(browser.value_of(LIT)).expect("it is a number");
+        if lit > more_than && lit.abs_diff(shown) <= CURSOR { Ok(lit) } else { Err(format!("{shown} of {lit}")) }
+    })
+}
+
 /// Types a command wherever the focus is. Its answer has to come from the guest, and to appear on the screen.
 #[track_caller]
 fn echoes(world: &World, browser: &Browser, word: &str) {
-    let before = browser.value_of(LIT);
+    let before = has_the_picture(world, browser, 0);
     browser.types(&format!("echo {word}$grub_platform{ENTER}"));
     world.has_written("n3", "web", &format!("{word}pc"));
-    browser.waits_for(&format!("{LIT} > {before} + 300"));
+    has_the_picture(world, browser, before + 300);
 }
 
 #[test]
@@ -127,7 +140,7 @@ fn pool_dir(world: &World, node: &str) -> String {
 }
 
 #[test]
-fn each_button_does_what_its_command_says() {
+fn each_button_of_a_vm_does_what_its_command_says() {
     let world = World::start(3);
     world.have_pools();
     let browser = world.browser();
@@ -166,8 +179,22 @@ fn each_button_does_what_its_command_says() {
     vm_has("/nics", json!([]));
     does("Add", &[]);
     vm_has("/nics/0/bridge", json!("br0"));
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
+    let world = World::start(1);
+    let _pool = world.sharing_pool("n1");
+    let browser = world.browser();
+    browser.signs_in();
+    let does = |button: &str, fields: &[(&str, &str)]| does(&world, &browser, button, fields);
+    installs(&world, &browser);
+
     does("Take snapshot", &[("Name", "before")]);
     does("Clone", &[("Name", "twin")]);
+    does("Stop", &[("Cut the power", "yes")]);
+    browser.sees("stopped");
     assert_eq!(does("Roll back", &[("Type web", "web")]), "pollux snapshot rollback web before");
     does("//tr[@id='snapshot-before']//button[.='Delete']", &[("Type before", "before")]);
     browser.waits_for("!document.getElementById('snapshot-before')");
@@ -176,20 +203,37 @@ fn each_button_does_what_its_command_says() {
     browser.presses("Delete");
     browser.fills("Type web", &format!("we{ENTER}"));
     browser.presses("Close");
-    vm_has("/name", json!("web"));
+    let _ = world.pollux("n1", &["vm", "show", "web"]).code(exit::OK);
     does("Delete", &[("Type web", "web")]);
     browser.waits_for("document.querySelector('#vms tbody')?.rows.length == 1");
     browser.clicks("//a[.='twin']");
     does("Start", &[]);
     browser.sees("running");
+    assert_eq!(browser.errors(), [""; 0]);
+}
 
-    browser.goes_to("/");
+#[test]
+fn a_machine_for_windows_is_made_and_a_host_looked_after_by_their_buttons() {
+    let world = World::start(2);
+    world.have_pools();
+    let browser = world.browser();
+    browser.signs_in();
+    let does = |button: &str, fields: &[(&str, &str)]| does(&world, &browser, button, fields);
+
+    browser.presses("New VM");
+    browser.fills("System", "Windows");
+    browser.sees("--memory 4G");
+    browser.presses("Close");
+
+    // What the user has typed outlasts that proposal.
     let (setup, drivers) = (iso(&world, "setup"), iso(&world, "drivers"));
     let fields =
         [("Name", "win"), ("Image", &setup), ("Memory", "0.25"), ("System", "Windows"), ("Disc with", &drivers)];
     let command = does("New VM", &fields);
-    assert!(command.contains("--windows --iso drivers.iso --vcpus 2 --memory 256M --disk-size 64G"), "{command}");
-    ["UEFI with Secure Boot", "volume win-tpm", "drivers", "running"].into_iter().for_each(|text| browser.sees(text));
+    assert!(command.contains("--windows --iso drivers.iso --vcpus 2 --memory 256M --nic br0"), "{command}");
+    ["UEFI with Secure Boot", "volume win-tpm", "64.0 GiB", "drivers", "running"]
+        .into_iter()
+        .for_each(|text| browser.sees(text));
     does("Stop", &[("Cut the power", "yes")]);
     browser.sees("stopped");
     assert_eq!(does("Add", &[("VLAN", "20")]), "pollux vm nic add win br0,vlan=20");

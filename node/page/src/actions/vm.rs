@@ -82,7 +82,7 @@ fn fail_over(vm: &VmView) -> Action {
     let name = &vm.name;
     let (request, command) = (format!("POST /v1/vms/{name}/failover"), format!("vm failover {name}"));
     Action::new("Test failover", format!("Test the failover of {name}"), request, command)
-        .about("Its second host takes over, as after a death of the first. The guest keeps running.")
+        .about("Its second host takes over in a planned handover, and the guest keeps running. The command with `--hard` tests a death of the first.")
 }
 
 fn change(vm: &VmView) -> Action {
