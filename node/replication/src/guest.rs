@@ -279,10 +279,16 @@ pub trait Memory: Send + Sync + 'static {
         let mut content = [0; PAGE_BYTES];
         (page..).zip(difference.as_chunks::<PAGE_BYTES>().0).try_for_each(|(page, difference)| {
             self.read(page, &mut content);
-            content.iter_mut().zip(difference).for_each(|(byte, change)| *byte ^= change);
+            apply(difference, &mut content);
             self.write(page, &content)
         })
     }
+}
+
+/// Not in [`Memory::amend`] itself, which is compiled with each implementation: there a debug build would go byte by byte.
+#[inline(never)]
+fn apply(difference: &[u8; PAGE_BYTES], content: &mut [u8; PAGE_BYTES]) {
+    content.iter_mut().zip(difference).for_each(|(byte, change)| *byte ^= change);
 }
 
 impl Memory for GuestMemory {
