@@ -36,6 +36,7 @@ mod processors;
 mod qmp;
 mod screen;
 mod secure_boot;
+mod smi_lock;
 mod spawner;
 mod state;
 mod sys;

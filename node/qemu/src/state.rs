@@ -14,7 +14,7 @@ use tokio::{
     net::unix::pipe,
 };
 
-use crate::{Exit, Machine, QmpError, blocks::without_video, outline::MAGIC};
+use crate::{Exit, Machine, QmpError, blocks::without_video, outline::MAGIC, smi_lock::without_stale_lock};
 
 /// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.
 pub(crate) const STATE_DEADLINE: Duration = Duration::from_secs(30);
@@ -216,6 +216,7 @@ impl Machine {
         if !state.starts_with(MAGIC) {
             return Err(LoadError::NotState { name: name(), bytes: state.len() });
         }
+        let state = without_stale_lock(state);
         let _one_at_a_time = self.state_lock.lock().await;
         let (theirs, ours) = state_pipe().map_err(|source| LoadError::Pipe { name: name(), source })?;
         let mut ours = pipe::Sender::from_owned_fd(ours).map_err(|source| LoadError::Pipe { name: name(), source })?;
