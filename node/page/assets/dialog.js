@@ -4,7 +4,7 @@ import { call } from "./api.js";
 import { propose, read } from "./form.js";
 import { insert, newVm } from "./images.js";
 import { renew } from "./live.js";
-import { element, notice, prose, showFailure } from "./notice.js";
+import { element, lasting, notice, prose, showFailure } from "./notice.js";
 import { offerKeyboard, screen } from "./stage.js";
 
 const once = ({ request, body }) => call(request, body);
@@ -97,7 +97,7 @@ export function open(button) {
       notice(`Accepted: \`${asked.command}\``);
     } catch (error) {
       if (dialog.open) showFailure(failure, error);
-      else if (error !== closed.signal.reason) notice(`Failed: ${error.message}`);
+      else if (error !== closed.signal.reason) lasting("Failed", error);
       // A request that may have happened is not offered again.
       fields.disabled = submit.disabled = error.kind === "unknown";
       outlook.replaceChildren();

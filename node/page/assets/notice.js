@@ -28,3 +28,12 @@ export function notice(text) {
   clearTimeout(shown);
   shown = setTimeout(() => place.replaceChildren(), NOTICE_MS);
 }
+
+/** A failure outside a dialog. It stays until it is dismissed, or the next action has a result. */
+export function lasting(what, { message, todo }) {
+  const [place, text, dismiss] = [document.getElementById("notice"), element("p"), element("button", "Dismiss")];
+  showFailure(text, { message: `${what}: ${message}`, todo });
+  dismiss.onclick = () => place.replaceChildren();
+  clearTimeout(shown);
+  place.replaceChildren(text, dismiss);
+}

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { open } from "./dialog.js";
 import { keepCurrent } from "./live.js";
-import { notice } from "./notice.js";
+import { lasting } from "./notice.js";
 import { choose, fillScreen, look } from "./stage.js";
 
 const BUTTONS = {
@@ -13,7 +13,7 @@ const BUTTONS = {
   "#sign-out": () =>
     call("DELETE /v1/session").then(
       () => location.replace("/"),
-      ({ message }) => notice(`Not signed out: ${message}`),
+      (failure) => lasting("Not signed out", failure),
     ),
 };
 

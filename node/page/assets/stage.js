@@ -2,7 +2,7 @@
 
 import { Failure, call } from "./api.js";
 import { TO_START } from "./images.js";
-import { notice } from "./notice.js";
+import { lasting } from "./notice.js";
 
 const KEYS = {
   free: "Click it, or press Enter on it, to type.",
@@ -25,9 +25,7 @@ async function startIfNew(vm) {
   if (sessionStorage.getItem(TO_START) !== vm) return;
   sessionStorage.removeItem(TO_START);
   current.view.focus();
-  await call(`POST /v1/vms/${vm}/start`).catch((failure) =>
-    notice(`VM ${vm} is made, and did not start: ${failure.message}`),
-  );
+  await call(`POST /v1/vms/${vm}/start`).catch((failure) => lasting("The VM is made, and did not start", failure));
 }
 
 async function show(stage, kind) {

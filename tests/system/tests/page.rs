@@ -249,6 +249,11 @@ fn a_machine_for_windows_is_made_and_a_host_looked_after_by_their_buttons() {
     browser.waits_for("document.querySelector('.title .badge').innerText == 'up'");
     assert_eq!(browser.errors(), [""; 0]);
 
+    browser.goes_to("/");
+    does("New VM", &[("Name", "tagged"), ("Image", &setup), ("Memory", "0.0625"), ("VLAN", "20")]);
+    ["does not filter VLANs", "To do:"].into_iter().for_each(|text| browser.sees(text));
+    browser.presses("Dismiss");
+
     browser.presses("Sign out");
     browser.sees("Your key");
 }
