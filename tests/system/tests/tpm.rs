@@ -139,6 +139,12 @@ fn a_tpm_is_in_snapshots_and_returns_from_their_backups() {
     writes(&guest, 1);
     let _: Value = pollux("snapshot create web mon").json();
     writes(&guest, 2);
+    for line in ["vm stop web --force", "snapshot rollback web mon --yes", "vm start web --wait"] {
+        let _: Value = pollux(line).json();
+    }
+    guest.boot();
+    assert_eq!(reads(&guest), Some(1));
+    writes(&guest, 3);
 
     let backup = world.host("n1").dir().unwrap().join("tpm.qcow2");
     let _: Value = pollux(&format!("volume export web-tpm@mon --to {}", backup.display())).json();
