@@ -1,6 +1,6 @@
 //! Somebody in front of a guest's screen, with one connection for the whole story.
 
-use pollux_http::{client::Client, console::Duplex};
+use pollux_http::console::Duplex;
 use pollux_screen::{Chord, Picture, Viewer};
 use tokio::runtime::Runtime;
 
@@ -28,8 +28,7 @@ impl World {
     /// If that is refused.
     #[must_use]
     pub fn screen(&self, via: &str, name: &str) -> Screen {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
-        let client = Client::new(self.host(via).socket().expect("a node has a socket"));
+        let (client, runtime) = self.api(via);
         let stream = runtime.block_on(client.screen(name)).expect("the VM has a screen");
         Screen { viewer: within(&runtime, Viewer::new(stream)), runtime }
     }

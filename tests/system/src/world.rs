@@ -274,6 +274,16 @@ impl World {
         Watch::start(client, &watched.collect::<Vec<_>>(), patience)
     }
 
+    /// A client of a node's API, for what no command tells, and a runtime for its requests.
+    ///
+    /// # Panics
+    /// If that is no node.
+    #[track_caller]
+    pub fn api(&self, via: &str) -> (pollux_http::client::Client, tokio::runtime::Runtime) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
+        (pollux_http::client::Client::new(self.host(via).socket().expect("a node has a socket")), runtime)
+    }
+
     /// A node's view of a VM.
     ///
     /// # Panics

@@ -13,14 +13,19 @@ use serde_json::{Value, json};
 /// Longest time for an emulated firmware to reach its loader.
 const LOADS: Duration = Duration::from_secs(90);
 
-#[test]
-fn long_a_machine_for_windows_starts_a_signed_loader_and_moves() {
-    let world = World::start(2);
-    let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+/// Makes the volume `root` with Debian's signed loaders, on n1 and n2.
+fn has_signed_loader(world: &World) {
     world.have_pools();
     let disk = world.host("n1").dir().unwrap().join("signed.img");
     image::signed_disk(&disk);
     world.import("root", &disk, &["n1", "n2"]);
+}
+
+#[test]
+fn long_a_machine_for_windows_starts_a_signed_loader_and_moves() {
+    let world = World::start(2);
+    let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    has_signed_loader(&world);
 
     let vm: Value = pollux("vm create web --windows --volume root --no-start").json();
     let has = ["memory_mib", "vcpus", "firmware", "secure_boot", "tpm", "screen", "windows"].map(|field| &vm[field]);
@@ -76,10 +81,7 @@ fn long_secure_boot_refuses_an_unsigned_loader_and_is_never_off_without_a_word()
 fn long_secure_boot_holds_when_the_host_of_a_guest_in_lockstep_dies() {
     let world = World::start(3);
     let pollux = |line: &str| world.pollux("n3", &line.split(' ').collect::<Vec<_>>());
-    world.have_pools();
-    let disk = world.host("n1").dir().unwrap().join("signed.img");
-    image::signed_disk(&disk);
-    world.import("root", &disk, &["n1", "n2"]);
+    has_signed_loader(&world);
     let _: Value = pollux("vm create web --secure-boot --volume root --node n1 --wait").json();
     let mut console = world.console("n3", "web", &[]);
     // The firmware writes its variables while epochs are taken.

@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use pollux_http::client::Client;
 use pollux_system_tests::{
     World,
     waiting::{SETTLE, until},
@@ -37,8 +36,7 @@ fn the_usage_of_a_guest_is_told_of_the_host_that_runs_it() {
     };
     is_told("n1", "n2");
 
-    let client = Client::new(world.host("n2").socket().unwrap());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (client, runtime) = world.api("n2");
     for hour in [runtime.block_on(client.vm_usage("web")).unwrap(), runtime.block_on(client.node_usage("n1")).unwrap()]
     {
         assert!(hour.is_sorted_by_key(|it| it.at) && hour.iter().any(|it| it.written_bytes_per_s > 0), "{hour:?}");

@@ -230,6 +230,12 @@ fn an_operator_sends_files_and_names_none_of_a_host() {
     assert_eq!(made.unwrap()["user"], "ops", "also for work that outlasts its request");
 }
 
+#[track_caller]
+fn is_closed(mut console: impl Read, by: &str) {
+    let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console outlasts {by}: {ended:?}");
+}
+
 #[test]
 fn a_cookie_counts_for_the_nodes_own_page_and_no_longer_than_its_key() {
     let cluster = Cluster::with_web();
@@ -256,8 +262,7 @@ fn a_cookie_counts_for_the_nodes_own_page_and_no_longer_than_its_key() {
     assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
     cluster.run("user key ops").done();
     assert_eq!((ops.status("GET /v1/vms", &[&cookie]), ops.status("GET /v1/vms", &[&ops.bearer()])), (401, 401));
-    let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-    assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "the console stays open: {ended:?}");
+    is_closed(console, "a new key");
 }
 
 #[test]
@@ -307,8 +312,7 @@ fn pages_and_their_sockets_refuse_other_origins_old_cookies_and_made_up_names() 
         let mut console = opens("web/console", &[cookie, OWN_PAGE]);
         assert!(head_of(&mut console).starts_with("HTTP/1.1 101"));
         cluster.run(command).done();
-        let ended = console.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-        assert!(matches!(ended, Ok(_) | Err(std::io::ErrorKind::UnexpectedEof)), "it outlasts {command}: {ended:?}");
+        is_closed(console, command);
     };
 
     let signed_out = ops.signs_in();
