@@ -306,11 +306,14 @@ impl Vms {
     /// end. `false`: some guests could not be left, and still run.
     pub async fn leave_guests(&self) -> bool {
         self.shared.keeping.cancel();
-        let waits = |handle: &Handle| match handle.status.borrow().leave {
-            Leave::Wanted => true,
-            Leave::Done | Leave::Refused => false,
-            // Its actor does not know of it yet.
-            Leave::No => handle.guest.borrow().is_some() || handle.status.borrow().doing == Activity::Starting,
+        let waits = |handle: &Handle| {
+            let Status { leave, doing, .. } = *handle.status.borrow();
+            match leave {
+                Leave::Wanted => true,
+                Leave::Done | Leave::Refused => false,
+                // Its actor does not know of it yet.
+                Leave::No => handle.guest.borrow().is_some() || doing == Activity::Starting,
+            }
         };
         self.until_none(waits).await;
         !self.actors().values().any(|handle| handle.status.borrow().leave == Leave::Refused)
