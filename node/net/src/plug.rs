@@ -24,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedFence {
     fence: Arc<Mutex<Option<Fence>>>,
-    /// The duration of permissions, if it was changed: also applies to the next fence.
+    /// The duration of permissions, if it was changed: also applies to the next fence. Lock order: `fence`, then `time`.
     time: Arc<Mutex<Option<Duration>>>,
 }
 
@@ -112,9 +112,11 @@ impl Plug {
                 drop(self.fence.get().take());
                 let fence = Fence::raise_by(&tap, time, clock).await?;
                 // In a pair its word is shorter (safety rule 11).
+                // Locked first, so that a concurrent `set_time` is either read here or finds the new fence.
+                let mut current = self.fence.get();
                 let changed = *self.fence.time();
                 changed.into_iter().for_each(|time| fence.set_time(time));
-                *self.fence.get() = Some(fence);
+                *current = Some(fence);
             }
             pump.plug(tap);
         }
