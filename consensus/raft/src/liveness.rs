@@ -217,8 +217,9 @@ impl Consensus {
                 } else {
                     self.peers().ask::<message::Liveness>(leader, self.known_address(leader), &(), wait).await
                 };
+                let term = leadership.borrow().vote.leader_id.term;
                 match reply {
-                    Ok(reply) => match current(reply, leadership.borrow().vote.leader_id.term) {
+                    Ok(reply) => match current(reply, term) {
                         Ok(nodes) => return Ok(nodes),
                         Err(why) => last = format!("{leader}: {why}"),
                     },

@@ -364,7 +364,8 @@ impl Actor {
             }
             Mail::Pausing(at) => self.stopwatch.pauses(at),
             Mail::Guest(guest) => {
-                guest.remember(&self.log.borrow());
+                let log = self.log.borrow().clone();
+                guest.remember(&log);
                 self.guest.send_replace(Some(guest.clone()));
                 if let Some(sink) = &mut self.sink {
                     sink.guest_is_ready(guest);
@@ -398,8 +399,8 @@ impl Actor {
 
     /// Renews the kernel's fence for the guest's frames; `false`: it has expired.
     fn renew_fence(&self) -> bool {
-        let (guest, generation) = (self.guest.borrow(), self.core.gate());
-        let (Some(guest), Some(generation)) = (&*guest, generation) else { return true };
+        let guest = self.guest.borrow().clone();
+        let (Some(guest), Some(generation)) = (&guest, self.core.gate()) else { return true };
         if self.core.needs_lease() {
             return self.shared.leases.register(self.vm, generation, guest);
         }
@@ -430,7 +431,7 @@ impl Actor {
 
     /// The newest applied state as an event for the core.
     fn decided(&mut self) -> Event {
-        let applied = self.applied.borrow_and_update();
+        let applied = self.applied.borrow_and_update().clone();
         if let Some(vm) = applied.state.vms.get(&self.vm) {
             self.spec = Some(vm.spec.clone());
             self.terms = vm.terms;
@@ -443,7 +444,6 @@ impl Actor {
             }
         }
         let view = View::of(&applied.state, applied.applied, self.vm);
-        drop(applied);
         // What a machine is about to leave is discarded with that.
         if !self.leaves {
             self.discard_left();
@@ -567,7 +567,8 @@ impl Actor {
                 self.worker.queue(Job::Resume(generation, self.core.proof())).await;
             }
             Effect::Unlock => {
-                if let (Some(guest), Some(proof)) = (&*self.guest.borrow(), self.core.proof()) {
+                let guest = self.guest.borrow().clone();
+                if let (Some(guest), Some(proof)) = (guest, self.core.proof()) {
                     // If it came too late, the next check of the fence reports that.
                     let _ = guest.unlock(proof);
                 }

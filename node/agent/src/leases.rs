@@ -95,10 +95,8 @@ impl Leases {
         };
         for (vm, _, guest) in guests.iter().filter(|(vm, ..)| granted.contains(vm)) {
             let until = Instant::now() + Duration::from_millis(FENCE_MS);
-            if guest.unlock(question)
-                && let Some(held) = self.all().get_mut(vm)
-            {
-                held.until = until;
+            if guest.unlock(question) {
+                self.all().entry(*vm).and_modify(|held| held.until = until);
             }
         }
         Ok(())

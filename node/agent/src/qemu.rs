@@ -100,7 +100,10 @@ impl Census {
     fn living(&self) -> Vec<Arc<QemuGuest>> {
         let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
         guests.retain(|guest| guest.strong_count() > 0);
-        guests.iter().filter_map(Weak::upgrade).filter(|guest| !guest.over.is_cancelled()).collect()
+        let known = guests.clone();
+        // The filter may drop the last reference to a guest, which frees its memory.
+        drop(guests);
+        known.iter().filter_map(Weak::upgrade).filter(|guest| !guest.over.is_cancelled()).collect()
     }
 
     fn born(&self, guest: &Arc<QemuGuest>) {

@@ -149,7 +149,8 @@ impl Vms {
     /// The console output of the guest of `vm`.
     #[must_use]
     pub fn log(&self, vm: VmId) -> Option<ConsoleLog> {
-        self.actors().get(&vm).map(Handle::log)
+        let handle = self.actors().get(&vm).cloned();
+        handle.as_ref().map(Handle::log)
     }
 
     /// Takes a sample for the forecast of a move of `vm`, from the guest and the link.

@@ -52,7 +52,8 @@ impl Drop for Raw {
 }
 
 fn restore() {
-    if let Some(before) = BEFORE.lock().unwrap_or_else(PoisonError::into_inner).take() {
+    let before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(before) = before {
         // A terminal that has gone away needs nothing.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);
     }
@@ -67,7 +68,8 @@ pub(crate) fn keys() -> io::Result<mpsc::Receiver<Vec<u8>>> {
     std::thread::Builder::new().name("keyboard".to_owned()).spawn(move || {
         let mut buffer = [0; CHUNK_BYTES];
         loop {
-            match io::stdin().lock().read(&mut buffer) {
+            let read = io::stdin().lock().read(&mut buffer);
+            match read {
                 Ok(count @ 1..) => {
                     if post.blocking_send(buffer[..count].to_vec()).is_err() {
                         return;

@@ -192,6 +192,7 @@ impl Cluster for Api {
         problems.extend(troubles);
         let (gaps, cannot_restart) = super::problems::of_healing(&state, &down, self.0.wall.now());
         problems.extend(gaps);
+        let applied = self.consensus().watch().borrow().applied;
         Ok(ClusterView {
             id: self.0.identity.cluster().to_string(),
             healthy: problems.is_empty(),
@@ -204,7 +205,7 @@ impl Cluster for Api {
             may_lose: quorum.then(|| super::problems::margin(&nodes)).flatten(),
             touched_ms: status.touched_ms,
             level: state.level,
-            applied: self.consensus().watch().borrow().applied,
+            applied,
             vms: state.vms.len() as u64,
             vms_running: state
                 .vms

@@ -43,7 +43,8 @@ impl SharedFence {
 
     pub(crate) fn set_time(&self, time: Duration) {
         *self.time() = Some(time);
-        if let Some(fence) = &*self.get() {
+        let current = self.get();
+        if let Some(fence) = &*current {
             fence.set_time(time);
         }
     }

@@ -338,16 +338,14 @@ impl Pools {
 
     /// Returns the lives of the `removed` ones among the forgotten pools; `None`: all pools are known.
     fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<Life>> {
-        let (mut fewer, mut over) = (false, Vec::new());
-        self.all().retain(|id, pool| {
-            let stays = known(*id);
-            fewer |= !stays;
-            if let (false, true, State::Open { life, .. }) = (stays, removed(*id), &pool.state) {
-                over.push(life.clone());
-            }
-            stays
+        // Dropped after the lock is released: closing a pool that hangs may block.
+        let forgotten: Vec<(PoolId, Known)> = self.all().extract_if(|id, _| !known(*id)).collect();
+        let over = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
+            State::Open { life, .. } => Some(life.clone()),
+            State::Opening { .. } | State::Failed { .. } => None,
         });
-        fewer.then_some(over)
+        let over: Vec<Life> = over.collect();
+        (!forgotten.is_empty()).then_some(over)
     }
 
     /// Removes what is left of forgotten pools. Their directories and names may belong to new pools by now.
@@ -365,7 +363,8 @@ impl Pools {
 
     /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
     pub(super) fn close(&self) {
-        self.all().retain(|_, known| matches!(known.state, State::Opening { .. }));
+        let closed: Vec<_> = self.all().extract_if(|_, known| !matches!(known.state, State::Opening { .. })).collect();
+        drop(closed);
         self.devices.none_is_added();
         self.unmount_unknown();
     }

@@ -133,8 +133,9 @@ impl Volumes {
         let names: Vec<String> = found.iter().map(|found| found.name.clone()).collect();
         let shared = || self.0.shared.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |known: &&Shared| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
-        if let Some(known) = shared().get(&id).filter(fresh) {
-            return known.again;
+        let known = shared().get(&id).filter(fresh).map(|known| known.again);
+        if let Some(again) = known {
+            return again;
         }
         let until = Instant::now() + Duration::from_millis(SHARED_MS_MAX);
         let again = pool.counted_again(names.iter().map(String::as_str), until);

@@ -308,7 +308,7 @@ impl Session {
 
     /// True if the secondary has shown that it can load the guest with the devices that it has now.
     fn is_tried(&self) -> bool {
-        matches!(*self.tried.borrow(), Some(None))
+        self.tried.borrow().as_ref().is_some_and(Option::is_none)
     }
 
     /// Waits until it has.
@@ -436,8 +436,9 @@ impl Session {
             }
             link.aim_at(self.latency_max());
             let full = link.full(ran, pages).max(halted);
+            let most = self.terms.borrow().max_held_back_percent;
             if let Some(percent) = stood.add(then.elapsed(), took.held_back)
-                && let Some(most) = self.terms.borrow().max_held_back_percent.filter(|most| percent > *most)
+                && let Some(most) = most.filter(|most| percent > *most)
             {
                 return Err(format!(
                     "it stood still for {percent} % of the time because it writes or sends more than the link carries, and a user wants {most} % at most"

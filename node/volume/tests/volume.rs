@@ -303,7 +303,8 @@ async fn a_replica_out_of_reach_leaves_by_an_entry_and_comes_back_with_what_it_m
         [R1].into(),
         "a write that R2 does not have is not acknowledged while it is in the set"
     );
-    assert!(matches!(&world.inner.said.lock().unwrap()[..], [SetChange::Leave { replica: R2, version: 1, .. }]));
+    let said = world.inner.said.lock().unwrap().clone();
+    assert!(matches!(&said[..], [SetChange::Leave { replica: R2, version: 1, .. }]));
     let before = world.allocated(R2);
 
     world.cut([]);

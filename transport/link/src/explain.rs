@@ -32,7 +32,8 @@ pub(crate) struct Destination {
 /// The meaning of a connection error for the dialling side.
 pub(crate) fn explain(error: &ConnectionError, to: &Destination) -> DialError {
     let address = to.address;
-    if let Some(rejected) = to.record.lock().unwrap_or_else(PoisonError::into_inner).take() {
+    let rejected = to.record.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(rejected) = rejected {
         return explain_rejected(rejected, to);
     }
     let foreign = || DialError::WrongCluster { address, ours: to.cluster, theirs: None };

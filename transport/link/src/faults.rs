@@ -160,7 +160,8 @@ impl Faults {
             segment_size: transmit.segment_size,
             src_ip: transmit.src_ip,
         };
-        if let Some(running) = &*self.lock() {
+        let now = self.lock();
+        if let Some(running) = &*now {
             // If there is no room, the datagram is lost.
             let _ = running.late.try_send(late);
         }

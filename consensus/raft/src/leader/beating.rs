@@ -58,7 +58,8 @@ fn is_heard_late(consensus: &Consensus, term: u64) -> bool {
     let health = consensus.heartbeats().health(term).unwrap_or_default();
     let reporting = health.iter().filter(|it| it.silent_ms <= 2 * HEARTBEAT_EVERY_MS && it.node != consensus.node());
     let reporting: BTreeSet<u64> = reporting.map(|it| it.node.0).collect();
-    matches!(&*consensus.core().borrow(), CoreState::Known(knowledge) if knowledge.is_majority(&reporting))
+    let core = consensus.core().borrow().clone();
+    matches!(&core, CoreState::Known(knowledge) if knowledge.is_majority(&reporting))
 }
 
 /// True if a majority answers in time where no disk is needed for that: then their disks are slow, and another leader

@@ -25,7 +25,8 @@ async fn a_late_node_catches_up_through_a_snapshot() {
     second.linearizable(SOON).await.unwrap();
 
     assert!(second.status().snapshot.is_some(), "it has all entries from a snapshot: the log's beginning is gone");
-    let (one, two) = (cluster.node(1).watch().borrow().clone(), second.watch().borrow().clone());
+    let one = cluster.node(1).watch().borrow().clone();
+    let two = second.watch().borrow().clone();
     assert!(two.state.tokens.contains_key(&hash(42)));
     until(&second, |view| view.applied >= one.applied).await;
     assert_eq!(second.watch().borrow().state.last_event, one.state.last_event);

@@ -86,7 +86,8 @@ impl Wires {
     }
 
     fn loses_answer(&self, method: u16) -> bool {
-        match self.0.lock().unwrap().lost_answers.get_mut(&method) {
+        let mut inner = self.0.lock().unwrap();
+        match inner.lost_answers.get_mut(&method) {
             Some(left) if *left > 0 => {
                 *left -= 1;
                 true

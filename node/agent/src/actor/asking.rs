@@ -110,7 +110,8 @@ impl Actor {
         let (applied, clock, guest) = (self.applied.clone(), self.shared.clock, self.guest.subscribe());
         self.shared.spawn(reading.run_until_cancelled_owned(async move {
             loop {
-                if let Some(guest) = &*guest.borrow() {
+                let current = guest.borrow().clone();
+                if let Some(guest) = current {
                     guest.note(ticket);
                 }
                 let asked = Instant::now();
@@ -137,7 +138,8 @@ impl Actor {
 
     /// Tells the kernel that the log is about to be asked: it counts the age of the answer from here.
     fn note(&self, question: Ticket) {
-        if let Some(guest) = &*self.guest.borrow() {
+        let guest = self.guest.borrow().clone();
+        if let Some(guest) = guest {
             guest.note(question);
         }
     }

@@ -62,8 +62,8 @@ impl Actor {
 
     /// A user asks for a failover to the secondary.
     pub(super) fn fail_over(&self, hard: bool) -> Result<(), String> {
-        let (primary, guest) = (self.heard_secondary()?, self.guest.borrow());
-        let guest = guest.as_ref().ok_or("it does not run here any more")?;
+        let primary = self.heard_secondary()?;
+        let guest = self.guest.borrow().clone().ok_or("it does not run here any more")?;
         tracing::warn!(hard, "a user asked for a failover to the secondary");
         if hard {
             guest.kill()

@@ -78,6 +78,7 @@ pub(crate) struct Handle {
 impl Handle {
     /// The guest's console output, even if it does not run now.
     pub(crate) fn log(&self) -> ConsoleLog {
-        self.guest.borrow().as_ref().map_or_else(|| self.log.borrow().clone(), |guest| guest.log())
+        let guest = self.guest.borrow().clone();
+        guest.map_or_else(|| self.log.borrow().clone(), |guest| guest.log())
     }
 }

@@ -76,7 +76,8 @@ impl Cards {
 
     /// Opens the gates for a guest that is about to run under `generation`.
     pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
             match port.runs_under(generation).await {
                 Ok(()) => port.open_gate(generation).await.map_err(failed("a network card's gate"))?,
                 // A port that has ended sends nothing; the guest continues without that card.
@@ -102,14 +103,16 @@ impl Cards {
 
     /// Closes the gates of a guest that has not run.
     pub(super) async fn close(&self) {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
             port.close_gate().await;
         }
     }
 
     /// Closes the gates of a guest that was just paused, after the frames that QEMU has sent before.
     pub(super) async fn drain_and_close(&self) {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
             if let Err(end) = port.drained().await {
                 tracing::error!(vm = self.vm, %end, "a network card is gone");
             }
@@ -119,7 +122,8 @@ impl Cards {
 
     /// Closes the gates so that no resume opens them again, not even one that is still in the worker's queue.
     pub(super) async fn close_for_good(&self) {
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
             port.fence(Generation(u64::MAX)).await;
         }
     }
@@ -149,7 +153,8 @@ impl Cards {
     /// Lets out the frames of all epochs up to `epoch`. Returns the time for which the oldest of them was held.
     pub(super) async fn release(&self, epoch: u64) -> Option<Duration> {
         let mut waited = None;
-        for (_, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
             waited = waited.max(port.release(epoch).await);
         }
         waited
@@ -192,7 +197,8 @@ impl Cards {
     }
 
     pub(super) async fn announce(&self) {
-        for (mac, port) in &*self.ports.read().await {
+        let ports = self.ports.read().await;
+        for (mac, port) in &*ports {
             if let Err(error) = port.announce(*mac).await {
                 tracing::warn!(%mac, %error, "the guest's network card could not be announced");
             }
@@ -260,7 +266,8 @@ impl Cards {
     /// Ends all cards, in the same way.
     pub(super) async fn end(&self, gone: &Mutex<Counters>) {
         let mut gone = gone.lock().await;
-        *gone += end_ports(&mut *self.ports.write().await).await;
+        let mut ports = self.ports.write().await;
+        *gone += end_ports(&mut ports).await;
     }
 }
 

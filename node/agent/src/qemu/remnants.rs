@@ -116,7 +116,9 @@ impl Remnants {
             Ok(entry) => drop(entries.insert(vm, entry)),
             Err(error) => tracing::warn!(%vm, %error, "cannot keep its memory beyond its machine"),
         }
-        if is_new || !entries.contains_key(&vm) {
+        let is_kept = entries.contains_key(&vm);
+        drop(entries);
+        if is_new || !is_kept {
             self.watch_soon(vm);
         }
     }

@@ -93,7 +93,7 @@ pub(crate) fn begin_here(daemon: &Daemon, op: OpId, id: VolumeId, repair: bool) 
             "ended".clone_into(&mut view.phase);
             view.ended = Some(wall.now());
         });
-        let view = teller.borrow();
+        let view = teller.borrow().clone();
         let (volume, result, error) = (&view.volume, view.result, view.error.as_ref().map(|error| &error.message));
         let differs: Vec<&str> = view.replicas.iter().filter(|it| it.differs_bytes > 0).map(|it| &*it.place).collect();
         tracing::info!(volume, ?result, ?differs, left_out = view.left_out_bytes, error, "replicas were compared");

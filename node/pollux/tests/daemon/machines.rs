@@ -103,8 +103,9 @@ struct Machines {
 #[async_trait]
 impl Host for Machines {
     async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        if let Some(why) = self.stage.rules.borrow().broken.get(&self.node) {
-            return Err(GuestError(why.clone()));
+        let broken = self.stage.rules.borrow().broken.get(&self.node).cloned();
+        if let Some(why) = broken {
+            return Err(GuestError(why));
         }
         let memory = GuestMemory::create(&order.spec.name, order.spec.memory_mib << 20)
             .map_err(|error| GuestError(error.to_string()))?;

@@ -162,7 +162,8 @@ impl Session {
     }
 
     fn brake(&self, percent: u8) -> Result<Brake, String> {
-        if let Some(most) = self.terms.borrow().max_held_back_percent.filter(|most| percent > *most) {
+        let most = self.terms.borrow().max_held_back_percent;
+        if let Some(most) = most.filter(|most| percent > *most) {
             return Err(format!(
                 "it writes faster than its memory can be copied, and a user wants it to be held back for {most} % of its time at most"
             ));

@@ -145,7 +145,8 @@ impl Session {
             // The sender lives as long as this.
             let _ = wanted.wait_for(Option::is_some).await;
             let alone = self.changing.lock().await;
-            if let Some(stand) = wanted.borrow().clone() {
+            let stand = wanted.borrow().clone();
+            if let Some(stand) = stand {
                 return (stand, alone);
             }
         }

@@ -331,13 +331,15 @@ impl ReplicaServer {
     /// # Errors
     /// The reason why that is impossible.
     pub(crate) fn undo(&mut self, to: u64, tag: Tag, done: &mut Vec<Done>) -> Result<bool, TailError> {
-        let ask = match self.memory.tail.lock().undo(to)? {
+        let mut tail = self.memory.tail.lock();
+        let ask = match tail.undo(to)? {
             None => return Ok(false),
             Some(Undo::Flush) => Ask { tag, part: Part::Flush, range: 0..0, data: Vec::new() },
             Some(Undo::Restore(range, held)) => {
                 Ask { tag, part: Part::Copy { read: tag }, range: range.clone(), data: held.clone() }
             }
         };
+        drop(tail);
         self.begin(ask, done);
         Ok(true)
     }

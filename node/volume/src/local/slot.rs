@@ -66,7 +66,8 @@ impl SessionSlot {
     /// to do.
     pub(super) fn poll(&self, cx: &mut Context<'_>, inbox: &mut Vec<Ask>, done: &mut Vec<Done>) -> Result<bool, Taken> {
         let before = done.len();
-        match &mut *self.state() {
+        let mut state = self.state();
+        match &mut *state {
             State::Has { server, waker } => {
                 for ask in inbox.drain(..) {
                     server.begin(ask, done);

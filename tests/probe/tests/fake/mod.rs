@@ -58,7 +58,8 @@ impl FakeGuest {
     }
 
     pub(crate) fn break_connections(&self) {
-        for stream in self.streams.lock().unwrap().drain(..) {
+        let streams = std::mem::take(&mut *self.streams.lock().unwrap());
+        for stream in streams {
             // Some ended already.
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }

@@ -175,8 +175,11 @@ async fn look_after(
         keeping: CancellationToken::new(),
     });
     tasks.spawn(refit(vms.clone(), place.clone(), consensus.clone(), Rng::new(dice.bits())));
-    if let Some(daemon) = &mut *place.slot() {
-        daemon.life = Some(Life { me, vms, machines });
+    {
+        let mut slot = place.slot();
+        if let Some(daemon) = &mut *slot {
+            daemon.life = Some(Life { me, vms, machines });
+        }
     }
     place.recorder.note(format!("{} lives as {me}", place.name));
     let leading = Leading::new(place.clone(), consensus.clone(), endpoint.clone(), dice.bits());

@@ -263,7 +263,8 @@ impl Guest for Machine {
                 .unwrap_or_else(|| Err(GuestError("its process is gone".into())))
                 .map_err(ResumeError::StandsStill)?;
         }
-        if let Err(refused) = self.card().open(generation) {
+        let opened = self.card().open(generation);
+        if let Err(refused) = opened {
             return stands_still(refused.to_string());
         }
         self.takes(ORDER_MS).await;
@@ -335,7 +336,8 @@ impl Guest for Machine {
         if self.fails() {
             return Err(GuestError("the device state does not load".into()));
         }
-        self.program().load(&state).map_err(|why| self.recorder.refuse(why))
+        let loaded = self.program().load(&state);
+        loaded.map_err(|why| self.recorder.refuse(why))
     }
 
     async fn leave(&self, generation: Generation) -> Result<(), GuestError> {

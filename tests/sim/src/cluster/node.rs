@@ -190,7 +190,8 @@ impl Place {
 
     /// Has the log of its daemon fail or wait, if there is one.
     pub(super) fn disturb_log(&self, harm: LogHarm, time: Duration) {
-        if let Some(daemon) = &*self.slot() {
+        let slot = self.slot();
+        if let Some(daemon) = &*slot {
             // A daemon that is busy with as many faults needs no more of them.
             let _ = daemon.harms.try_send((harm, time));
         }

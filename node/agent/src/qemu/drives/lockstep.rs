@@ -155,9 +155,11 @@ impl Drives {
 
     /// The secondary has the complete epoch.
     pub(in super::super) fn is_safe(&self, epoch: u64) {
-        if let Some(paired) = &mut self.state().paired {
+        let mut state = self.state();
+        if let Some(paired) = &mut state.paired {
             paired.safe = paired.after + epoch;
         }
+        drop(state);
         self.covered.notify_waiters();
     }
 

@@ -79,7 +79,7 @@ fn end(teller: &Teller, how: Result<(), ApiError>) {
         "ended".clone_into(&mut view.phase);
         view.error = how.err();
     });
-    let view = teller.borrow();
+    let view = teller.borrow().clone();
     match &view.error {
         None => {
             tracing::info!(

@@ -184,9 +184,8 @@ impl Place {
         locked(&self.servers).push(Served { child, what: what.to_owned(), ours });
         let deadline = Instant::now() + PATIENCE;
         while !ready()? {
-            if let Some(Served { child, .. }) = locked(&self.servers).last_mut()
-                && let Some(status) = child.try_wait()?
-            {
+            let ended = locked(&self.servers).last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
+            if let Some(status) = ended {
                 bail!("{what} ended: {status}: {}", fs::read_to_string(&complaints).unwrap_or_default().trim());
             }
             ensure!(Instant::now() < deadline, "{what} is not ready after {} s", PATIENCE.as_secs());
@@ -211,7 +210,8 @@ impl Place {
 
     /// Nothing is left of it.
     pub(crate) fn clear(&self) -> Result<()> {
-        for mut server in locked(&self.servers).drain(..) {
+        let servers = std::mem::take(&mut *locked(&self.servers));
+        for mut server in servers {
             let _ = server.child.kill();
             let _ = server.child.wait();
         }

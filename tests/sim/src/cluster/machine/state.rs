@@ -136,7 +136,8 @@ impl GuestState for Machine {
     }
 
     async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
-        self.program().fits(&state).map_err(|why| self.recorder.refuse(format!("at its trial {why}")))
+        let fits = self.program().fits(&state);
+        fits.map_err(|why| self.recorder.refuse(format!("at its trial {why}")))
     }
 
     async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
