@@ -93,6 +93,7 @@ struct Maker {
 struct Census {
     guests: StdMutex<Vec<Weak<QemuGuest>>>,
     /// Locked while a guest's network cards end, so that every frame is counted exactly once.
+    /// Lock order: this, then the `ports` of a guest's cards.
     gone: Mutex<Counters>,
 }
 

@@ -47,6 +47,7 @@ const READ_MS_MAX: u64 = 2_000;
 #[derive(Clone)]
 pub struct Vms {
     pub(super) shared: Arc<Shared>,
+    /// Lock order: this, then one watch channel at a time (a handle's, or the applied state).
     actors: Arc<Mutex<HashMap<VmId, Handle>>>,
     pub(super) plugs: Plugs,
     cancel: CancellationToken,

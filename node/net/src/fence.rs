@@ -64,6 +64,7 @@ pub struct Fence {
     time: Mutex<Duration>,
     clock: fn() -> Duration,
     /// The time of the last question to the log, by that clock.
+    /// Lock order: this, then the socket lock in `kernel`.
     asked: Mutex<Duration>,
 }
 

@@ -23,8 +23,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The fence of a port, which stands and falls with its TAP. Dropped after it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedFence {
+    /// Lock order: this, then `time` or the fence's own locks.
     fence: Arc<Mutex<Option<Fence>>>,
-    /// The duration of permissions, if it was changed: also applies to the next fence. Lock order: `fence`, then `time`.
+    /// The duration of permissions, if it was changed: also applies to the next fence.
     time: Arc<Mutex<Option<Duration>>>,
 }
 

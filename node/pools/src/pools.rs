@@ -364,6 +364,7 @@ impl Pools {
     /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
     pub(super) fn close(&self) {
         let closed: Vec<_> = self.all().extract_if(|_, known| !matches!(known.state, State::Opening { .. })).collect();
+        // After the lock is released: closing a pool that hangs may block.
         drop(closed);
         self.devices.none_is_added();
         self.unmount_unknown();

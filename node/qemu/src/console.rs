@@ -35,6 +35,7 @@ const TYPED_BYTES_MAX: usize = 16;
 /// A guest's serial port. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Console {
+    /// Lock order: this, then one of the watch channels.
     kept: Arc<Mutex<Kept>>,
     /// The position up to which the output is visible.
     written: watch::Sender<u64>,

@@ -60,6 +60,7 @@ struct Channel {
     /// Number of the last conversation.
     number: u32,
     /// See [`GuestAgent::between_halts`].
+    /// Lock order: the channel, then this. Its holder must not call the agent.
     halting: Arc<Mutex<()>>,
 }
 

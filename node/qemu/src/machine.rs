@@ -188,6 +188,7 @@ pub struct Machine {
     pub(crate) state_lock: Mutex<()>,
     /// A save has begun and may not have ended.
     pub(crate) unsettled: AtomicBool,
+    /// Lock order: this, then `state_lock`.
     pub(crate) checkpoints: Mutex<Checkpoints>,
 }
 

@@ -26,6 +26,7 @@ const READ_LOOK: Duration = Duration::from_millis(1);
 /// The gate for everything that the connections to one machine read. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Pictures {
+    /// Lock order: this, then `held`.
     gate: watch::Sender<Gate>,
     /// Number of pieces that are held back.
     held: watch::Sender<u64>,

@@ -23,6 +23,7 @@ const CONTROL_PRIORITY: i32 = 10;
 const PAGES_PRIORITY: i32 = -10;
 
 pub(crate) struct Connection {
+    /// Lock order: this, then one of `streams`.
     pub(crate) control: Mutex<SendStream>,
     pub(crate) streams: Vec<Arc<Mutex<PageStream>>>,
 }

@@ -145,6 +145,7 @@ struct Session {
     regrouping: Regrouping,
     remnant: resync::Told,
     /// Locked while the secondary gets another standby, or the guest stands for a new pair.
+    /// Lock order: this, then any other lock of the session or its connection.
     changing: tokio::sync::Mutex<()>,
     /// Changes when the secondary has that standby.
     refitted: watch::Sender<()>,

@@ -78,6 +78,7 @@ struct Gathering {
     /// The copy came from an earlier pair: epochs begin at once, and with or without a standby.
     is_kept: bool,
     /// Only for a secondary.
+    /// Lock order: this, then `guest` or the locks of `staging`.
     copy: Option<tokio::sync::Mutex<Copy>>,
     staging: OnceLock<Arc<Staging>>,
     /// The time at which the last epoch was acknowledged, by the clock of the cores.

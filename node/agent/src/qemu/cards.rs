@@ -32,6 +32,7 @@ pub(super) struct Cards {
     /// Locked for writing while cards come and go.
     ports: RwLock<Vec<NicPort>>,
     /// Changes only while `ports` is locked for reading.
+    /// Lock order: `ports`, then this.
     told: StdMutex<Told>,
 }
 

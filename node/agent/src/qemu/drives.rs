@@ -70,6 +70,7 @@ pub(super) struct Drives {
     /// See [`TpmVolume::busy`].
     tpm_busy: Arc<tokio::sync::Mutex<()>>,
     /// The generation under which the volumes are in use. Locked while they are being brought into use.
+    /// Lock order: this, then `state`.
     under: Mutex<Option<Generation>>,
     /// Notified when the secondary has another epoch, or is gone.
     covered: Notify,

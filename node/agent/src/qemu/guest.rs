@@ -76,6 +76,7 @@ pub(super) struct QemuGuest {
     drives: Drives,
     tracker: Arc<Mutex<Tracked>>,
     pub(super) run: Run,
+    /// Lock order: this, then its `compared` channel or the marks of a reader in its `traces`.
     lockstep: StdMutex<Lockstep>,
     /// Devices that a driver is setting up.
     setups: StdMutex<Setups>,

@@ -40,6 +40,7 @@ struct Inner {
     tasks: TaskTracker,
     entries: StdMutex<HashMap<VmId, Entry>>,
     /// Each with the note that it keeps open. Locked while one is started or ended.
+    /// Lock order: this, then `entries`.
     watchers: StdMutex<HashMap<VmId, (Arc<File>, Watcher)>>,
 }
 

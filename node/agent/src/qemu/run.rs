@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{clock::LostTime, drives::locked};
 
-/// See the module's text. The state is never locked while somebody waits; the other two locks are taken in their order
-/// here.
+/// See the module's text. Lock order: `resuming`, `halting`, then `state` or the locks of the guest's drives, cards and
+/// machine. `state` is never held across an await.
 #[derive(Default)]
 pub(super) struct Run {
     state: StdMutex<State>,

@@ -15,6 +15,7 @@ const RUNNING_MAX: usize = 4;
 const KEPT_MAX: usize = 64;
 
 /// The imports and exports of this daemon.
+/// Lock order: the list, then the watch channel of one transfer.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers(Mutex<Kept>);
 

@@ -50,6 +50,7 @@ pub(crate) struct Uploads {
     dir: PathBuf,
     waiting: Mutex<HashMap<String, Upload>>,
     /// Locked from the look at the free room until that is taken.
+    /// Lock order: this, then `waiting`.
     allocating: Mutex<()>,
 }
 

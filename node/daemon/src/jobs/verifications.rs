@@ -15,6 +15,7 @@ const RUNNING_MAX: usize = 4;
 const KEPT_MAX: usize = 64;
 
 /// The comparisons that this daemon runs or ran for users.
+/// Lock order: the list, then the watch channel of one comparison.
 #[derive(Debug, Default)]
 pub(crate) struct Verifications(Mutex<Kept>);
 

@@ -49,6 +49,7 @@ struct Lane {
 
 #[derive(Default)]
 struct Queue {
+    /// Lock order: this, then `Threads::ended`.
     state: Mutex<QueueState>,
     changed: Condvar,
 }

@@ -116,6 +116,7 @@ struct Sending {
 #[derive(Debug)]
 pub struct Qmp {
     shared: Arc<Shared>,
+    /// Lock order: this, `Shared::waiting`, `closed`.
     sending: Mutex<Sending>,
     closed: watch::Receiver<Option<String>>,
 }

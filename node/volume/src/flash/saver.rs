@@ -25,6 +25,7 @@ const ANSWER_MAX: Duration = Duration::from_millis(400);
 #[derive(Debug, Clone)]
 pub struct Saver {
     newest: watch::Sender<Bytes>,
+    /// Lock order: this, then `newest`.
     unsaved: watch::Sender<Option<Unsaved>>,
 }
 

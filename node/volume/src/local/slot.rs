@@ -23,6 +23,7 @@ pub(crate) struct SessionSlot {
     pub(crate) claim: Claim,
     /// Runs the cleanup after a session has left.
     tasks: TaskTracker,
+    /// Lock order: the replica's registry entry, this, then the server's tail or shortage.
     state: Mutex<State>,
 }
 
