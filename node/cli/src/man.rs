@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_page_is_written_for_people() {
-        insta::assert_snapshot!(page("pollux-node-join.1"));
+        insta::assert_snapshot!(page("pollux-node-join.1").replace(env!("CARGO_PKG_VERSION"), "VERSION"));
     }
 
     #[test]

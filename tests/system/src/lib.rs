@@ -34,6 +34,7 @@ pub mod pairs;
 pub mod screen;
 pub mod small_log;
 pub mod small_pool;
+pub mod tpm;
 pub mod volume_faults;
 pub mod waiting;
 pub mod watching;

@@ -19,6 +19,7 @@ use nix::{
 use pollux_system_tests::{
     World,
     client::Client,
+    tpm,
     views::Vm,
     waiting::{SETTLE, until},
 };
@@ -44,16 +45,28 @@ struct Found {
     snapshots: Vec<Value>,
     #[serde(default)]
     nodes: Vec<Value>,
+    #[serde(default)]
+    users: Vec<Value>,
+    /// The key of each user.
+    #[serde(default)]
+    keys: BTreeMap<String, String>,
+    /// The value in the TPM of VM `web`.
+    in_tpm: Option<u32>,
 }
 
 #[test]
-fn a_cluster_of_5c7f2cb_goes_on_with_everything_it_had() {
-    goes_on("5c7f2cb");
+fn a_cluster_of_0_1_0_opens_with_everything_it_had() {
+    goes_on("0.1.0");
 }
 
 #[test]
-fn a_cluster_of_8091bb1_goes_on_with_everything_it_had() {
-    goes_on("8091bb1");
+fn a_cluster_of_0_2_0_opens_with_everything_it_had() {
+    goes_on("0.2.0");
+}
+
+#[test]
+fn a_cluster_of_0_3_0_opens_with_everything_it_had() {
+    goes_on("0.3.0");
 }
 
 fn goes_on(release: &str) {
@@ -121,6 +134,11 @@ fn goes_on(release: &str) {
         "next",
         "placement",
         "protection",
+        "uuid",
+        "tpm",
+        "secure_boot",
+        "screen",
+        "discs",
     ];
     same("VMs", &found.vms, &listed(&["vm", "list"]), &spec);
     same(
@@ -131,6 +149,10 @@ fn goes_on(release: &str) {
     );
     same("snapshots", &found.snapshots, &listed(&["snapshot", "list"]), &["name", "vm", "volumes", "taken", "usable"]);
     same("nodes", &found.nodes, &listed(&["node", "list"]), &["id", "name", "address", "role", "labels", "ca_key"]);
+    same("users", &found.users, &listed(&["user", "list"]), &["name", "role", "key_since"]);
+    for (user, key) in &found.keys {
+        signs_in(&world, user, key);
+    }
     until("every replica to be in sync", SETTLE, || {
         let volumes: Vec<Value> = world.pollux("n3", &["volume", "list"]).try_json()?;
         let ready = volumes.iter().all(|volume| volume["health"] == "ready");
@@ -142,6 +164,9 @@ fn goes_on(release: &str) {
     let boot = web.boot();
     world.moves("n1", "n1");
     assert_eq!(web.boot(), boot);
+    if found.in_tpm.is_some() {
+        assert_eq!(tpm::read(&web), found.in_tpm);
+    }
     let _: Vm = world.pollux("n3", &["vm", "stop", "web"]).json();
 
     for (volume, sum) in &found.sums {
@@ -151,11 +176,23 @@ fn goes_on(release: &str) {
         fs::remove_file(&to).expect("it was written");
     }
 
-    let _: Vm = world.pollux("n1", &["vm", "start", "mail", "--wait"]).json();
-    until("mail to boot from its volume", SETTLE, || {
-        let log = world.pollux("n1", &["vm", "log", "mail"]).out;
-        if log.contains("runs from its volume") { Ok(()) } else { Err(log) }
-    });
+    for (vm, line) in [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM")] {
+        if found.vms.iter().any(|known| known["name"] == vm) {
+            let _: Vm = world.pollux("n1", &["vm", "start", vm, "--wait"]).json();
+            world.has_written("n1", vm, line);
+        }
+    }
+}
+
+/// A key of the release opens the HTTPS port of each node, and still trusts its certificate.
+fn signs_in(world: &World, user: &str, key: &str) {
+    for node in world.nodes() {
+        until(&format!("{node} to accept the key of {user}"), SETTLE, || {
+            let mut command = world.command(node, &["--cluster", "127.0.0.1", "vm", "list"]);
+            let output = command.env("POLLUX_KEY", key).env_remove("POLLUX_SOCKET").output().expect("it starts");
+            if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        });
+    }
 }
 
 /// Hosts on which the daemons of a release have run, and do not run now.

@@ -1,6 +1,6 @@
 //! A guest with a TPM: a value in it is there wherever and however the VM goes on.
 
-use std::{fs, net::Ipv4Addr, time::Duration};
+use std::{fs, net::Ipv4Addr};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -9,52 +9,12 @@ use nix::{
 use pollux_system_tests::{
     World, census,
     cli::exit,
-    client::Client,
+    tpm,
     waiting::{SETTLE, until},
 };
 use serde_json::Value;
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
-/// Longest wait for a command in the guest.
-const COMMAND: Duration = Duration::from_secs(30);
-
-/// The owner, an index of its storage, and the session of the owner's empty password (TPM 2.0, part 3, section 31).
-const OWNER: &str = "40000001";
-const INDEX: &str = "01000001";
-const SESSION: &str = "00000009 40000009 0000 00 0000";
-
-/// Gives the TPM a command, without its tag and length. Returns the answer from its code on. Both are in hexadecimal.
-fn asks(guest: &Client, command: &str) -> String {
-    let command = command.replace(' ', "");
-    let whole = format!("8002{:08x}{command}", 6 + command.len() / 2);
-    let line = format!(
-        "echo {whole} | busybox xxd -r -p > /command && exec 3<> /dev/tpm0 && busybox dd if=/command bs=4096 2> /dev/null >&3 && \
-         busybox dd bs=4096 count=1 2> /dev/null <&3 | busybox xxd -p"
-    );
-    let ran = guest.run(&line, COMMAND);
-    assert!(ran.code == 0 && ran.output.len() >= 20, "{}", ran.output);
-    ran.output[12..].trim().to_owned()
-}
-
-/// Makes the index: four bytes that the owner reads and writes.
-fn defines(guest: &Client) {
-    asks(guest, &format!("0000012a {OWNER} {SESSION} 0000 000e {INDEX} 000b 02020002 0000 0004"));
-}
-
-fn writes(guest: &Client, value: u32) {
-    let answer = asks(guest, &format!("00000137 {OWNER} {INDEX} {SESSION} 0004 {value:08x} 0000"));
-    assert!(answer.starts_with("00000000"), "{answer}");
-}
-
-fn reads(guest: &Client) -> Option<u32> {
-    let answer = asks(guest, &format!("0000014e {OWNER} {INDEX} {SESSION} 0004 0000"));
-    answer.starts_with("00000000").then(|| u32::from_str_radix(&answer[20..28], 16).unwrap())
-}
-
-/// A register that a reset clears.
-fn measurement(guest: &Client) -> String {
-    guest.run("busybox cat /sys/class/tpm/tpm0/pcr-sha256/16", COMMAND).output
-}
 
 fn swtpms(world: &World, node: &str) -> Vec<i32> {
     census::processes(&world.host(node), "swtpm").unwrap()
@@ -79,12 +39,12 @@ fn long_a_value_in_a_tpm_outlives_daemon_move_host_and_stop() {
     pollux("vm protect web lockstep").refused(exit::USAGE, &["cannot protect a VM with a TPM"]);
 
     // A new TPM has nothing. Its process is as confined as QEMU.
-    assert_eq!(reads(&guest), None);
-    defines(&guest);
-    writes(&guest, 1);
-    let cleared = measurement(&guest);
-    asks(&guest, &format!("00000182 00000010 {SESSION} 00000001 000b {}", "5a".repeat(32)));
-    let measured = measurement(&guest);
+    assert_eq!(tpm::read(&guest), None);
+    tpm::define(&guest);
+    tpm::write(&guest, 1);
+    let cleared = tpm::measurement(&guest);
+    tpm::extend(&guest);
+    let measured = tpm::measurement(&guest);
     assert_ne!(measured, cleared);
     let confinement = |process: i32| {
         let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
@@ -96,28 +56,28 @@ fn long_a_value_in_a_tpm_outlives_daemon_move_host_and_stop() {
     // All of it goes on with the next daemon, and on another host.
     world.stop("n1");
     world.start_again("n1");
-    assert_eq!((guest.boot(), reads(&guest), measurement(&guest)), (boot.clone(), Some(1), measured.clone()));
+    assert_eq!((guest.boot(), tpm::read(&guest), tpm::measurement(&guest)), (boot.clone(), Some(1), measured.clone()));
     world.moves("n3", "n2");
-    assert_eq!((guest.boot(), reads(&guest), measurement(&guest)), (boot.clone(), Some(1), measured));
+    assert_eq!((guest.boot(), tpm::read(&guest), tpm::measurement(&guest)), (boot.clone(), Some(1), measured));
     has_none(&world, "n1");
 
     // Its host dies right after the TPM has answered.
-    writes(&guest, 3);
+    tpm::write(&guest, 3);
     world.kill("n2");
     has_none(&world, "n2");
     world.runs_on("n1");
     assert_ne!(guest.boot(), boot);
-    assert_eq!((reads(&guest), measurement(&guest)), (Some(3), cleared));
+    assert_eq!((tpm::read(&guest), tpm::measurement(&guest)), (Some(3), cleared));
     world.start_again("n2");
     ["data", "web-tpm"].iter().for_each(|volume| world.in_sync("n3", volume, &["n1", "n2"]));
 
     // It is stopped, and starts on the other host.
-    writes(&guest, 2);
+    tpm::write(&guest, 2);
     let _: Value = pollux("vm stop web --force").json();
     has_none(&world, "n1");
     let _: Value = pollux("vm start web --node n2 --wait").json();
     guest.boot();
-    assert_eq!(reads(&guest), Some(2));
+    assert_eq!(tpm::read(&guest), Some(2));
 
     // A guest does not go on without its TPM.
     kill(Pid::from_raw(swtpms(&world, "n2")[0]), Signal::SIGTERM).unwrap();
@@ -135,16 +95,16 @@ fn a_tpm_is_in_snapshots_and_returns_from_their_backups() {
     world.make_volume_in("small", "data", "8M", &["n1"]);
     let guest = world.create("web", "n1", ADDRESS, &["--volume", "data", "--tpm"]);
     guest.boot();
-    defines(&guest);
-    writes(&guest, 1);
+    tpm::define(&guest);
+    tpm::write(&guest, 1);
     let _: Value = pollux("snapshot create web mon").json();
-    writes(&guest, 2);
+    tpm::write(&guest, 2);
     for line in ["vm stop web --force", "snapshot rollback web mon --yes", "vm start web --wait"] {
         let _: Value = pollux(line).json();
     }
     guest.boot();
-    assert_eq!(reads(&guest), Some(1));
-    writes(&guest, 3);
+    assert_eq!(tpm::read(&guest), Some(1));
+    tpm::write(&guest, 3);
 
     let backup = world.host("n1").dir().unwrap().join("tpm.qcow2");
     let _: Value = pollux(&format!("volume export web-tpm@mon --to {}", backup.display())).json();
@@ -153,7 +113,7 @@ fn a_tpm_is_in_snapshots_and_returns_from_their_backups() {
         let _: Value = pollux(line).json();
     }
     guest.boot();
-    assert_eq!(reads(&guest), Some(1));
+    assert_eq!(tpm::read(&guest), Some(1));
 }
 
 #[test]

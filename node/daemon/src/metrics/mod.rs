@@ -275,6 +275,19 @@ mod tests {
     }
 
     #[test]
+    fn every_released_metric_is_still_there() {
+        for line in include_str!("../../../pollux/tests/promises/metrics.txt").lines() {
+            let mut words = line.split(' ');
+            let (name, kind) = (words.next().unwrap(), words.next().unwrap());
+            let metric = ALL.iter().find(|metric| metric.name == name).unwrap_or_else(|| panic!("{name} is gone"));
+            assert_eq!(word(metric.kind), kind, "{name}");
+            for label in words {
+                assert!(metric.labels.split(' ').any(|it| it == label), "{name} has lost its label {label}");
+            }
+        }
+    }
+
+    #[test]
     fn what_is_exported_is_what_is_documented() {
         let documented: Vec<String> =
             DOCS.lines().filter(|line| line.starts_with("| `pollux_")).map(str::to_owned).collect();
