@@ -66,8 +66,9 @@ impl World<'_> {
         // With a dead host fewer may vote, and it may have a vote itself.
         let all_vote = self.places.iter().all(|place| !place.is_lost()).then(|| voters_of(newest.state.nodes.len()));
         let alive = self.places.iter().filter(|place| !place.is_lost());
-        if let Some(why) = alive.filter_map(|place| unrest_of(place, &newest, all_vote)).next() {
-            return Some(why);
+        let unrest = alive.filter_map(|place| unrest_of(place, &newest, all_vote)).next();
+        if unrest.is_some() {
+            return unrest;
         }
         if newest.state.vms.is_empty() {
             return Some("the VMs are gone".into());
