@@ -2,7 +2,7 @@
 //! what they acknowledged. One story a file in `tests/`; this library is what the stories share.
 //!
 //! - [`World`] is one cluster with its lab. It is made by a test and is gone, with everything it started, when the test ends,
-//!   however it ends; a test that fails prints what its daemons logged last.
+//!   however it ends; a test that fails prints its daemons' stacks and the end of their logs.
 //! - [`cli`] runs `pollux` on a node exactly as a user would, and [`views`] is the part of its JSON that the stories look at. It
 //!   is written down here a second time on purpose: a field that changes its name breaks users' scripts, and these tests.
 //! - [`following`] is a move that is followed, so that a fault can be put at a chosen moment.
@@ -34,6 +34,7 @@ pub mod pairs;
 pub mod screen;
 pub mod small_log;
 pub mod small_pool;
+mod stacks;
 pub mod tpm;
 pub mod volume_faults;
 pub mod waiting;

@@ -21,6 +21,7 @@ use crate::{
     following::Following,
     image::{Image, KERNEL_OPTIONS},
     small_pool::SMALL,
+    stacks,
     views::{Cluster, Ended, Event, Happened, Node, Operation, Problem, Vm},
     waiting::{SETTLE, until},
     watching::{PATIENCE, Watch},
@@ -78,6 +79,7 @@ impl World {
         let image = Image::ready();
         let lab = OwnLab::make(pollux, nodes, dir, make);
         let lab = lab.unwrap_or_else(|error| panic!("the lab does not come up: {error:#}"));
+        stacks::print_on_sigterm(lab.name().clone());
         let nodes = (1..=nodes).map(|number| format!("n{number}")).collect();
         Self { lab, nodes, pollux: pollux.to_owned(), image }
     }
@@ -626,6 +628,7 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         if thread::panicking() {
+            stacks::print(&self.lab);
             for node in &self.nodes {
                 if let Ok(host) = self.lab.host(node) {
                     eprintln!("--- the daemon of {node} logged last:\n{}", host.log_tail(TAIL_LINES));

@@ -46,6 +46,7 @@ mod source_gone;
 mod stands_still;
 mod starts_over;
 mod stops;
+mod timeouts;
 mod tpm;
 mod twenty_moves;
 mod uefi;

@@ -1,0 +1,56 @@
+//! Prints the stacks of a lab's daemons when a test fails or hangs, so that a deadlock can be read from its output.
+
+use std::{
+    collections::BTreeMap,
+    process::{self, Command},
+    thread,
+};
+
+use pollux_lab::{DaemonState, Lab, LabName};
+use tokio::{
+    runtime,
+    signal::unix::{SignalKind, signal},
+};
+
+/// Longest wait for the stacks of one daemon. Three of these fit the grace period in `.config/nextest.toml`.
+const TIMEOUT: &str = "6s";
+
+/// Prints the stacks of all daemons that are running or paused.
+pub(crate) fn print(lab: &Lab) {
+    for node in lab.status().map(|status| status.nodes).unwrap_or_default() {
+        if let DaemonState::Running { pid } | DaemonState::Paused { pid } = node.daemon {
+            eprintln!("--- stacks of the daemon of {} (process {pid}):\n{}", node.name, stacks_of(pid));
+        }
+    }
+}
+
+/// Prints them when the test runner terminates this test, which runs no destructors. The lab's sweeper cleans up afterwards.
+pub(crate) fn print_on_sigterm(lab: LabName) {
+    let runtime = runtime::Builder::new_current_thread().enable_io().build().expect("a runtime starts");
+    let mut sigterm = runtime.block_on(async { signal(SignalKind::terminate()) }).expect("SIGTERM can be handled");
+    thread::spawn(move || {
+        runtime.block_on(sigterm.recv());
+        // A test may have had several labs, of which only the last is up.
+        if let Ok(lab) = Lab::open(&lab) {
+            print(&lab);
+            process::exit(128 + SignalKind::terminate().as_raw_value());
+        }
+    });
+}
+
+fn stacks_of(pid: i32) -> String {
+    match Command::new("timeout").args([TIMEOUT, "eu-stack", "--source", "--pid", &pid.to_string()]).output() {
+        // It reports an error for a thread that ends meanwhile, and still prints the others.
+        Ok(output) => grouped(&String::from_utf8_lossy(&output.stdout)) + &String::from_utf8_lossy(&output.stderr),
+        Err(error) => format!("cannot run eu-stack: {error}"),
+    }
+}
+
+/// The output of `eu-stack` with each distinct stack once: most threads are idle in the same place.
+fn grouped(output: &str) -> String {
+    let mut threads: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (id, stack) in output.split("\nTID ").skip(1).filter_map(|thread| thread.split_once(":\n")) {
+        threads.entry(stack.trim_end()).or_default().push(id);
+    }
+    threads.iter().map(|(stack, ids)| format!("threads {}:\n{stack}\n", ids.join(", "))).collect()
+}

@@ -1,0 +1,65 @@
+//! A system test that times out prints the stacks of its daemons.
+
+use std::{
+    env,
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use pollux_lab::{LabName, leftovers};
+use pollux_system_tests::{
+    World,
+    waiting::{SETTLE, until},
+};
+
+/// Set for the child process that plays the test which times out: `wait` or `hang`.
+const ROLE: &str = "POLLUX_TEST_TIMES_OUT";
+/// The child prints the name of its lab after this.
+const LAB: &str = "lab=";
+
+#[test]
+fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
+    if let Ok(role) = env::var(ROLE) {
+        time_out(&role);
+    }
+    for role in ["wait", "hang"] {
+        let name = thread::current().name().expect("a test's thread has its name").to_owned();
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.args(["--exact", &name, "--nocapture"]).env(ROLE, role).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = child.spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let lab: LabName = lines.find_map(|line| line.split_once(LAB)?.1.parse().ok()).expect("its lab comes up");
+
+        if role == "hang" {
+            kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+        }
+        let output = child.wait_with_output().unwrap();
+
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{role}: {printed}");
+        let (_, stacks) = printed.split_once("stacks of the daemon of n1").unwrap_or_else(|| panic!("{printed}"));
+        assert!(stacks.contains("pollux::main") && stacks.contains("src/main.rs:"), "{role}: {stacks}");
+        until("its lab to be gone", SETTLE, || match &leftovers(&lab)[..] {
+            [] => Ok(()),
+            left => Err(left.join("; ")),
+        });
+    }
+}
+
+/// Starts a cluster, and then either waits in vain or hangs until it is terminated.
+fn time_out(role: &str) -> ! {
+    let world = World::start(1);
+    println!("{LAB}{}", world.lab().name());
+    if role == "wait" {
+        until("what never happens", Duration::ZERO, || Err::<(), _>("nothing".to_owned()));
+    }
+    loop {
+        thread::park();
+    }
+}
