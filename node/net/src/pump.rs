@@ -4,7 +4,10 @@
 
 use std::{io, ops::Range, sync::Arc, time::Duration};
 
-use pollux_wire::id::{Generation, MacAddr};
+use pollux_wire::{
+    OUTPUT_COMMIT_EVENTS,
+    id::{Generation, MacAddr},
+};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
@@ -120,24 +123,10 @@ impl Pump {
 
     /// Lets out what waits of the epochs up to `epoch`, as far as the gate is open. How long the oldest of it had waited.
     pub(crate) fn release(&mut self, epoch: u64) -> Option<Duration> {
-        let before = self.counters.frames_out;
-        let waited = self.let_out(epoch);
-        if waited.is_some() {
-            tracing::trace!(
-                tap = self.tap.name(),
-                epoch,
-                frames = self.counters.frames_out - before,
-                "held frames leave"
-            );
-        }
-        waited
-    }
-
-    fn let_out(&mut self, epoch: u64) -> Option<Duration> {
         let mut oldest: Option<Instant> = None;
         while let Some((frame, since)) = self.hold.as_mut().and_then(|hold| hold.next_of(epoch)) {
             match self.gate.check(self.stamp) {
-                Verdict::Pass => self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame),
+                Verdict::Pass => self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame, Some(epoch)),
                 Verdict::Refuse(reason) => self.counters.refuse(reason),
             }
             oldest.get_or_insert(since);
@@ -150,7 +139,7 @@ impl Pump {
         if self.held_for > number {
             return;
         }
-        self.let_out(u64::MAX);
+        self.release(u64::MAX);
         self.hold = None;
     }
 
@@ -248,7 +237,7 @@ impl Pump {
         }
         match &mut self.hold {
             Some(hold) => self.counters.lost_out += u64::from(!hold.push(frame)),
-            None => self.tap_is_gone |= put(&self.tap, &mut self.counters, frame),
+            None => self.tap_is_gone |= put(&self.tap, &mut self.counters, frame, None),
         }
     }
 
@@ -299,8 +288,10 @@ impl Pump {
     }
 }
 
-/// Puts a frame onto the bridge that has passed the gate. True: somebody has deleted the TAP.
-fn put(tap: &Tap, counters: &mut Counters, frame: &[u8]) -> bool {
+/// Sends a frame that has passed the gate to the bridge. `epoch` is the epoch whose release lets it out, if it was held. Returns
+/// true if the TAP has been deleted.
+fn put(tap: &Tap, counters: &mut Counters, frame: &[u8], epoch: Option<u64>) -> bool {
+    tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "frame_sent", epoch);
     match tap.try_send(frame) {
         // One that was held, or QEMU's own when a guest that it has loaded goes on: no word of the guest.
         Ok(()) if announces(ethernet(frame)) => counters.announced += 1,

@@ -40,6 +40,7 @@ use pollux_vm::{
     event::RoundReport,
     message::{Greeting, ToSource, ToTarget},
 };
+use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{
     sync::{OnceCell, mpsc, watch},
     time::{Instant, sleep, sleep_until},
@@ -54,7 +55,7 @@ pub use regroup::{Base, Stand};
 pub use successor::Successor;
 
 use super::{
-    Budget, GuestState, Memory, Services,
+    Budget, GuestError, GuestState, Memory, Services,
     comparing::Comparing,
     connection::Connection,
     control::{receive_message, send_message},
@@ -375,11 +376,18 @@ impl Session {
         }));
     }
 
+    /// Holds the guest's output for this secondary. `after` is the last epoch of the previous pair, or 0.
+    async fn hold_output(&self, after: u64) -> Result<(), GuestError> {
+        self.guest.hold_output(self.number, self.to.node, after).await?;
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "hold_started", pair = %self.greeting.op, hold = self.number);
+        Ok(())
+    }
+
     /// Makes the first copy, and holds the guest's output from then on.
     async fn begin(self: &Arc<Self>) -> Result<Copied, String> {
         let copied = self.unless_lost(self.copy(resync::Proof::Beside)).await?;
         tracing::info!(pair = %self.greeting.op, pages = self.copied_pages(), "its first copy was sent, and its output waits");
-        self.guest.hold_output(self.number, self.to.node, 0).await.map_err(|error| error.to_string())?;
+        self.hold_output(0).await.map_err(|error| error.to_string())?;
         self.guest.begins_epochs(self.greeting.op, &copied.reader);
         if copied.is_unproven {
             self.compare();

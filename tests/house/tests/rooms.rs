@@ -34,7 +34,7 @@ pools: agent disk hooks link mirror raft replication state volume
 leader: raft state
 daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state trust vm volume wire
 lab: cgroup
-probe:
+probe: wire
 chaos: api http lab probe state
 cli: api chaos home http lab link screen seed state trust wire words
 pollux: api cli daemon home wire

@@ -12,17 +12,17 @@
 //! that is still open at that moment counts in the window that ends, and again, at its full length, in the one where it ends:
 //! no gap gets shorter by a mark in its middle.
 //!
-//! [`early`] reads in the nodes' logs whether anything that the guest sent left too early.
+//! [`output_commit`] checks in the nodes' logs that no frame of a guest in lockstep left too early.
 //!
 //! The binary of the same name runs one instrument, takes `mark NAME` lines on standard input and prints one line of JSON for
 //! every window; at the end of input it prints the total and ends. Its other commands serve scripts.
 
 pub mod blackout;
-pub mod early;
 pub mod guest;
 pub mod instrument;
 pub mod ledger;
 pub mod order;
+pub mod output_commit;
 pub mod owners;
 pub mod registers;
 pub mod summary;

@@ -13,10 +13,10 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use pollux_probe::{
     blackout::Blackout,
-    early::early_frames,
     guest::Guest,
     instrument::converse,
     ledger::{Ledger, LedgerOptions},
+    output_commit::early_frames,
     owners::{Sampler, Watched},
     registers::{Registers, RegistersOptions},
     summary::{self, LockstepSummary, MigrateSummary},
@@ -142,7 +142,7 @@ enum Command {
         /// Prefix of the names of the windows that are moves.
         #[arg(long, default_value = "move-")]
         prefix: String,
-        /// Of `lockstep`: the log of a node's daemon, which traces pollux_replication and pollux_net; once for every node.
+        /// Of `lockstep`: the JSON log of a node's daemon, with pollux::output_commit=trace; once for every node.
         #[arg(long = "log", value_name = "FILE", required_if_eq("chapter", "lockstep"))]
         logs: Vec<PathBuf>,
         /// Of `lockstep`: the guest had a second node again each time.

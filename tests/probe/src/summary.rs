@@ -31,8 +31,8 @@ pub struct LockstepSummary {
     pub chapter: String,
     /// Number of hosts that died under the guest.
     pub kills: usize,
-    /// The longest gap between answers to probes, over the kills.
-    pub outage_ms: Spread,
+    /// The longest gap between answers to probes, over the kills; `None` without a kill.
+    pub outage_ms: Option<Spread>,
     /// Acknowledged requests that the guest forgot.
     pub lost_acks: u64,
     /// Number of times that a number that is in the guest's memory alone was lower than before.
@@ -57,17 +57,17 @@ impl LockstepSummary {
         early_frames: u64,
         reprotected: bool,
     ) -> Result<Self> {
-        let same = MigrateSummary::of(blackout, ledger, owners, prefix)?;
+        let ((ledger, owners), gaps) = (totals(ledger, owners)?, gaps(blackout, prefix));
         let total = blackout.iter().find(|report| report.window == TOTAL).context("the probes tell no total")?;
         Ok(Self {
             chapter: "lockstep".to_owned(),
-            kills: same.migrations,
-            outage_ms: same.blackout_ms,
-            lost_acks: same.lost_acks,
+            kills: gaps.len(),
+            outage_ms: Spread::of(gaps),
+            lost_acks: ledger.lost_acks,
             counter_went_back: total.counter_regressions,
-            tcp_resets: same.tcp_resets,
+            tcp_resets: ledger.tcp_resets,
             early_frames,
-            owners_max: same.owners_max,
+            owners_max: owners.owners_max,
             reprotected,
         })
     }
@@ -99,13 +99,7 @@ impl MigrateSummary {
         owners: &[OwnersReport],
         prefix: &str,
     ) -> Result<Self> {
-        let ledger = ledger.iter().find(|report| report.window == TOTAL).context("the ledger tells no total")?;
-        let owners =
-            owners.iter().find(|report| report.window == TOTAL).context("the owners' report tells no total")?;
-        ensure!(ledger.acked > 0, "the ledger is empty: no request was acknowledged, so that none could be lost");
-        ensure!(ledger.unverified == 0, "{} acknowledged values could not be read back", ledger.unverified);
-        let moves = blackout.iter().filter(|report| report.window.starts_with(prefix));
-        let gaps: Vec<f64> = moves.map(|report| report.longest_gap_ms).collect();
+        let ((ledger, owners), gaps) = (totals(ledger, owners)?, gaps(blackout, prefix));
         Ok(Self {
             chapter: "migrate".to_owned(),
             migrations: gaps.len(),
@@ -115,6 +109,20 @@ impl MigrateSummary {
             owners_max: owners.owners_max,
         })
     }
+}
+
+/// The reports over the whole run, if they prove anything.
+fn totals<'a>(ledger: &'a [LedgerReport], owners: &'a [OwnersReport]) -> Result<(&'a LedgerReport, &'a OwnersReport)> {
+    let ledger = ledger.iter().find(|report| report.window == TOTAL).context("the ledger tells no total")?;
+    let owners = owners.iter().find(|report| report.window == TOTAL).context("the owners' report tells no total")?;
+    ensure!(ledger.acked > 0, "the ledger is empty: no request was acknowledged, so that none could be lost");
+    ensure!(ledger.unverified == 0, "{} acknowledged values could not be read back", ledger.unverified);
+    Ok((ledger, owners))
+}
+
+/// The longest gap in each window whose name begins with `prefix`.
+fn gaps(blackout: &[BlackoutReport], prefix: &str) -> Vec<f64> {
+    blackout.iter().filter(|report| report.window.starts_with(prefix)).map(|report| report.longest_gap_ms).collect()
 }
 
 /// Reads reports, one JSON object a line.

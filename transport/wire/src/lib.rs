@@ -39,3 +39,6 @@ pub mod token;
 /// also supports the previous version, since nodes of two successive releases form one cluster. Additions wait for the
 /// cluster's level instead (`pollux_state::level`) and do not change this. 0 is no version.
 pub const VERSION: u8 = 5;
+
+/// Log target of the events by which `pollux-probe` checks output commit across nodes. Each has its kind in the field `event`.
+pub const OUTPUT_COMMIT_EVENTS: &str = "pollux::output_commit";

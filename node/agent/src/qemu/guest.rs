@@ -28,7 +28,7 @@ use pollux_state::{
     vm::{Device, VmSpec},
 };
 use pollux_vm::Ticket;
-use pollux_wire::fault::in_words;
+use pollux_wire::{OUTPUT_COMMIT_EVENTS, fault::in_words};
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -343,6 +343,7 @@ impl Guest for QemuGuest {
             lockstep.parted = lockstep.parted.max(number);
             lockstep.costs.over();
         }
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "hold_ended", hold = number);
         self.drives.part(number).await;
         self.cards.let_go(number).await;
         self.machine.console().let_go(number);

@@ -78,7 +78,7 @@ pub struct Run {
     #[arg(long, env = "POLLUX_RESET_BY", value_name = "FILE")]
     pub reset_by: Option<PathBuf>,
     /// Format of the log on standard error. POLLUX_LOG sets its filter, such as `info` or `pollux=debug`.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, env = "POLLUX_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }
 

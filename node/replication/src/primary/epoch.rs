@@ -18,7 +18,7 @@ use pollux_hooks::fault_points::{self, Place};
 use pollux_memory::PageSet;
 use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_vm::message::{Slice, ToTarget};
-use pollux_wire::limits::PAGE_BYTES;
+use pollux_wire::{OUTPUT_COMMIT_EVENTS, limits::PAGE_BYTES};
 use tokio::{
     sync::watch,
     task::JoinHandle,
@@ -225,6 +225,7 @@ impl Session {
             return Ok(None);
         }
         let number = epoch - self.merged.load(Ordering::Relaxed);
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_numbered", epoch, number);
         if set.len() > ON_THE_WAY_PAGES || there.late > 0 {
             // The kernel counts the time from the next message on, and would not allow for these pages. On a thin link
             // it does not for fewer, either.

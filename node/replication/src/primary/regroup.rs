@@ -275,7 +275,7 @@ impl Session {
                 None => self.guest.track().await.map_err(tracked)?,
             };
             self.guest.begins_epochs(self.greeting.op, &reader);
-            self.guest.hold_output(self.number, self.to.node, base.epoch).await.map_err(as_reason)?;
+            self.hold_output(base.epoch).await.map_err(as_reason)?;
             Ok::<_, String>(reader)
         };
         let held = held.await;

@@ -14,6 +14,7 @@ use pollux_vm::{
     Event, Millis,
     message::{Refit, Slice, ToSource},
 };
+use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
 use super::Gathering;
@@ -216,7 +217,7 @@ impl Gathering {
         copy.said.extend(said);
         self.show_console(&mut copy);
         (copy.epoch, copy.state, copy.at, copy.last) = (epoch, state, Some(arrived), None);
-        tracing::trace!(pair = %self.op, epoch, "the copy is whole");
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_applied", pair = %self.op, number = epoch);
         fault_points::at(Place::EpochApplied).await;
         self.acknowledged_at.store((self.services.now)(), Ordering::Release);
         send_message(send, &ToSource::Acknowledged { epoch }).await?;
