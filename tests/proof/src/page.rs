@@ -91,6 +91,12 @@ fn summary(text: &mut String, sums: &Sums<'_>, level: u32) {
         let open = sums.open.iter().filter(|(slice, _)| slice.work.is_real() == are_real).count();
         row!(text, "| {name} | {} | {} | {open} |", grouped(all), grouped(current));
     }
+    if sums.works.contains_key(&Work::Chaos) {
+        row!(
+            text,
+            "\nThese totals leave out the simulation **chaos**: it tests the permission logic of fault injection, and touches no VM."
+        );
+    }
 }
 
 fn works(text: &mut String, sums: &Sums<'_>) {
@@ -186,7 +192,7 @@ fn about(work: Work) -> String {
         Work::Cluster => {
             "whole nodes: real consensus, QUIC and VM actors; modelled network, disks, replicas and machines"
         }
-        Work::Chaos => "faults on purpose: real state machine; nodes whose clocks differ",
+        Work::Chaos => "permissions for fault injection: real state machine; nodes whose clocks differ; no VMs",
         Work::Lab(_) => "real daemons, QEMU and guests on one machine, while an operator works",
     };
     format!("**{work}**: {what}")
@@ -270,6 +276,15 @@ mod tests {
                 "| beef | 4 | 2026-12-24 | 40 | 0 |",
                 "simulations on 2 cores and 24 GiB; labs on 2 cores and 24 GiB, without KVM",
             ],
+        );
+    }
+
+    #[test]
+    fn faults_that_touch_no_vm_are_listed_but_not_in_the_totals() {
+        let evidence = [slice(Work::Protocol, 0), slice(Work::Chaos, 0)].map(Entry::Slice);
+        has(
+            &page(&evidence, 5),
+            &["| simulated | 40 | 40 | 0 |", "| chaos | crash | 40 |", "leave out the simulation"],
         );
     }
 

@@ -48,7 +48,7 @@ pub struct Commit<'a> {
     pub level: u32,
     /// End of its last slice.
     pub date: &'a str,
-    /// Simulated faults.
+    /// Simulated faults of clusters with VMs or volumes.
     pub simulated: u64,
     /// Faults in labs.
     pub real: u64,
@@ -114,7 +114,12 @@ impl<'a> Sums<'a> {
         });
         let commit = &mut self.commits[at];
         commit.date = &slice.date;
-        *(if slice.work.is_real() { &mut commit.real } else { &mut commit.simulated }) += slice.total();
+        match slice.work {
+            Work::Lab(_) => commit.real += slice.total(),
+            Work::Protocol | Work::Volume | Work::Cluster => commit.simulated += slice.total(),
+            // These test only who may inject a fault, and touch no VM.
+            Work::Chaos => {}
+        }
     }
 
     /// Number of simulated faults, or of those in labs: all, and those of this level.
