@@ -42,7 +42,7 @@ pub struct ClusterView {
     /// Problems, the worst first.
     pub problems: Vec<Problem>,
     /// Protected VMs that no other node could take if their host were lost now; `problems` says why.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub cannot_restart: Vec<String>,
     /// Last failovers that worked.
     #[serde(default)]
