@@ -1,6 +1,7 @@
 //! The shared state of a running daemon. Its parts are made in `run`; everybody else finds them here.
 
 use std::{
+    any::Any,
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, OnceLock, Weak},
@@ -32,8 +33,9 @@ pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result
 
 /// The shared state of a running daemon.
 pub(super) struct Daemon {
-    /// For tasks that outlive the request that started them.
-    pub(super) itself: Weak<Daemon>,
+    /// For [`Daemon::shared`]. Its type is erased because a type that contains itself makes the compiler prove `Send` and `Sync`
+    /// anew for every future that uses it.
+    pub(super) itself: Weak<dyn Any + Send + Sync>,
     pub(super) identity: Identity,
     /// Its state directory.
     pub(super) dir: Dir,
@@ -64,6 +66,11 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
+    /// This daemon, for a task that outlives the request that starts it.
+    pub(super) fn shared(&self) -> Option<Arc<Self>> {
+        self.itself.upgrade()?.downcast().ok()
+    }
+
     /// The state that this node has applied.
     pub(super) fn applied(&self) -> Arc<ClusterState> {
         self.consensus.watch().borrow().state.clone()

@@ -1,11 +1,9 @@
 //! Records that an owner keeps beside a replica's data.
 
-mod world;
-
 use std::{fs, os::unix::fs::FileExt as _};
 
+use crate::world::*;
 use pollux_disk::*;
-use world::*;
 
 #[test]
 fn a_file_beside_the_data_is_written_in_place_or_replaced_and_is_there_again() {

@@ -1,13 +1,10 @@
 //! Faults on purpose: a pool that is full, fails or is slow, and is as before once the deadline has passed.
-#![allow(missing_docs)]
-
-mod world;
 
 use std::time::Duration;
 
+use crate::world::*;
 use pollux_disk::{Disk, DiskError, Harm, Operation, Outcome, perform};
 use tokio::time::{Instant, sleep_until};
-use world::*;
 
 /// Longer than these operations take without a fault.
 const FAULT: Duration = Duration::from_millis(400);

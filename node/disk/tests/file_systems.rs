@@ -1,7 +1,4 @@
 //! Replicas on the file systems that pools have. Needs root, loop devices, e2fsprogs and xfsprogs.
-#![allow(missing_docs)]
-
-mod world;
 
 use std::{
     fs::{self, File},
@@ -9,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::world::*;
 use pollux_disk::{CreateError, EngineKind, GrowError, Operation, Pool, VOLUME_BYTES_MAX, perform};
-use world::*;
 
 #[test]
 fn room_that_was_reserved_for_zeros_is_given_back_also_after_reopening() {

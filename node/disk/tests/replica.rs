@@ -1,7 +1,4 @@
 //! A replica over real files, with both engines, and pools through crashes.
-#![allow(missing_docs)]
-
-mod world;
 
 use std::{
     fs,
@@ -9,9 +6,9 @@ use std::{
     task::Poll,
 };
 
+use crate::world::*;
 use pollux_disk::*;
 use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
-use world::*;
 
 async fn read(disk: &mut Replica, offset: u64, bytes: u32) -> Vec<u8> {
     let outcome = perform(disk, Operation::Read { offset, bytes }).await.unwrap();

@@ -1,7 +1,4 @@
 //! The NBD server before a disk that does what the test says, and a client that does too.
-#![allow(missing_docs)]
-
-mod world;
 
 use std::{
     collections::BTreeMap,
@@ -9,6 +6,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use crate::world::*;
 use pollux_disk::{
     nbd::{BYTES_IN_FLIGHT_MAX, End, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve},
     *,
@@ -18,7 +16,6 @@ use tokio::{
     net::UnixStream,
 };
 use tokio_util::sync::CancellationToken;
-use world::*;
 
 const SIZE: u64 = 256 * MIB;
 

@@ -1,15 +1,12 @@
 //! The server before programs that others wrote: libnbd's, QEMU's and fio. Needs Debian's libnbd-bin, qemu-utils and fio.
-#![allow(missing_docs)]
-
-mod world;
 
 use std::{fs, os::unix::fs::MetadataExt as _, process::Output};
 
+use crate::world::*;
 use pollux_disk::{EngineKind, Pool, Replica};
 use serde_json::Value;
 use tokio::{net::UnixListener, process::Command};
 use tokio_util::sync::CancellationToken;
-use world::*;
 
 const SIZE: u64 = 64 * MIB;
 

@@ -1,7 +1,4 @@
 //! The kernel's fence on a TAP, against a process that is put to sleep. Needs root: each test makes a network namespace.
-#![allow(missing_docs, dead_code)]
-
-mod world;
 
 use std::{
     fs::File,
@@ -12,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::world::*;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -23,7 +21,6 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     net::{UnixListener, UnixStream, unix},
 };
-use world::*;
 
 const G1: Generation = Generation(1);
 /// The time of the fences here.
@@ -53,7 +50,7 @@ impl Sleeper {
         let path = dir.path().join("sleeper");
         let listener = UnixListener::bind(&path).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "sleeper", "--ignored", "--nocapture"]).env(SOCKET, &path);
+        command.args(["--exact", "fence::sleeper", "--ignored", "--nocapture"]).env(SOCKET, &path);
         if !fenced {
             command.env(UNFENCED, "yes");
         }

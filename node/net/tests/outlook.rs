@@ -1,10 +1,7 @@
 //! Bridges as people have them, in a network namespace: what a guest's card on them has to expect.
-#![allow(missing_docs, dead_code)]
 
-mod world;
-
+use crate::world::*;
 use pollux_net::{CutOff, outlook};
-use world::*;
 
 fn why() -> Option<CutOff> {
     outlook(BRIDGE, &pollux_net::Vlans::default()).unwrap().cut_off

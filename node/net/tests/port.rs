@@ -1,13 +1,10 @@
 //! A port between a stand-in for QEMU and a real bridge. Needs root: each test makes a network namespace.
-#![allow(missing_docs, dead_code)]
-
-mod world;
 
 use std::{io::Write as _, time::Duration};
 
+use crate::world::*;
 use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortEnd, Tap};
 use pollux_wire::id::{Generation, MacAddr};
-use world::*;
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);

@@ -1,13 +1,10 @@
 //! Making TAPs, and the refusals. Needs root: each test makes a network namespace.
-#![allow(missing_docs, dead_code)]
-
-mod world;
 
 use std::{process::Command, time::Duration};
 
+use crate::world::*;
 use pollux_net::{Carried, Tap, TapError, bridges, carried};
 use pollux_wire::id::Generation;
-use world::*;
 
 #[test]
 fn a_tap_is_there_until_it_is_dropped() {

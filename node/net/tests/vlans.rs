@@ -1,17 +1,14 @@
 //! Cards in VLANs, on bridges that filter them. Not every kernel can do that, so these stories run on Debian's, in QEMU.
-#![allow(missing_docs, dead_code)]
-
-mod world;
 
 use std::{os::fd::OwnedFd, path::Path, process::Command};
 
+use crate::world::*;
 use pollux_net::{CutOff, NoVlans, Tap, TapError, Vlans, lacks_vlans, outlook};
 use pollux_wire::id::{Generation, MacAddr};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, netlink::SocketAddrNetlink, socket_with,
     sockopt::set_socket_recv_buffer_size_force,
 };
-use world::*;
 
 const G1: Generation = Generation(1);
 const EVERYBODY: MacAddr = MacAddr([0xff; 6]);

@@ -1,7 +1,4 @@
 //! Control groups of VMs. Needs root and a cgroup2 hierarchy.
-#![allow(missing_docs)]
-
-mod guest;
 
 use std::{
     fs,
@@ -9,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use guest::{Disguise, World, exists, memory};
+use crate::guest::{Disguise, World, exists, memory};
 use pollux_cgroup::{Group, Groups};
 use pollux_qemu::{Identity, Launch, Machine, Role};
 

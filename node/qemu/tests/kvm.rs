@@ -4,9 +4,7 @@
 //! The guest's pages are copied by what the daemon copies them with: gathered into frames, which are read and put into the other
 //! memory.
 
-mod guest;
-
-use guest::{PAGES_WRITTEN, PATIENCE, World, counts_on, kvm_opens, memory, numbers, writes_all};
+use crate::guest::{PAGES_WRITTEN, PATIENCE, World, counts_on, kvm_opens, memory, numbers, writes_all};
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::{Machine, Role, Tracking};
 use pollux_wire::{

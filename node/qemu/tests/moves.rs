@@ -1,11 +1,12 @@
 //! The technique as a whole: which pages are written, what saving costs, and a guest that goes on elsewhere.
 
-mod guest;
-
 use std::time::{Duration, Instant};
 
+use crate::guest;
+use crate::guest::{
+    Disguise, PAGES_WRITTEN, PATIENCE, World, copy, counts_on, kvm_opens, memory, numbers, until, writes_all,
+};
 use bytes::Bytes;
-use guest::{Disguise, PAGES_WRITTEN, PATIENCE, World, copy, counts_on, kvm_opens, memory, numbers, until, writes_all};
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet, TrackError};
 use pollux_qemu::{Launch, LoadError, Machine, MachineEvent, QmpError, Role, SaveError, Status, Tracking};
 

@@ -1,10 +1,9 @@
 //! Requests to let go of a device, which a guest may miss.
 
-mod guest;
-
 use std::time::Duration;
 
-use guest::{Disguise, World, counts_on, memory, nic};
+use crate::guest;
+use crate::guest::{Disguise, World, counts_on, memory, nic};
 use pollux_qemu::{Launch, Machine, Plugged, Role};
 use serde_json::json;
 

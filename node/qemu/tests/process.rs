@@ -1,10 +1,9 @@
 //! The life of a QEMU process: how it starts, as whom, and that nothing survives its owner.
 
-mod guest;
-
 use std::{fs, io::Read, process::Stdio, time::Duration};
 
-use guest::{Disguise, NOBODY, PATIENCE, World, exists, memory, until};
+use crate::guest;
+use crate::guest::{Disguise, NOBODY, PATIENCE, World, exists, memory, until};
 use pollux_qemu::{
     ExitStatus, Launch, Machine, MachineEvent, Role, SpawnError, Spawner, StartError, Status, TrackingWish,
 };
@@ -169,7 +168,7 @@ async fn a_killed_daemon_takes_its_qemu_along() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
     let mut daemon = tokio::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "a_daemon_that_waits_to_be_killed", "--ignored"])
+        .args(["--exact", "process::a_daemon_that_waits_to_be_killed", "--ignored"])
         .env("POLLUX_TEST_PID_FILE", &file)
         .stdout(Stdio::null())
         .kill_on_drop(true)

@@ -1,10 +1,8 @@
 //! A guest that is cut while a driver sets up its network card.
 
-mod guest;
-
 use std::time::Duration;
 
-use guest::{Disguise, World, copy, memory, qemu, sector, until};
+use crate::guest::{Disguise, World, copy, memory, qemu, sector, until};
 use pollux_memory::GuestMemory;
 use pollux_net::Wire;
 use pollux_qemu::{Launch, Machine, Role, VirtioOptions, being_set_up, known_virtio_options};
@@ -56,6 +54,7 @@ enum Step {
     /// Prints a letter, and waits until something is typed.
     Wait(u8),
 }
+use crate::guest;
 use Step::{Wait, Write};
 
 /// Has the card go from one status to the next.

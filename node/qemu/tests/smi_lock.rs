@@ -1,10 +1,8 @@
 //! A machine goes on from the first moments after a reboot. The test plays the firmware's part, at the ports of a real QEMU.
 
-mod guest;
-
 use std::time::Duration;
 
-use guest::{Disguise, World, memory};
+use crate::guest::{Disguise, World, memory};
 use pollux_qemu::{Machine, Role};
 use serde_json::json;
 

@@ -1,7 +1,5 @@
 //! A guest that stands still although nobody paused it: QEMU says that it stopped, and why has to be asked.
 
-mod guest;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -13,7 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use guest::{Disguise, PATIENCE, World, counts_on, kvm_opens, memory, sector, until};
+use crate::guest::{Disguise, PATIENCE, World, counts_on, kvm_opens, memory, sector, until};
 use pollux_disk::{
     Completion, Disk, DiskError, Operation, Outcome, Piece, Tag,
     nbd::{ServeOptions, serve},

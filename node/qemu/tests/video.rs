@@ -1,8 +1,6 @@
 //! The video memory of a real QEMU travels apart from its device state.
 
-mod guest;
-
-use guest::{Disguise, World, until};
+use crate::guest::{Disguise, World, until};
 use pollux_memory::GuestMemory;
 use pollux_qemu::{Launch, Machine, Outline, Role, VIDEO_BYTES, with_video};
 

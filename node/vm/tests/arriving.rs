@@ -1,8 +1,6 @@
 //! A move seen from its target, and what a restarted target does about it.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,

@@ -1,8 +1,6 @@
 //! The kernel's fence ran out while a guest was let act: the log is asked before it is let again.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_vm::{Effect, Event, Ticket};
 
 fn asked(fx: &[Effect]) -> Option<Ticket> {

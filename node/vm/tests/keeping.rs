@@ -1,8 +1,6 @@
 //! A daemon that ends leaves its guests standing still, and its next life goes on with them (safety rule 22).
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,

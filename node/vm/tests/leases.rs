@@ -1,8 +1,6 @@
 //! A guest that is started elsewhere when its host falls silent acts only under a lease.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     Command, Outcome, VmCommand,
     id::Generation,

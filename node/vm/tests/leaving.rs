@@ -1,8 +1,6 @@
 //! A move seen from its source: every arrow of `role/source.rs`.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,

@@ -1,8 +1,6 @@
 //! Starting, stopping and ending, where no move is under way.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     Command, Outcome, VmCommand,
     id::Generation,

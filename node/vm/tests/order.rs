@@ -1,8 +1,6 @@
 //! The order in which the VMs of a node start.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, VmCommand,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, VmId},

@@ -1,8 +1,6 @@
 //! Lockstep: the owner with its secondary, and the secondary without its owner.
 
-mod desk;
-
-use desk::{lockstep::*, *};
+use crate::desk::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
     id::Generation,

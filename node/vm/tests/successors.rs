@@ -1,8 +1,6 @@
 //! A pair changes its nodes (safety rule 25): the owner, the secondary and the successor.
 
-mod desk;
-
-use desk::{lockstep::*, *};
+use crate::desk::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, NodeId, OpId, Owner},

@@ -1,8 +1,6 @@
 //! A takeover until the guest runs at its secondary (safety rule 17): two copies, of which one goes on.
 
-mod desk;
-
-use desk::{lockstep::*, *};
+use crate::desk::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
     id::Generation,

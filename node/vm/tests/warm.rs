@@ -1,8 +1,6 @@
 //! The source of a warm move: the guest stands still from the first byte to the last.
 
-mod desk;
-
-use desk::*;
+use crate::desk::*;
 use pollux_state::{Command, Outcome, VmCommand, id::Generation, operation::MoveWishes, vm::Phase};
 use pollux_vm::{Effect, Event};
 

@@ -1,12 +1,10 @@
 //! A replica of another node, over the link between two endpoints.
 
-mod world;
-
+use crate::world::*;
 use pollux_disk::Piece;
 use pollux_mirror::{Change, EXTENT_BYTES, Extents, Failure, Part};
 use pollux_volume::{Ask, Refusal, Remote, RemoteError, ReplicaClient as _};
 use pollux_wire::id::ReplicaId;
-use world::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_written_through_a_session_is_read_through_the_next_and_marked_in_its_report() {

@@ -1,5 +1,4 @@
 //! A volume in use, over real replicas in real directories: what the guest is told, what the log hears, what is copied.
-#![allow(missing_docs)]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 //! The packages and modules that may use each other. A change of these tables is a decision: `docs/architecture.md` shows the house.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use pollux_house::{circles, packages};
 
@@ -95,7 +95,7 @@ fn the_manual_shows_each_package_above_those_that_it_uses() {
     for (package, uses) in table(MAY_USE) {
         assert!(line_of(&package).is_some(), "docs/architecture.md does not show {package}");
         // The lab and its faults are tests, and tests use whatever they like.
-        for used in uses.iter().filter(|_| package != "lab" && package != "chaos") {
+        for used in uses.iter().filter(|_| !["lab", "chaos", "probe"].contains(&package.as_str())) {
             assert!(
                 line_of(&package) < line_of(used),
                 "docs/architecture.md shows {package} below {used}, which it uses"
@@ -136,4 +136,39 @@ fn a_circle_is_found_wherever_it_hides_and_tests_make_none() {
     // By the name that the root has from another module, and from a module further down.
     write("low/deep.rs", "pub struct Deep(super::super::Thing);\n");
     assert_eq!(circles(package.path()), BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
+}
+
+/// A file that its `main.rs` does not name would never be compiled, and its tests would never run.
+#[test]
+fn every_file_of_integration_tests_is_a_module() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let list = |dir: &Path| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let packages = ["consensus", "node", "tests", "transport"].into_iter().flat_map(|top| list(&root.join(top)));
+    let dirs = packages.map(|package| package.join("tests")).flat_map(|tests| list(&tests).chain([tests]));
+    let mut files = 0;
+    for dir in dirs {
+        let Ok(main) = fs::read_to_string(dir.join("main.rs")) else { continue };
+        for file in list(&dir).filter(|file| file.extension().is_some_and(|it| it == "rs")) {
+            let name = file.file_stem().unwrap().to_string_lossy();
+            assert!(name == "main" || main.contains(&format!("mod {name};")), "{} is not in main.rs", file.display());
+            files += 1;
+        }
+    }
+    assert!(files > 100, "only {files} files were found");
+}
+
+#[test]
+fn every_release_is_recorded_and_tested() {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases");
+    let (changelog, tests) = (include_str!("../../../CHANGELOG.md"), include_str!("../../system/tests/released.rs"));
+    let mut versions = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
+
+    let current = env!("CARGO_PKG_VERSION");
+    assert_eq!(versions.next(), Some(current.trim_end_matches("-dev")), "the changelog begins with this version");
+    for version in versions {
+        for file in ["commit", "found.json", "state.tar.xz"] {
+            assert!(releases.join(version).join(file).exists(), "tests/releases/{version} lacks {file}");
+        }
+        assert!(tests.contains(&format!("({version:?})")), "released.rs does not open the state of {version}");
+    }
 }

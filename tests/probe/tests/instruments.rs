@@ -1,14 +1,13 @@
 //! The instruments against a guest that behaves, and against guests that fail. An instrument that cannot find a fault is no proof
 //! of its absence.
 
-mod fake;
-
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant},
 };
 
-use fake::FakeGuest;
+use crate::fake;
+use crate::fake::FakeGuest;
 use pollux_probe::{
     blackout::Blackout,
     guest::Guest,

@@ -70,7 +70,7 @@ fn of_chaos(defect: String, settings: chaos::Settings) -> Mutant {
 fn of_cluster(control: cluster::Control) -> Mutant {
     let settings =
         cluster::Settings { faults: cluster::Control::FAULTS, control: Some(control), ..cluster::Settings::default() };
-    let run = Box::new(move |seed| cluster::run(seed, &settings).err());
+    let run = Box::new(move |seed| cluster::run(control.first_seed() + seed, &settings).err());
     Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::Control::SEEDS, run }
 }
 

@@ -27,7 +27,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
 /// The defect is found by a rule that it breaks. Other seeds may show it otherwise, such as by a cluster that does not come to rest.
 fn must_break(control: Control, rules: &[&str]) {
     let settings = Settings { faults: Control::FAULTS, control: Some(control), ..Settings::default() };
-    let mut failures = (0..Control::SEEDS).filter_map(|seed| run(seed, &settings).err());
+    let mut failures = (0..Control::SEEDS).filter_map(|seed| run(control.first_seed() + seed, &settings).err());
     let failure = failures.find(|failure| rules.iter().any(|rule| failure.what.contains(rule)));
     let failure = failure.expect("a defect that breaks no such rule: the simulation proves nothing");
     let story = failure.to_string();

@@ -5,7 +5,9 @@ use std::{
     process::Command,
 };
 
-pub use pollux_chaos::guests::KERNEL_OPTIONS;
+/// Options of the small guest's kernel. Under emulation the self-tests of its cryptography and its CPU mitigations each take a
+/// tenth of a boot or more.
+pub const KERNEL_OPTIONS: &str = "console=ttyS0 quiet cryptomgr.notests mitigations=off";
 
 /// The boot files of the small guest.
 #[derive(Clone, Debug)]

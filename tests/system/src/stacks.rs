@@ -38,8 +38,9 @@ pub(crate) fn print_on_sigterm(lab: LabName) {
     });
 }
 
+/// Without source lines: reading them can take longer than the timeout on a busy machine.
 fn stacks_of(pid: i32) -> String {
-    match Command::new("timeout").args([TIMEOUT, "eu-stack", "--source", "--pid", &pid.to_string()]).output() {
+    match Command::new("sh").args(["-c", &format!("timeout {TIMEOUT} eu-stack --raw --pid {pid} | c++filt")]).output() {
         // It reports an error for a thread that ends meanwhile, and still prints the others.
         Ok(output) => grouped(&String::from_utf8_lossy(&output.stdout)) + &String::from_utf8_lossy(&output.stderr),
         Err(error) => format!("cannot run eu-stack: {error}"),

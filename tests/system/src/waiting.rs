@@ -7,8 +7,10 @@ use std::{
 
 /// Longest wait for the cluster to be as it should: an election, a daemon's start and a move's timeouts all fit.
 pub const SETTLE: Duration = Duration::from_secs(60);
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Shortest and longest pause between two checks. Within these it is four times as long as the check: most checks run `pollux`, and
+/// would otherwise take a third of a processor from the cluster that they wait for.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Looks until `look` finds what it looks for, and returns it.
 ///
@@ -29,8 +31,9 @@ pub fn until<T>(what: &str, limit: Duration, look: impl FnMut() -> Result<T, Str
 pub fn within<T>(limit: Duration, mut look: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     let end = Instant::now() + limit;
     loop {
+        let began = Instant::now();
         match look() {
-            Err(_) if Instant::now() < end => thread::sleep(LOOK_EVERY),
+            Err(_) if Instant::now() < end => thread::sleep((4 * began.elapsed()).clamp(PAUSE_MIN, PAUSE_MAX)),
             found => return found,
         }
     }

@@ -57,16 +57,3 @@ mod volume_moves;
 mod volume_verify;
 mod volumes;
 mod weakened;
-
-/// A file that is not named above would never be told.
-#[test]
-fn every_story_is_told() {
-    let here = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-    let named: Vec<&str> =
-        include_str!("main.rs").lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';')).collect();
-    for file in std::fs::read_dir(here).expect("the stories can be listed") {
-        let path = file.expect("a file").path();
-        let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
-        assert!(name == "main" || named.contains(&name.as_str()), "{name} is not in main.rs");
-    }
-}

@@ -204,8 +204,12 @@ fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
     browser.fills("Type web", &format!("we{ENTER}"));
     browser.presses("Close");
     let _ = world.pollux("n1", &["vm", "show", "web"]).code(exit::OK);
+    assert_eq!(browser.errors(), [""; 0]);
     does("Delete", &[("Type web", "web")]);
     browser.waits_for("document.querySelector('#vms tbody')?.rows.length == 1");
+    // The VM's page may refresh once more between the deletion and the redirect.
+    let errors = browser.errors();
+    assert!(errors.iter().all(|error| error.contains("/vms/web ") && error.contains("404")), "{errors:?}");
     browser.clicks("//a[.='twin']");
     does("Start", &[]);
     browser.sees("running");

@@ -44,7 +44,7 @@ fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{role}: {printed}");
         let (_, stacks) = printed.split_once("stacks of the daemon of n1").unwrap_or_else(|| panic!("{printed}"));
-        assert!(stacks.contains("pollux::main") && stacks.contains("src/main.rs:"), "{role}: {stacks}");
+        assert!(stacks.contains("pollux::main") && stacks.contains("pollux_raft::store::"), "{role}: {stacks}");
         until("its lab to be gone", SETTLE, || match &leftovers(&lab)[..] {
             [] => Ok(()),
             left => Err(left.join("; ")),

@@ -42,6 +42,12 @@ impl Control {
     /// If it has this time with faults, in simulated time.
     pub const FAULTS: Duration = Duration::from_secs(10);
 
+    /// The first of those seeds. One defect shows in few runs: its search begins where it ended last.
+    #[must_use]
+    pub fn first_seed(self) -> u64 {
+        if self == Self::StaleRemnant { 11 } else { 0 }
+    }
+
     /// The fault under which it shows, if others hide it. A run that looks for it has that one alone, in the node of a VM with a lease.
     pub(super) fn shows_under(self) -> Option<fn(usize) -> Fault> {
         match self {

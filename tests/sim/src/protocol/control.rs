@@ -84,15 +84,24 @@ impl Control {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 3_000;
 
-    /// The first of those seeds. Some defects show in one run of thousands: their search begins where it ended last. So does that of one which
+    /// The first of those seeds. Some defects show in one run of hundreds or thousands: their search begins where it ended last. So does that of one which
     /// does other harm in an earlier run.
     #[must_use]
     pub fn first_seed(self) -> u64 {
         let rare = [
+            (Self::AloneUnasked, 602),
+            (Self::AlwaysInVain, 585),
+            (Self::AlwaysUntouched, 198),
             (Self::AnnouncementNotHeld, 21_070),
+            (Self::AnswersWhileRestarting, 892),
+            (Self::EndsOutrunHandOvers, 177),
+            (Self::EndsOutrunResumes, 252),
+            (Self::HastyRestart, 400),
             (Self::HastySecondary, 2_096),
+            (Self::HastySource, 1_344),
             (Self::NeverInVain, 4_042),
             (Self::NewOwnerHoldsNothing, 3),
+            (Self::RestartOfAnEarlierTerm, 618),
         ];
         rare.into_iter().find(|(control, _)| *control == self).map_or(0, |(_, seed)| seed)
     }

@@ -33,10 +33,11 @@ impl Control {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 2_000;
 
-    /// The first of those seeds. One defect shows in one run of some hundred: its search begins where it ended last.
+    /// The first of those seeds. Some defects show in one run of hundreds: their search begins where it ended last.
     #[must_use]
     pub fn first_seed(self) -> u64 {
-        if self == Self::AcceptOlder { 1_143 } else { 0 }
+        let rare = [(Self::AcceptOlder, 1_143), (Self::HoldForEver, 140)];
+        rare.into_iter().find(|(control, _)| *control == self).map_or(0, |(_, seed)| seed)
     }
 
     /// Its name on the command line.

@@ -1,9 +1,6 @@
 //! A replica: its marks, their log, and a disk.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::ops::Range;
 
 use pollux_mirror::{Ahead, Extents, Grains, Marks, MarksError, Record};
 use pollux_wire::id::ReplicaId;
@@ -30,12 +27,28 @@ pub(super) struct Store {
     pub(super) session: u64,
     /// It has lost what it had not synced, and was not made equal since.
     pub(super) lossy: bool,
-    cache: BTreeMap<u64, Stamp>,
-    stable: BTreeMap<u64, Stamp>,
+    cache: Content,
+    stable: Content,
     marks: Marks,
     ahead: Ahead,
     log: Vec<Record>,
     synced: usize,
+}
+
+/// The stamp of each unit that was ever written. Not a map: the checks read every unit again and again.
+#[derive(Debug, Clone, Default)]
+struct Content(Vec<Option<Stamp>>);
+
+impl Content {
+    fn get(&self, unit: u64) -> Option<Stamp> {
+        *self.0.get(usize::try_from(unit).ok()?)?
+    }
+
+    fn insert(&mut self, unit: u64, stamp: Stamp) {
+        let index = usize::try_from(unit).expect("volumes are small");
+        self.0.resize(self.0.len().max(index + 1), None);
+        self.0[index] = Some(stamp);
+    }
 }
 
 /// The units of a range.
@@ -49,12 +62,12 @@ impl Store {
     }
 
     pub(super) fn get(&self, unit: u64) -> Stamp {
-        self.cache.get(&unit).copied().unwrap_or(0)
+        self.cache.get(unit).unwrap_or(0)
     }
 
     /// The value that is there after a power failure, if nothing more is synced.
     pub(super) fn get_stable(&self, unit: u64) -> Stamp {
-        self.stable.get(&unit).copied().unwrap_or(0)
+        self.stable.get(unit).unwrap_or(0)
     }
 
     /// The marks that the log has then.
@@ -171,15 +184,11 @@ impl Store {
     pub(super) fn loses_power(&mut self, rng: &mut Rng) {
         self.dies();
         self.boot += 1;
-        let changed: BTreeSet<u64> = self
-            .cache
-            .iter()
-            .filter(|(unit, stamp)| self.stable.get(unit) != Some(stamp))
-            .map(|(unit, _)| *unit)
-            .collect();
+        let changed: Vec<u64> =
+            (0..self.cache.0.len() as u64).filter(|unit| self.cache.get(*unit) != self.stable.get(*unit)).collect();
         for unit in changed {
             if rng.chance(500) {
-                let old = self.stable.get(&unit).copied().unwrap_or(0);
+                let old = self.stable.get(unit).unwrap_or(0);
                 self.cache.insert(unit, old);
                 self.lossy = true;
             }
