@@ -1,8 +1,10 @@
 # shellcheck shell=bash
-# What the chapters of the demo share: a lab of their own that goes away whatever happens, a timeline, and instruments outside
-# the guest. Sourced by deploy/chapters/*, which deploy/demo runs; not a program.
+# Shared by the chapters of the demo: a lab that is removed whatever happens, a timeline, and instruments outside the guest.
+# Sourced by deploy/chapters/*, which deploy/demo runs; not a program.
 #
 # In:  POLLUX (the program), PROBE (pollux-probe, with pollux-judge beside it), GUEST (directory with vmlinuz and initrd.img)
+#
+# Standard error goes to a log, whose end is shown if the script fails. With POLLUX_DEMO_VERBOSE=1 it is shown as it comes.
 #
 #   stage_open NODES [FLAG...]   brings up a lab with that many nodes; from here on, leaving the script cleans up
 #   tell TEXT                    one line of the timeline, on standard output
@@ -13,9 +15,9 @@
 #   mark NAME WINDOW             ends a window of one instrument and prints its report
 #   instrument_end NAME          ends one instrument; its reports are in $stage/NAME.json
 #   total_of NAME PATH           prints one value of the last report of an instrument that has ended
-#   verdict VM [--boot ID]       judges those reports as `pollux chaos run` would
-#   must WHAT IS EXPECTED        one more check of the chapter's own
-#   all_held                     succeeds if neither has failed
+#   must WHAT IS EXPECTED        prints one check of the chapter with its outcome
+#   verdict VM [--boot ID]       judges the instruments' reports as `pollux chaos run` would
+#   finish JSON                  ends the chapter with its result; fails if a check or the verdict has
 
 set -euo pipefail
 export LC_ALL=C
@@ -29,34 +31,43 @@ report_timeout_s=90
 stage=$(mktemp -d "${TMPDIR:-/tmp}/pollux-demo.XXXXXX")
 lab=demo$$
 lab_is_up=no
+finished=no
 begin=$EPOCHREALTIME
 declare -A instrument_pid=() instrument_in=() instrument_out=()
 # Options of pollux-judge, one for each instrument that was started.
 reports=()
 
-elapsed() { awk -v a="$begin" -v b="$EPOCHREALTIME" 'BEGIN { printf "%7.2f s", b - a }'; }
-tell() { printf '[%s] %s\n' "$(elapsed)" "$*"; }
-progress() { printf 'demo: %s\n' "$*" >&2; }
+exec {terminal}>&2
+[ -n "${POLLUX_DEMO_VERBOSE:-}" ] || exec 2> "$stage/log"
+
+# Milliseconds since an earlier $EPOCHREALTIME.
+milliseconds() { echo $(((${EPOCHREALTIME/./} - ${1/./}) / 1000)); }
+seconds() { printf '%d.%d' $(($1 / 1000)) $(($1 % 1000 / 100)); }
+tell() { printf '%5s s  %s\n' "$(seconds "$(milliseconds "$begin")")" "$*"; }
+progress() { printf 'demo: %s\n' "$*" >&"$terminal"; }
 
 stage_close() {
     local status=$? name left
     trap '' INT TERM HUP
     trap - EXIT
     set +e
+    if [ "$status" != 0 ] && [ "$status" -lt 128 ] && [ "$finished" = no ] && [ -s "$stage/log" ]; then
+        progress "a command failed; the last output of all commands:"
+        tail -n 30 "$stage/log" >&"$terminal"
+    fi
     for name in "${!instrument_pid[@]}"; do
         instrument_close "$name"
         kill "${instrument_pid[$name]}" 2> /dev/null
         wait "${instrument_pid[$name]}" 2> /dev/null
     done
     if [ "$lab_is_up" = yes ]; then
-        progress "cleaning up"
         if [ "$status" != 0 ] && [ -n "${POLLUX_DEMO_KEEP:-}" ]; then
             progress "POLLUX_DEMO_KEEP is set: the lab $lab stays; pollux lab down --name $lab ends it"
         else
             "$POLLUX" lab down --name "$lab" >&2 || progress "the lab $lab could not be taken down"
             if ! left=$("$root/deploy/leftovers" --since "$stage/before"); then
                 progress "this was left behind:"
-                printf '%s\n' "$left" >&2
+                printf '%s\n' "$left" >&"$terminal"
                 [ "$status" != 0 ] || status=1
             fi
         fi
@@ -73,7 +84,7 @@ stage_open() {
     "$root/deploy/leftovers" > "$stage/before" || true
     # From now on there may be something to take down, also if bringing it up fails or is interrupted.
     lab_is_up=yes
-    "$POLLUX" lab up --nodes "$@" --name "$lab" >&2
+    apart "$POLLUX" lab up --nodes "$@" --name "$lab" >&2
 }
 
 on() {
@@ -107,9 +118,10 @@ close_pipes() {
     done
 }
 
-# Runs a command without the instruments' pipes, such as one that starts a daemon.
+# Runs a command without this script's own descriptors, such as one that starts a daemon.
 apart() (
     close_pipes
+    exec {terminal}>&-
     exec "$@"
 )
 
@@ -160,18 +172,25 @@ instrument_end() {
 total_of() { tail -n 1 "$stage/$1.json" | value "$2"; }
 
 failed=no
+must() {
+    local what=$1 is=$2 expected=$3
+    if [ "$is" = "$expected" ]; then
+        printf '%7s  %s: %s\n' ok "$what" "$is"
+    else
+        printf '%7s  %s: %s, but must be %s\n' FAILED "$what" "$is" "$expected"
+        failed=yes
+    fi
+}
 verdict() {
     local line
     line=$("$(dirname "$PROBE")/pollux-judge" "$@" "${reports[@]}") || failed=yes
-    tell "$line"
+    printf '%7s  %s\n' "${line%% *}" "${line#*  }"
 }
-must() {
-    local what=$1 is=$2 expected=$3
-    [ "$is" != "$expected" ] || return 0
-    tell "FAILED $what: $is, and must be $expected"
-    failed=yes
+finish() {
+    finished=yes
+    if [ -n "${RESULTS:-}" ]; then printf '%s\n' "$1" >> "$RESULTS"; else printf '%s\n' "$1"; fi
+    [ "$failed" = no ]
 }
-all_held() { [ "$failed" = no ]; }
 
 # Instruments that measure time run before everything else, where that is allowed: what is measured is the guest, and not how long
 # the measuring process waited for a processor.

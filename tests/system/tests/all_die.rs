@@ -11,6 +11,7 @@ use pollux_system_tests::{
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 11);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_that_died_whole_comes_back_with_its_vms_and_its_history() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");

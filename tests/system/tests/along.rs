@@ -16,6 +16,7 @@ const FEW: u32 = 1024;
 const RATE: u32 = 100;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_vm_takes_its_volumes_along_live_warm_and_cold() {
     let world = World::start(3);
     world.have_pools();

@@ -9,6 +9,7 @@ use serde_json::Value;
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_vm_is_what_it_was_until_it_is_restarted() {
     let world = World::start(3);
     ["n1", "n2"].iter().for_each(|node| world.have_pool(node, "disks"));

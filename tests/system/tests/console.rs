@@ -8,6 +8,7 @@ use pollux_system_tests::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_console_follows_its_vm_and_outlives_daemons() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");

@@ -14,6 +14,7 @@ const FAST: &str = "DIRTY 96 4000";
 const SLOW: &str = "DIRTY 96 5";
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_move_goes_as_it_is_told() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");

@@ -7,6 +7,7 @@ use pollux_system_tests::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_network_card_is_connected_again_after_its_tap_or_its_bridge_went_away() {
     let world = World::start(1);
     let (guest, boot) = world.boot("n1");

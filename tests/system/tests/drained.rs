@@ -12,6 +12,7 @@ use pollux_system_tests::{
 use serde_json::Value;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn three_hosts_are_upgraded_one_after_the_other_under_a_guest_that_goes_on() {
     let world = World::start(3);
     world.have_pools();
@@ -58,6 +59,7 @@ fn drain_of(world: &World, node: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_node_may_die_while_it_is_emptied() {
     let world = World::start(3);
     world.have_pools();

@@ -10,6 +10,7 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_sees_its_disk_grow() {
     let world = World::start(2);
     world.have_pools();

@@ -18,6 +18,7 @@ fn in_the_middle_of_a_move(world: &World, to: &str, act: impl FnOnce(&str)) -> O
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_may_switch_itself_off_start_over_or_crash_while_it_is_copied() {
     let world = World::start(3);
     let (guest, _) = world.boot("n1");

@@ -26,6 +26,7 @@ const TIMES: u64 = 20;
 const UNDER_WAY: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn large_frames_go_with_a_vm_and_only_where_bridges_carry_them() {
     let world = World::start(3);
     bridge_carries(&world, "n3", "1500");

@@ -89,6 +89,7 @@ fn guests_go_on_after_a_restart_of_their_daemon_alone() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_daemon_without_settings_leaves_its_guests_to_one_that_is_known_to_follow() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");
@@ -101,6 +102,7 @@ fn a_daemon_without_settings_leaves_its_guests_to_one_that_is_known_to_follow() 
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_that_was_started_elsewhere_meanwhile_is_not_gone_on_with() {
     let (_dir, world) = world();
     let (guest, boot) = world.boot("n1");

@@ -153,6 +153,7 @@ fn a_guest_in_lockstep_finds_its_disk_as_its_memory_has_it() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_in_lockstep_moves_and_fails_over_when_a_user_wants_it() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");

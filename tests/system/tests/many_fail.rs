@@ -15,6 +15,7 @@ use pollux_system_tests::{
 const SLEEP: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_host_that_slept_while_its_vm_was_started_elsewhere_says_nothing_more() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n2");

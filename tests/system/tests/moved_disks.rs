@@ -14,6 +14,7 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_pool_goes_on_in_another_host() {
     let world = World::start(3);
     ["n1", "n2"].iter().for_each(|node| world.have_pool(node, "disks"));

@@ -118,6 +118,7 @@ fn a_drain_takes_the_replicas_of_a_second_node_along_if_no_other_node_has_any() 
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn an_operator_is_told_what_a_command_means_for_a_guest_in_lockstep() {
     let world = World::start(3);
     let _guest = at_work(&world);
@@ -195,6 +196,7 @@ fn a_guest_outlives_its_new_owner_before_the_first_epoch() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_former_owner_acknowledges_epochs_before_it_has_a_standby() {
     let world = World::start(3);
     let (guest, boot) = at_work(&world);
@@ -217,6 +219,7 @@ fn a_former_owner_acknowledges_epochs_before_it_has_a_standby() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_whose_move_is_cancelled_while_it_stands_goes_on_with_its_disks_and_its_secondary() {
     let world = World::start(3);
     let (guest, boot) = at_work(&world);
@@ -238,6 +241,7 @@ fn a_guest_whose_move_is_cancelled_while_it_stands_goes_on_with_its_disks_and_it
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_replica_moves_away_from_the_secondary_once_another_node_has_its_copy() {
     let world = World::start(3);
     let (guest, boot) = at_work(&world);

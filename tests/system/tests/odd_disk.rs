@@ -17,6 +17,7 @@ const SECTORS: u64 = 16 * 2048 + 3;
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_disk_keeps_its_size_to_the_sector() {
     let world = World::start(3);
     let dir = world.host("n1").dir().expect("a node has a directory").to_owned();

@@ -16,6 +16,7 @@ const SOON: Duration = Duration::from_secs(20);
 const LOST: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn an_operator_goes_on_with_an_older_copy() {
     let world = World::start(4);
     ["n1", "n2"].iter().for_each(|node| world.have_pool(node, "disks"));

@@ -4,6 +4,7 @@
 use pollux_system_tests::{World, census::MemoryLimit, cli::exit, waiting::SETTLE};
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_target_whose_memory_gives_out_in_the_middle_leaves_the_vm_where_it_was() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");

@@ -69,6 +69,7 @@ fn what_a_killed_daemons_qemu_left_behind_ends_before_the_vm_starts_again() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_that_arrives_runs_before_others_until_it_has_caught_up() {
     let world = World::start(2);
     world.boot("n2");

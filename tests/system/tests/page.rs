@@ -73,6 +73,7 @@ fn echoes(world: &World, browser: &Browser, word: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn somebody_makes_a_vm_types_into_its_screen_moves_it_and_goes_on_typing_while_hosts_die() {
     let world = World::start(3);
     ["n1", "n2"].iter().for_each(|node| adds_pool(&world, node));
@@ -140,6 +141,7 @@ fn pool_dir(world: &World, node: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn each_button_of_a_vm_does_what_its_command_says() {
     let world = World::start(3);
     world.have_pools();
@@ -183,6 +185,7 @@ fn each_button_of_a_vm_does_what_its_command_says() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
     let world = World::start(1);
     let _pool = world.sharing_pool("n1");

@@ -35,6 +35,7 @@ fn has_soon(guest: &Client, devices: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn devices_come_and_go_while_a_guest_runs() {
     let world = World::start(3);
     world.have_pools();
@@ -110,6 +111,7 @@ fn a_disk_that_the_guest_ejects_goes_along_and_comes_back(world: &World, guest: 
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_vm_without_ports_gets_them_at_its_next_start() {
     let world = World::start(2);
     let guest = world.create("web", "n1", ADDRESS, &["--no-hotplug"]);

@@ -21,6 +21,7 @@ fn run(world: &World, node: &str, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_that_moves_can_be_reached_or_stays() {
     let world = World::start(3);
     run(&world, "n3", "ip link set lan0 down");

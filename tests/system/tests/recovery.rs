@@ -15,6 +15,7 @@ const DB: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 11);
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn survivors_go_on_as_a_new_cluster() {
     let world = World::start(4);
     ["n1", "n3"].iter().for_each(|node| world.have_pool(node, "disks"));

@@ -55,11 +55,13 @@ struct Found {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_of_0_1_0_opens_with_everything_it_had() {
     goes_on("0.1.0");
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_of_0_2_0_opens_with_everything_it_had() {
     goes_on("0.2.0");
 }

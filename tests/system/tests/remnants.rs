@@ -147,6 +147,7 @@ fn pages_that_an_owner_has_forgotten_are_found_before_the_copy_counts() {
 
 /// After a late epoch, as in a large one, the owner waits for its pages to land before it waits for an acknowledgement.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn an_owner_does_not_wait_for_a_cut_link_to_time_out() {
     let world = World::start(3);
     let _guest = at_work(&world);

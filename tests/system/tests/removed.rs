@@ -9,6 +9,7 @@ use pollux_system_tests::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_lost_host_is_given_up_by_name_and_is_a_stranger_when_it_returns() {
     let world = World::start(3);
     let (guest, boot) = world.boot("n3");

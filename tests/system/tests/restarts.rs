@@ -20,6 +20,7 @@ fn protect(world: &World) -> Vm {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_vm_whose_host_dies_is_started_elsewhere_with_all_that_it_flushed() {
     let world = World::start(3);
     world.have_pools();

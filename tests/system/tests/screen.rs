@@ -54,6 +54,7 @@ fn has_all_of(screen: &mut Screen, before: &Picture) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn somebody_goes_on_typing_while_the_guest_moves_fails_over_and_restarts() {
     let world = World::start(3);
     create(&world, &["n1", "n2"]);

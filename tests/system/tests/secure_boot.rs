@@ -22,6 +22,7 @@ fn has_signed_loader(world: &World) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_machine_for_windows_starts_a_signed_loader_and_moves() {
     let world = World::start(2);
     let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());

@@ -10,6 +10,7 @@ use pollux_system_tests::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn guests_switch_themselves_off_before_their_host_goes_and_run_again_after() {
     let world = World::start(3);
     // As a unit of the host would start the daemon.

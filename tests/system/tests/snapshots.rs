@@ -13,6 +13,7 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_vm_returns_to_a_snapshot_and_is_cloned() {
     let world = World::start(2);
     let pools = ["n1", "n2"].map(|node| world.sharing_pool(node));

@@ -12,6 +12,7 @@ use pollux_system_tests::{
 const RESET: &str = "RUN echo b > /proc/sysrq-trigger";
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_guest_starts_over_and_switches_itself_off_after_every_kind_of_move() {
     let world = World::start(3);
     let (guest, _) = world.boot("n1");

@@ -8,6 +8,7 @@ use pollux_system_tests::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_stop_stays_a_stop_whoever_wanted_it() {
     let world = World::start(3);
     let (guest, first) = world.boot("n2");

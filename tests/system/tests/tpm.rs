@@ -28,6 +28,7 @@ fn has_none(world: &World, node: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_value_in_a_tpm_outlives_daemon_move_host_and_stop() {
     let world = World::start(3);
     let pollux = |line: &str| world.pollux("n3", &line.split(' ').collect::<Vec<_>>());
@@ -88,6 +89,7 @@ fn long_a_value_in_a_tpm_outlives_daemon_move_host_and_stop() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_tpm_is_in_snapshots_and_returns_from_their_backups() {
     let world = World::start(1);
     let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());

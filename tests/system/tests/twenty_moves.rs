@@ -10,6 +10,7 @@ const DIRTY: &str = "DIRTY 24 8";
 const ACKED_BETWEEN: u64 = 20;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_eight_moves_in_a_row_lose_nothing_and_break_no_connection() {
     moves_in_a_row(8);
 }

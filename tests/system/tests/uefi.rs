@@ -80,6 +80,7 @@ fn is_off(world: &World, via: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_guest_that_boots_by_uefi_keeps_its_firmwares_variables() {
     let world = world_with_root();
     world.run_with("n1", &["--keep-guests", "2m"]);

@@ -12,6 +12,7 @@ use serde_json::Value;
 const RATE: u32 = 50;
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn the_usage_of_a_guest_is_told_of_the_host_that_runs_it() {
     let world = World::start(2);
     world.have_pools();

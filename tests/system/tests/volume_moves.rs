@@ -29,6 +29,7 @@ const MOVES: [(&str, &str); 10] = [
 ];
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_ten_moves_in_a_row_under_a_guest_that_writes_lose_nothing() {
     let world = World::start(3);
     world.have_pools();

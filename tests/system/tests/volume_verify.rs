@@ -36,6 +36,7 @@ fn is_found_and_repaired(world: &World, by: &str) {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_what_a_disk_made_of_a_replica_is_found_and_repaired_while_the_guest_writes_and_while_it_is_off() {
     let world = World::start(3);
     world.have_pools();

@@ -57,6 +57,7 @@ fn long_a_mirrored_disk_outlives_its_replicas_and_moves_with_its_vm() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_what_was_flushed_is_there_after_everything_died_at_once() {
     let world = World::start(3);
     world.have_pools();

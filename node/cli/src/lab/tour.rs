@@ -45,6 +45,7 @@ pub(super) fn text(status: &LabStatus, program: &str, guest: Option<&Path>) -> S
                  pollux vm protect web lockstep\n  \
                  pollux lab exec{named} lan -- ping -q -i 0.2 -w 10 10.78.0.10 &\n  \
                  pollux lab kill{named} n2\n  \
+                 wait $!\n  \
                  pollux vm show web\n"
             ));
         }
@@ -87,12 +88,14 @@ mod tests {
     #[test]
     fn a_host_is_killed_under_a_protected_vm() {
         let said = text(&lab("lab", 3), "pollux", Some(Path::new("/guest")));
-        let [env, create, _, migrate, protect, client, kill, show] = commands(&said)[..] else { panic!("{said}") };
+        let [env, create, _, migrate, protect, client, kill, wait, show] = commands(&said)[..] else {
+            panic!("{said}")
+        };
         assert_eq!(env, "eval $(pollux lab env n3)");
         assert!(create.contains("--node n1") && create.contains("--kernel /guest/vmlinuz"), "{create}");
         assert_eq!([migrate, protect], ["pollux vm migrate web --to n2", "pollux vm protect web lockstep"]);
         assert!(client.starts_with("pollux lab exec lan -- ping") && client.ends_with(" &"), "{client}");
-        assert_eq!([kill, show], ["pollux lab kill n2", "pollux vm show web"]);
+        assert_eq!([kill, wait, show], ["pollux lab kill n2", "wait $!", "pollux vm show web"]);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use rustix::fs::{FsWord, statfs};
 use serde::Serialize;
 use tokio::{
     net::{TcpListener, TcpStream},
+    signal::unix::{SignalKind, signal},
     task::{JoinSet, spawn_blocking},
     time::{Instant, sleep},
 };
@@ -66,6 +67,8 @@ pub(super) async fn run(format: Format, Web { lab: Named { name }, port }: Web) 
     while reach(name.clone()).await.is_none() && Instant::now() < until {
         sleep(LOOK).await;
     }
+    // Before the text that mentions Ctrl-C.
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     show(format, &Entrance { url, key }, |Entrance { url, key }| {
         format!(
             "The page of lab {name} is at {url}, until Ctrl-C. Your browser warns, for it does not know the lab's certificate.\n\
@@ -77,7 +80,7 @@ pub(super) async fn run(format: Format, Web { lab: Named { name }, port }: Web) 
         tokio::select! {
             browser = listener.accept() => drop(browsers.spawn(pass_on(name.clone(), browser.map_err(failed)?.0))),
             Some(_) = browsers.join_next() => {}
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = interrupt.recv() => return Ok(()),
         }
     }
 }
