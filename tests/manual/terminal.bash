@@ -19,7 +19,7 @@ in_terminal() {
             sleep 0.1
         done
     } | {
-        SHELL=/bin/sh timeout "$seconds" script --quiet --return --flush --command "bash -emv '$transcript.commands'" "$transcript" > /dev/null || status=$?
+        SHELL=/bin/sh timeout --foreground "$seconds" script --quiet --return --flush --command "bash -emv '$transcript.commands'" "$transcript" > /dev/null || status=$?
         touch "$transcript.ended"
         [ "$status" = 0 ] || { tail -n 60 "$transcript"; echo "the last command above ended with $status"; } >&2
         [ "$status" = 0 ]

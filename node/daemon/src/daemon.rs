@@ -1,7 +1,6 @@
 //! The shared state of a running daemon. Its parts are made in `run`; everybody else finds them here.
 
 use std::{
-    any::Any,
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, OnceLock, Weak},
@@ -33,9 +32,8 @@ pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result
 
 /// The shared state of a running daemon.
 pub(super) struct Daemon {
-    /// For [`Daemon::shared`]. Its type is erased because a type that contains itself makes the compiler prove `Send` and `Sync`
-    /// anew for every future that uses it.
-    pub(super) itself: Weak<dyn Any + Send + Sync>,
+    /// For tasks that outlive the request that started them.
+    pub(super) itself: Weak<Daemon>,
     pub(super) identity: Identity,
     /// Its state directory.
     pub(super) dir: Dir,
@@ -66,11 +64,6 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    /// This daemon, for a task that outlives the request that starts it.
-    pub(super) fn shared(&self) -> Option<Arc<Self>> {
-        self.itself.upgrade()?.downcast().ok()
-    }
-
     /// The state that this node has applied.
     pub(super) fn applied(&self) -> Arc<ClusterState> {
         self.consensus.watch().borrow().state.clone()

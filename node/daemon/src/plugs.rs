@@ -46,7 +46,7 @@ pub(super) fn is_plugged_live(state: &ClusterState, vm: &Vm) -> bool {
 
 /// Gives a VM of this node another device, or takes one from it. Returns the place in the log from which on it is so.
 pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, way: Way) -> Result<u64, ApiError> {
-    let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.shared().ok_or_else(starting)?);
+    let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.itself.upgrade().ok_or_else(starting)?);
     let changed = async move {
         let vms = here.vms().ok_or_else(starting)?;
         let _plugging = vms.plugging(vm).await.ok_or_else(restarting)?;

@@ -393,7 +393,7 @@ async fn begin(
         return Ok(None);
     };
     let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
-    let daemon = Arc::<Daemon>::new_cyclic(|itself| Daemon {
+    let daemon = Arc::new_cyclic(|itself| Daemon {
         itself: itself.clone(),
         dir: Dir::open(&config.dir),
         identity,

@@ -57,6 +57,11 @@ impl Hold {
         self.epoch - 1
     }
 
+    /// The epoch of the frame that has waited longest.
+    pub(crate) fn oldest_epoch(&self) -> Option<u64> {
+        self.frames.front().map(|frame| frame.epoch)
+    }
+
     /// The next frame of the epochs up to `epoch`, and the time since which it has been waiting.
     pub fn next_of(&mut self, epoch: u64) -> Option<(Vec<u8>, Instant)> {
         let Frame { since, bytes, .. } = self.frames.pop_front_if(|frame| frame.epoch <= epoch)?;

@@ -124,9 +124,12 @@ impl Pump {
     /// Lets out what waits of the epochs up to `epoch`, as far as the gate is open. How long the oldest of it had waited.
     pub(crate) fn release(&mut self, epoch: u64) -> Option<Duration> {
         let mut oldest: Option<Instant> = None;
-        while let Some((frame, since)) = self.hold.as_mut().and_then(|hold| hold.next_of(epoch)) {
+        while let Some(hold) = &mut self.hold
+            && let Some(own_epoch) = hold.oldest_epoch()
+            && let Some((frame, since)) = hold.next_of(epoch)
+        {
             match self.gate.check(self.stamp) {
-                Verdict::Pass => self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame, Some(epoch)),
+                Verdict::Pass => self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame, Some(own_epoch)),
                 Verdict::Refuse(reason) => self.counters.refuse(reason),
             }
             oldest.get_or_insert(since);
@@ -174,7 +177,10 @@ impl Pump {
             match &mut self.hold {
                 Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
                 None => match self.tap.try_send(&frame) {
-                    Ok(()) => self.counters.announced += 1,
+                    Ok(()) => {
+                        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "frame_sent");
+                        self.counters.announced += 1;
+                    }
                     Err(error) => {
                         tracing::warn!(tap = self.tap.name(), %error, "an announcement was not sent");
                         break;
@@ -288,7 +294,7 @@ impl Pump {
     }
 }
 
-/// Sends a frame that has passed the gate to the bridge. `epoch` is the epoch whose release lets it out, if it was held. Returns
+/// Sends a frame that has passed the gate to the bridge. `epoch` is the one in which it was held, if any. Returns
 /// true if the TAP has been deleted.
 fn put(tap: &Tap, counters: &mut Counters, frame: &[u8], epoch: Option<u64>) -> bool {
     tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "frame_sent", epoch);

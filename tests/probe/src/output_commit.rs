@@ -3,6 +3,8 @@
 //!
 //! The daemons log these events with `POLLUX_LOG=pollux::output_commit=trace` and `POLLUX_LOG_FORMAT=json`. The check compares
 //! timestamps across logs, so all nodes must run on one machine, and with a single VM.
+//!
+//! It trusts the primary about the epoch of each frame and about the end of a pair; the simulations check those.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +34,7 @@ enum Event {
     EpochNumbered { epoch: u64, number: u64 },
     /// The secondary has all of this epoch.
     EpochApplied { pair: String, number: u64 },
-    /// A frame leaves, released with `epoch`. Without an epoch it was never held.
+    /// A frame of this epoch leaves. Without an epoch it was never held.
     FrameSent { epoch: Option<u64> },
 }
 
@@ -69,7 +71,8 @@ pub fn early_frames<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<u64> 
             }
             Event::FrameSent { epoch } => {
                 let Some(pair) = primaries.get(&node) else { continue };
-                let needed = epoch.and_then(|epoch| pair.numbers.get(&epoch));
+                // An epoch without a number was merged into the next one.
+                let needed = epoch.and_then(|epoch| pair.numbers.range(epoch..).next()).map(|(_, number)| number);
                 let elsewhere = applied.get(&pair.id).filter(|(secondary, _)| *secondary != node);
                 let is_safe = needed.zip(elsewhere).is_some_and(|(needed, (_, last))| last >= needed);
                 checked += 1;
@@ -153,7 +156,8 @@ mod tests {
 
     #[test]
     fn merged_epochs_are_compared_by_the_secondarys_numbers() {
-        assert_eq!(check(&[numbered(3, 2), applied(SECONDARY, "a", 2), sent(Some(3))]).unwrap(), 0);
+        assert_eq!(check(&[numbered(3, 2), applied(SECONDARY, "a", 2), sent(Some(2)), sent(Some(3))]).unwrap(), 0);
+        assert_eq!(check(&[applied(SECONDARY, "a", 1), numbered(3, 2), sent(Some(2))]).unwrap(), 1);
     }
 
     #[test]

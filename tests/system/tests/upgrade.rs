@@ -10,8 +10,7 @@ const PREVIOUS: &str = "POLLUX_PREVIOUS";
 
 /// Three nodes.
 fn of_the_last_release() -> World {
-    let previous =
-        env::var_os(PREVIOUS).unwrap_or_else(|| panic!("{PREVIOUS} has to name a directory with its `pollux`"));
+    let previous = env::var_os(PREVIOUS).unwrap_or_else(|| panic!("set {PREVIOUS}=$(tests/releases/build)"));
     World::start_of(&PathBuf::from(previous).join("pollux"), 3)
 }
 
@@ -84,7 +83,7 @@ fn nodes_of_two_successive_releases_are_in_lockstep_and_each_takes_over_from_the
 
     upgrade("n1");
     is_pair("n2", "n1");
-    // The level rises under this pair, which then changes places without a copy.
+    // If this version has a higher level, it rises under this pair, which then changes places without a copy.
     upgrade("n3");
     is_pair("n2", "n1");
     let moved: Value = world.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).json();

@@ -46,7 +46,7 @@ enum Quiet {
 /// Takes a snapshot of volumes that this node writes to, or of volumes that nobody uses. It goes on when whoever asked is gone: volumes that are held
 /// have to be released.
 pub(crate) async fn take(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
-    let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.shared().ok_or_else(starting)?);
+    let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.itself.upgrade().ok_or_else(starting)?);
     let taken = volumes.finish(carry(Box::pin(async move { take_here(&here, taking).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))
 }
