@@ -44,6 +44,8 @@ exec {terminal}>&2
 milliseconds() { echo $(((${EPOCHREALTIME/./} - ${1/./}) / 1000)); }
 seconds() { printf '%d.%d' $(($1 / 1000)) $(($1 % 1000 / 100)); }
 tell() { printf '%5s s  %s\n' "$(seconds "$(milliseconds "$begin")")" "$*"; }
+# Ends a chapter that has waited for something since the $EPOCHREALTIME of a minute ago.
+not_later_than() { (($(milliseconds "$1") < 60000)) || { tell "FAILED: waited a minute for $2"; exit 1; }; }
 progress() { printf 'demo: %s\n' "$*" >&"$terminal"; }
 
 stage_close() {
