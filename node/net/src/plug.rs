@@ -22,37 +22,45 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The fence of a port, which stands and falls with its TAP. Dropped after it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SharedFence {
-    /// Lock order: this, then `time` or the fence's own locks.
-    fence: Arc<Mutex<Option<Fence>>>,
+pub(crate) struct SharedFence(Arc<Mutex<Slot>>);
+
+/// Lock order: this, then the fence's own locks.
+#[derive(Debug, Default)]
+struct Slot {
+    fence: Option<Fence>,
     /// The duration of permissions, if it was changed: also applies to the next fence.
-    time: Arc<Mutex<Option<Duration>>>,
+    time: Option<Duration>,
 }
 
 impl SharedFence {
     pub(crate) fn new(fence: Option<Fence>) -> Self {
-        Self { fence: Arc::new(Mutex::new(fence)), time: Arc::default() }
+        Self(Arc::new(Mutex::new(Slot { fence, time: None })))
     }
 
-    fn get(&self) -> MutexGuard<'_, Option<Fence>> {
-        self.fence.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn time(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.time.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slot(&self) -> MutexGuard<'_, Slot> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_time(&self, time: Duration) {
-        *self.time() = Some(time);
-        let current = self.get();
-        if let Some(fence) = &*current {
+        let mut slot = self.slot();
+        slot.time = Some(time);
+        if let Some(fence) = &slot.fence {
             fence.set_time(time);
         }
     }
 
+    /// Installs the fence of a new TAP. In lockstep it keeps the shorter timeout (safety rule 11).
+    fn install(&self, fence: Fence) {
+        let mut slot = self.slot();
+        if let Some(time) = slot.time {
+            fence.set_time(time);
+        }
+        slot.fence = Some(fence);
+    }
+
     /// Applies an operation to the fence, if there is one.
     pub(crate) fn with(&self, done: impl FnOnce(&Fence) -> Result<(), FenceError>) -> Result<(), FenceError> {
-        self.get().as_ref().map_or(Ok(()), done)
+        self.slot().fence.as_ref().map_or(Ok(()), done)
     }
 }
 
@@ -77,7 +85,7 @@ enum CutOff {
 impl Plug {
     /// Also returns a receiver for the reason why the port is cut off, if it is.
     pub(crate) fn new(fence: SharedFence) -> (Self, watch::Receiver<Option<String>>) {
-        let terms = fence.get().as_ref().map(Fence::terms);
+        let terms = fence.slot().fence.as_ref().map(Fence::terms);
         let (trouble, told) = watch::channel(None);
         (Self { fence, terms, look_at: Instant::now() + LOOK_EVERY, trouble }, told)
     }
@@ -111,14 +119,8 @@ impl Plug {
             let tap = pump.tap.again()?;
             if let Some((time, clock)) = self.terms {
                 // The old one goes first, for they share a name. The new one is locked: the log is asked again.
-                drop(self.fence.get().take());
-                let fence = Fence::raise_by(&tap, time, clock).await?;
-                // In a pair its word is shorter (safety rule 11).
-                // Locked first, so that a concurrent `set_time` is either read here or finds the new fence.
-                let mut current = self.fence.get();
-                let changed = *self.fence.time();
-                changed.into_iter().for_each(|time| fence.set_time(time));
-                *current = Some(fence);
+                drop(self.fence.slot().fence.take());
+                self.fence.install(Fence::raise_by(&tap, time, clock).await?);
             }
             pump.plug(tap);
         }

@@ -261,6 +261,29 @@ fn a_tap_that_is_made_again_lets_nothing_out_before_the_log_was_asked_again() {
     });
 }
 
+/// Lockstep shortens the fence's timeout (safety rule 11).
+#[test]
+fn a_recreated_tap_keeps_the_shorter_timeout() {
+    in_a_namespace(|| async {
+        let name = tap_name(VmId(1), 0).unwrap();
+        let tap = Tap::open(&name, BRIDGE, MTU).unwrap();
+        let fence = Fence::raise(&tap, Duration::from_secs(3600)).await.unwrap();
+        let guest = Guest::behind(tap, Some(fence), G1).await;
+        let port = &guest.port;
+        port.fence_for(TIME);
+
+        ip(&["link", "delete", &name]);
+        until("there is another TAP", || has_interface(&name)).await;
+        until("it has a fence, and that is unlocked", || {
+            port.note(1).and_then(|()| port.unlock(1)).is_ok() && tables().contains("expires")
+        })
+        .await;
+
+        until("the permission has expired", || !tables().contains("expires")).await;
+        assert!(matches!(port.renew(), Err(FenceError::Expired { .. })));
+    });
+}
+
 #[test]
 fn a_frame_of_many_segments_is_fenced_like_any_other() {
     in_a_namespace(|| async {
