@@ -15,17 +15,21 @@ const HELD_BYTES_MAX: u64 = 128 << 20;
 /// Frames of one network card that wait.
 #[derive(Debug, Default)]
 pub struct Hold {
-    frames: VecDeque<Frame>,
+    frames: VecDeque<HeldFrame>,
     bytes: u64,
     /// The current epoch.
     epoch: u64,
 }
 
-#[derive(Debug)]
-struct Frame {
-    epoch: u64,
-    since: Instant,
-    bytes: Vec<u8>,
+/// A frame that waits for its epoch to be acknowledged.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HeldFrame {
+    /// The epoch in which the guest sent it.
+    pub epoch: u64,
+    /// When it began to wait.
+    pub since: Instant,
+    /// Its contents.
+    pub bytes: Vec<u8>,
 }
 
 impl Hold {
@@ -46,7 +50,7 @@ impl Hold {
         let fits = self.bytes + frame.len() as u64 <= HELD_BYTES_MAX;
         if fits {
             self.bytes += frame.len() as u64;
-            self.frames.push_back(Frame { epoch: self.epoch, since: Instant::now(), bytes: frame.to_vec() });
+            self.frames.push_back(HeldFrame { epoch: self.epoch, since: Instant::now(), bytes: frame.to_vec() });
         }
         fits
     }
@@ -57,16 +61,11 @@ impl Hold {
         self.epoch - 1
     }
 
-    /// The epoch of the frame that has waited longest.
-    pub(crate) fn oldest_epoch(&self) -> Option<u64> {
-        self.frames.front().map(|frame| frame.epoch)
-    }
-
-    /// The next frame of the epochs up to `epoch`, and the time since which it has been waiting.
-    pub fn next_of(&mut self, epoch: u64) -> Option<(Vec<u8>, Instant)> {
-        let Frame { since, bytes, .. } = self.frames.pop_front_if(|frame| frame.epoch <= epoch)?;
-        self.bytes -= bytes.len() as u64;
-        Some((bytes, since))
+    /// The next frame of the epochs up to `epoch`.
+    pub fn next_of(&mut self, epoch: u64) -> Option<HeldFrame> {
+        let frame = self.frames.pop_front_if(|frame| frame.epoch <= epoch)?;
+        self.bytes -= frame.bytes.len() as u64;
+        Some(frame)
     }
 
     /// Size of all that waits, in bytes.
@@ -88,10 +87,10 @@ mod tests {
         assert!(hold.push(b"three"));
         assert_eq!((hold.next_of(0), hold.bytes()), (None, 11));
 
-        let first: Vec<_> = std::iter::from_fn(|| hold.next_of(1)).map(|(frame, _)| frame).collect();
+        let first: Vec<_> = std::iter::from_fn(|| hold.next_of(1)).map(|frame| frame.bytes).collect();
         assert_eq!(first, [b"one", b"two"]);
         assert_eq!(hold.next_of(1), None, "the next epoch is not acknowledged");
-        assert_eq!((hold.next_of(u64::MAX).map(|(frame, _)| frame), hold.bytes()), (Some(b"three".to_vec()), 0));
+        assert_eq!((hold.next_of(u64::MAX).map(|frame| frame.bytes), hold.bytes()), (Some(b"three".to_vec()), 0));
     }
 
     #[test]

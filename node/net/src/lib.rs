@@ -44,7 +44,7 @@ pub use counters::Counters;
 pub use fence::{ANSWER, Fence, FenceError};
 pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use gate::{Gate, OpenRefused, Refusal, Verdict};
-pub use hold::Hold;
+pub use hold::{HeldFrame, Hold};
 pub use outlook::{CutOff, NoVlans, Outlook, lacks_vlans, outlook};
 pub use port::{AnnounceError, Drained, GateError, Port, PortConfig, PortEnd, PortHandle};
 pub use tap::{Tap, TapError, tap_name};

@@ -125,14 +125,15 @@ impl Pump {
     pub(crate) fn release(&mut self, epoch: u64) -> Option<Duration> {
         let mut oldest: Option<Instant> = None;
         while let Some(hold) = &mut self.hold
-            && let Some(own_epoch) = hold.oldest_epoch()
-            && let Some((frame, since)) = hold.next_of(epoch)
+            && let Some(frame) = hold.next_of(epoch)
         {
             match self.gate.check(self.stamp) {
-                Verdict::Pass => self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame, Some(own_epoch)),
+                Verdict::Pass => {
+                    self.tap_is_gone |= put(&self.tap, &mut self.counters, &frame.bytes, Some(frame.epoch))
+                }
                 Verdict::Refuse(reason) => self.counters.refuse(reason),
             }
-            oldest.get_or_insert(since);
+            oldest.get_or_insert(frame.since);
         }
         oldest.map(|since| since.elapsed())
     }

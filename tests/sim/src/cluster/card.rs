@@ -141,9 +141,9 @@ impl Card {
 
     /// Lets out what waits of the epochs up to `epoch`.
     pub(super) fn let_out(&mut self, epoch: u64) {
-        while let Some((frame, _)) = self.hold.as_mut().and_then(|hold| hold.next_of(epoch)) {
+        while let Some(frame) = self.hold.as_mut().and_then(|hold| hold.next_of(epoch)) {
             if !self.leaks() {
-                self.put(Word::of(&frame));
+                self.put(Word::of(&frame.bytes));
             }
         }
         self.count();
