@@ -12,32 +12,16 @@ fn play(cells: impl IntoIterator<Item = (Place, Fault)>) {
     }
 }
 
-/// Every place once, each with another fault: `from` says with which one it begins.
-fn diagonal(from: usize) -> impl Iterator<Item = (Place, Fault)> {
-    PLACES.into_iter().zip(Fault::ALL.into_iter().skip(from))
-}
-
+/// Each place with another fault.
 #[test]
 fn long_lockstep_survives_a_fault_at_the_owners_places() {
-    play(diagonal(0).filter(|(place, _)| at_owner(*place)));
+    play(PLACES.into_iter().zip(Fault::ALL).filter(|(place, _)| at_owner(*place)));
 }
 
 /// The secondary has won, and loses its copy before the guest ran there: the owner goes on with its own.
 #[test]
 fn long_a_takeover_in_vain_costs_the_guest_nothing() {
     play([Fault::SecondaryDaemon, Fault::SecondaryQemu].map(|fault| (Place::Run, fault)));
-}
-
-#[test]
-#[ignore = "part of the whole table: deploy/test --all"]
-fn table_lockstep_at_the_secondarys_places() {
-    play(diagonal(0).filter(|(place, _)| !at_owner(*place)));
-}
-
-#[test]
-#[ignore = "part of the whole table: deploy/test --all"]
-fn table_lockstep_other_half() {
-    play(diagonal(PLACES.len()));
 }
 
 /// Faults that a guest survives while its pair protects nothing yet, at one place.

@@ -11,17 +11,8 @@ const ACKED_BETWEEN: u64 = 20;
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
-fn long_eight_moves_in_a_row_lose_nothing_and_break_no_connection() {
-    moves_in_a_row(8);
-}
-
-#[test]
-#[ignore = "slow: deploy/test --all"]
 fn long_twenty_moves_in_a_row_lose_nothing_and_break_no_connection() {
-    moves_in_a_row(20);
-}
-
-fn moves_in_a_row(moves: u64) {
+    let moves = 20_u64;
     let world = World::start(3);
     let (guest, boot) = world.boot("n1");
     guest.ask("FILL 24 text");

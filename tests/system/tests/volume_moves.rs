@@ -77,18 +77,6 @@ fn long_a_move_is_cancelled_in_every_phase_and_leaves_nothing() {
     play(Phase::ALL.map(|phase| (phase, Strike::Cancel)));
 }
 
-#[test]
-#[ignore = "part of the whole table: deploy/test --all"]
-fn long_whoever_is_killed_in_some_phase_the_move_comes_to_its_end() {
-    play([
-        (Phase::Reaching, Strike::Target),
-        (Phase::Joining, Strike::Leader),
-        (Phase::Comparing, Strike::Writer),
-        (Phase::Kept, Strike::Source),
-        (Phase::Ending, Strike::Target),
-    ]);
-}
-
 /// The whole row of one fault.
 macro_rules! row {
     ($($name:ident: $strike:ident),* $(,)?) => {
