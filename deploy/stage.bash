@@ -67,7 +67,7 @@ stage_close() {
             progress "POLLUX_DEMO_KEEP is set: the lab $lab stays; pollux lab down --name $lab ends it"
         else
             "$POLLUX" lab down --name "$lab" >&2 || progress "the lab $lab could not be taken down"
-            if ! left=$("$root/deploy/leftovers" --since "$stage/before"); then
+            if ! left=$("$root/deploy/leftovers" --lab "$lab"); then
                 progress "this was left behind:"
                 printf '%s\n' "$left" >&"$terminal"
                 [ "$status" != 0 ] || status=1
@@ -83,7 +83,6 @@ trap 'exit 143' TERM
 trap 'exit 129' HUP
 
 stage_open() {
-    "$root/deploy/leftovers" > "$stage/before" || true
     # From now on there may be something to take down, also if bringing it up fails or is interrupted.
     lab_is_up=yes
     apart "$POLLUX" lab up --nodes "$@" --name "$lab" >&2
