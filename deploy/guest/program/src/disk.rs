@@ -22,6 +22,8 @@ const BLOCK_BYTES: usize = 4096;
 const WORDS: usize = BLOCK_BYTES / 8;
 /// Start of the blocks on the disk, in bytes: the space before it is left to a boot loader.
 const BASE: u64 = 1 << 20;
+/// Blocks in one request when all are read. With one each, an emulated guest on a busy machine needs 10 ms a block.
+const BLOCKS_PER_READ: usize = 32;
 /// A flush follows so many writes.
 const WRITES_PER_FLUSH: u64 = 16;
 /// Blocks at most: a gigabyte.
@@ -35,6 +37,10 @@ const HURRIED_PAUSE: Duration = Duration::from_millis(2);
 /// Direct I/O needs memory at a multiple of this.
 #[repr(C, align(4096))]
 struct Block([u8; BLOCK_BYTES]);
+
+/// Consecutive blocks, aligned like one.
+#[repr(C, align(4096))]
+struct Blocks([u8; BLOCKS_PER_READ * BLOCK_BYTES]);
 
 /// The disk and what is done to it.
 #[derive(Default)]
@@ -125,10 +131,9 @@ impl DiskWork {
         if let Some(wrong) = &state.wrong {
             return Err(wrong.clone());
         }
-        let file = open(&state.device)?;
-        for (block, held) in state.held.iter().enumerate() {
-            let found = read(&file, block)?;
-            if found != *held {
+        let found = read_all(&open(&state.device)?, state.held.len())?;
+        for (block, (found, held)) in found.iter().zip(&state.held).enumerate() {
+            if found != held {
                 return Err(format!("block {block} holds number {found}, not {held}"));
             }
         }
@@ -141,8 +146,7 @@ impl DiskWork {
         if blocks > BLOCKS_MAX {
             return Err(format!("at most {BLOCKS_MAX} blocks"));
         }
-        let file = open(device)?;
-        let held = (0..blocks).map(|block| read(&file, block)).collect::<Result<Vec<_>, _>>()?;
+        let held = read_all(&open(device)?, blocks)?;
         let sum: u64 = held.iter().sum();
         let mut state = self.state();
         state.turn += 1;
@@ -221,13 +225,32 @@ fn place(block: usize) -> u64 {
 fn read(file: &File, block: usize) -> Result<u64, String> {
     let mut found = Box::new(Block([0; BLOCK_BYTES]));
     file.read_exact_at(&mut found.0, place(block)).map_err(|error| format!("reading block {block}: {error}"))?;
-    if found.0.iter().all(|byte| *byte == 0) {
+    number_in(block, &found.0)
+}
+
+/// The numbers that the first `blocks` blocks hold.
+fn read_all(file: &File, blocks: usize) -> Result<Vec<u64>, String> {
+    let mut buffer = Box::new(Blocks([0; BLOCKS_PER_READ * BLOCK_BYTES]));
+    let mut numbers = Vec::with_capacity(blocks);
+    for first in (0..blocks).step_by(BLOCKS_PER_READ) {
+        let found = &mut buffer.0[..BLOCKS_PER_READ.min(blocks - first) * BLOCK_BYTES];
+        file.read_exact_at(found, place(first)).map_err(|error| format!("reading from block {first} on: {error}"))?;
+        for (block, found) in (first..).zip(found.chunks_exact(BLOCK_BYTES)) {
+            numbers.push(number_in(block, found)?);
+        }
+    }
+    Ok(numbers)
+}
+
+/// The number in the bytes that were read from a block, if they are what was written with it; 0 if they are all zero.
+fn number_in(block: usize, found: &[u8]) -> Result<u64, String> {
+    if found == [0; BLOCK_BYTES] {
         return Ok(0);
     }
     let mut number = [0; 8];
-    number.copy_from_slice(&found.0[8..16]);
+    number.copy_from_slice(&found[8..16]);
     let number = u64::from_le_bytes(number);
-    let wrong = content(block, number).0.chunks_exact(8).zip(found.0.chunks_exact(8)).position(|(a, b)| a != b);
+    let wrong = content(block, number).0.chunks_exact(8).zip(found.chunks_exact(8)).position(|(a, b)| a != b);
     match wrong {
         None => Ok(number),
         Some(word) => Err(format!("block {block} with number {number} is wrong from word {word} of {WORDS} on")),
@@ -325,6 +348,8 @@ fn flush(state: &mut State, file: &File) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use nix::sys::memfd::{MFdFlags, memfd_create};
+
     use super::*;
 
     #[test]
@@ -333,6 +358,24 @@ mod tests {
         assert_ne!(content(3, 7).0, content(3, 8).0);
         assert_ne!(content(3, 7).0, content(4, 7).0);
         assert_eq!(content(3, 7).0[8], 7);
+    }
+
+    #[test]
+    fn reading_all_blocks_finds_each_number_and_a_damaged_byte() {
+        let blocks = 2 * BLOCKS_PER_READ + 1;
+        let file = File::from(memfd_create("disk", MFdFlags::empty()).unwrap());
+        let written: Vec<u64> = (0..blocks as u64).map(|block| block % 3).collect();
+        for (block, number) in written.iter().enumerate().filter(|(_, number)| **number != 0) {
+            file.write_all_at(&content(block, *number).0, place(block)).unwrap();
+        }
+        assert_eq!(read_all(&file, blocks), Ok(written));
+
+        let last = blocks - 1;
+        file.write_all_at(&[!content(last, 1).0[BLOCK_BYTES - 1]], place(blocks) - 1).unwrap();
+        assert_eq!(
+            read_all(&file, blocks),
+            Err(format!("block {last} with number 1 is wrong from word 511 of 512 on"))
+        );
     }
 
     #[test]
