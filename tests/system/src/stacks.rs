@@ -12,16 +12,21 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-/// Longest wait for the stacks of one daemon. Three of these fit the grace period in `.config/nextest.toml`.
-const TIMEOUT: &str = "6s";
+/// Longest wait for the stacks, which are read from all daemons at once. It fits the grace period in `.config/nextest.toml`.
+const TIMEOUT: &str = "50s";
 
 /// Prints the stacks of all daemons that are running or paused.
 pub(crate) fn print(lab: &Lab) {
-    for node in lab.status().map(|status| status.nodes).unwrap_or_default() {
-        if let DaemonState::Running { pid } | DaemonState::Paused { pid } = node.daemon {
-            eprintln!("--- stacks of the daemon of {} (process {pid}):\n{}", node.name, stacks_of(pid));
+    thread::scope(|scope| {
+        for node in lab.status().map(|status| status.nodes).unwrap_or_default() {
+            if let DaemonState::Running { pid } | DaemonState::Paused { pid } = node.daemon {
+                scope.spawn(move || {
+                    let stacks = stacks_of(pid);
+                    eprintln!("--- stacks of the daemon of {} (process {pid}):\n{stacks}", node.name);
+                });
+            }
         }
-    }
+    });
 }
 
 /// Prints them when the test runner terminates this test, which runs no destructors. The lab's sweeper cleans up afterwards.
