@@ -3,6 +3,7 @@
 use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 
@@ -24,6 +25,8 @@ const MEMORY: &str = "512M";
 const UP: Duration = Duration::from_secs(400);
 /// Longest wait for an ordinary command in it.
 const COMMAND: Duration = Duration::from_secs(120);
+/// Pause between two checks of a workload. Each starts a shell in the guest, which is expensive under emulation.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for it to switch itself off in order.
 const OFF: &str = "150s";
 
@@ -328,7 +331,8 @@ impl Client {
     #[track_caller]
     fn passes(&self, name: &str) -> u64 {
         let told = self.must(&format!(
-            "cat /run/{name}.failed 2> /dev/null && exit 9; cat /run/{name}.passes 2> /dev/null || echo 0"
+            "[ -e /run/{name}.failed ] && cat /run/{name}.failed && exit 9; \
+             n=0; [ -e /run/{name}.passes ] && read n < /run/{name}.passes; echo $n"
         ));
         told.parse().unwrap_or_else(|_| panic!("no number of passes: {told}"))
     }
@@ -337,6 +341,7 @@ impl Client {
     fn background_goes_on(&self, name: &str, passes: u64, limit: Duration) {
         let before = self.passes(name);
         until(&format!("{name} to go on in the guest"), limit, || {
+            thread::sleep(POLL_INTERVAL);
             let now = self.passes(name);
             if now >= before + passes { Ok(()) } else { Err(format!("pass {before}, then {now}")) }
         });
@@ -346,6 +351,7 @@ impl Client {
     fn background_ends(&self, name: &str) {
         self.must(&format!("touch /run/{name}.stop"));
         until(&format!("{name} to end in the guest"), SETTLE, || {
+            thread::sleep(POLL_INTERVAL);
             let over = self.run(&format!("test -e /run/{name}.over"), COMMAND);
             if over.code == 0 { Ok(()) } else { Err("it goes on".to_owned()) }
         });

@@ -26,6 +26,8 @@ const CONNECT: Duration = Duration::from_secs(10);
 const SILENT: Duration = Duration::from_secs(120);
 /// Pause before a connection is tried again.
 const AGAIN: Duration = Duration::from_millis(200);
+/// Pause of a writer before each commit. Without one, the writers take both of an emulated guest's vCPUs from its other work.
+const THINK_TIME: Duration = Duration::from_millis(200);
 /// Commits that are waited for when the workload is to be seen going on.
 const SOME: usize = 20;
 
@@ -187,6 +189,7 @@ fn write_down(client: &Client, first: i64, book: &Book) {
             continue;
         };
         while !book.over.load(Ordering::Relaxed) {
+            thread::sleep(THINK_TIME);
             let entry = next;
             next += 1;
             let committed = server.batch_execute(&format!("INSERT INTO ledger VALUES ({entry})"));
