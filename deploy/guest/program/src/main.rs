@@ -64,7 +64,7 @@ mod shell;
 mod traffic;
 
 use std::{
-    fs::File,
+    fs,
     io::{self, BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream, UdpSocket},
     sync::{
@@ -130,11 +130,11 @@ fn main() -> io::Result<()> {
     serve(&listener, &service)
 }
 
-/// A number that no other boot has.
+/// A number that no other boot has. Reading `/dev/urandom` this early would make the kernel spin for a second to gather entropy.
 fn boot_id() -> io::Result<u64> {
-    let mut bytes = [0; 8];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
+    let uuid = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let digits: String = uuid.chars().filter(char::is_ascii_hexdigit).take(16).collect();
+    u64::from_str_radix(&digits, 16).map_err(io::Error::other)
 }
 
 fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
