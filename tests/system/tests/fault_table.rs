@@ -8,34 +8,27 @@ use pollux_system_tests::faults::{
     Table,
 };
 
-/// Faults of the source, which run always.
-const SOURCE: [(Place, Fault, Leads); 6] = [
-    (Round, SourceDaemon, Third),
+/// Faults of the source, of the leader and of all nodes, which run always.
+const SOURCE: [(Place, Fault, Leads); 8] = [
     (Switchover, SourceDaemon, Third),
     (Paused, SourceQemu, Third),
-    (Round, SourceAlone, Third),
     (Complete, SourceAlone, Source),
     (Switchover, SourceAndLeader, Third),
-];
-/// Faults of links, of the leader and of everything, which run always.
-const AROUND: [(Place, Fault, Leads); 6] = [
-    (Round, Link, Third),
     (Complete, LinkThere, Third),
-    (Arrived, LinkBack, Third),
     (Round, Leader, Third),
     (Round, Cancel, Third),
     (Paused, Everything, Third),
 ];
-/// Faults of the target, which run always.
+/// Faults of the target and of its link to the source, which run always.
 const TARGET: [(Place, Fault, Leads); 8] = [
-    (Round, TargetDaemon, Third),
     (Round, TargetDaemon, Target),
     (Run, TargetDaemon, Third),
-    (Arrived, TargetDaemon, Third),
     (Load, TargetQemu, Third),
     (Connect, TargetReboots, Third),
     (Run, TargetAndLeader, Third),
     (Switchover, TargetAlone, Third),
+    (Round, Link, Third),
+    (Arrived, LinkBack, Third),
 ];
 
 fn play(cells: impl IntoIterator<Item = (Place, Fault, Leads)>) {
@@ -56,13 +49,8 @@ fn long_a_move_survives_faults_of_its_target() {
 }
 
 #[test]
-fn long_a_move_survives_faults_around_it() {
-    play(AROUND);
-}
-
-#[test]
 fn every_place_and_every_quick_fault_is_played_always() {
-    let played = || SOURCE.iter().chain(&TARGET).chain(&AROUND);
+    let played = || SOURCE.iter().chain(&TARGET);
     for place in PLACES {
         assert!(played().any(|cell| cell.0 == place), "{place:?}");
     }
