@@ -61,7 +61,7 @@ pub enum Place {
     Announce,
     /// Owner: skips the middle page of an epoch, once: see [`once`].
     SkipPage,
-    /// Owner: forgets which pages it has written since the secondary had its remnant, once: see [`once`].
+    /// Owner: forgets which pages it has written since the secondary had its remnant, and has no time for its sample; once: see [`once`].
     ForgetTrace,
     /// Owner in lockstep: the secondary's standby has the devices that the guest is to have, and nothing else has been done.
     Refitted,

@@ -23,6 +23,8 @@ use crate::{
 
 /// Time for which a remnant whose differences are known is compared all the same.
 const SAMPLE: Duration = Duration::from_millis(150);
+/// Slices that are compared however long it takes, 256 MiB: a busy host can spend all of [`SAMPLE`] waiting for a CPU.
+const SAMPLE_SLICES_MIN: usize = 64;
 /// Slices that are on their way at once, so that both nodes work.
 const UNANSWERED_MAX: u64 = 4;
 
@@ -63,6 +65,11 @@ fn spread(pages: u64) -> impl Iterator<Item = u64> {
     (0..slices).map(move |number| reversed(number) * SLICE_PAGES).filter(move |first| *first < pages)
 }
 
+/// Takes slices until the deadline, and at least [`SAMPLE_SLICES_MIN`].
+fn sample(slices: &mut impl Iterator<Item = u64>, deadline: Instant) -> impl Iterator<Item = u64> {
+    (0..).take_while(move |taken| *taken < SAMPLE_SLICES_MIN || Instant::now() < deadline).map_while(|_| slices.next())
+}
+
 impl Session {
     /// The secondary has a remnant, and has written these pages.
     pub(super) fn hears_of_remnant(&self, of: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<(), String> {
@@ -94,11 +101,12 @@ impl Session {
         let mut slices = spread(self.greeting.pages).peekable();
         let mut is_traced = false;
         if let Some(trace) = trace {
+            let mut deadline = Instant::now();
             if !fault_points::once(Place::ForgetTrace) {
                 trace.unconfirmed(&mut pages);
+                deadline += SAMPLE;
             }
-            let end = Instant::now() + SAMPLE;
-            let differ = self.compare_digests(std::iter::from_fn(|| slices.next_if(|_| Instant::now() < end))).await?;
+            let differ = self.compare_digests(sample(&mut slices, deadline)).await?;
             self.guest.scan(reader, &mut pages).await.map_err(tracked)?;
             let surprises = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
             is_traced = surprises == 0;
@@ -151,5 +159,13 @@ mod tests {
             assert!(all.into_iter().eq((0..pages).filter(|page| page % SLICE_PAGES == 0)), "{pages}");
         }
         assert!(spread(64 * SLICE_PAGES).take(4).map(|first| first / SLICE_PAGES).eq([0, 32, 16, 48]));
+    }
+
+    #[test]
+    fn a_sample_that_is_out_of_time_still_has_its_minimum_size() {
+        let mut slices = 0..100;
+        assert!(sample(&mut slices, Instant::now()).eq(0..64));
+        assert!(slices.eq(64..100), "the rest is left for the full comparison");
+        assert!(sample(&mut (0..100), Instant::now() + Duration::from_secs(3600)).eq(0..100));
     }
 }
