@@ -40,12 +40,14 @@ pub fn session(chunk: usize, bytes: &[u8]) {
     }
 }
 
-/// Reads `bytes` as a replica's log.
+/// Reads `bytes` as a replica's log: as they are, and with valid checksums.
 ///
 /// # Panics
 /// If the log ends beyond its bytes.
 pub fn log(bytes: &[u8]) {
-    if let Ok(replayed) = log::replay(bytes) {
+    let mut fixed = bytes.to_vec();
+    log::fix_checksums(&mut fixed);
+    for replayed in [bytes, &fixed].into_iter().flat_map(log::replay) {
         assert!(replayed.end <= bytes.len() && replayed.records >= 2);
         assert!(log::begin(replayed.fence, &replayed.marks).is_ok(), "what was read can be written");
     }

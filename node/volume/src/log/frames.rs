@@ -36,6 +36,8 @@ const RECORD_MAGIC: u32 = 0x4b52_4d50;
 pub(crate) const HEAD_BYTES: usize = 24;
 const HEADER_BYTES: usize = 32;
 const ALIGN: usize = 8;
+/// The unused rest of a file is skipped in blocks of this size.
+const ZEROS: &[u8] = &[0; 256 * ALIGN];
 /// Minimum size of the file, in bytes: room for some three thousand marks before it is rewritten.
 pub(crate) const FILE_BYTES_MIN: usize = 256 << 10;
 /// Maximum size of the file, in bytes: twice the largest marks.
@@ -118,11 +120,32 @@ pub(crate) fn begin(fence: Generation, marks: &Marks) -> Result<Begun, EncodeErr
     append(&Body::Marks(Record::Whole(marks.clone())), 2, 0, Limit::State, &mut bytes)?;
     let end = bytes.len();
     bytes.resize((end * ROOM).next_multiple_of(4096).max(FILE_BYTES_MIN), 0);
-    let mut head =
-        Head { magic: FILE_MAGIC, version: U32::new(VERSION), crc: U32::ZERO, bytes: U64::new(bytes.len() as u64) };
-    head.crc = U32::new(crc32fast::hash(head.as_bytes()));
-    bytes[..HEAD_BYTES].copy_from_slice(head.as_bytes());
+    write_head(&mut bytes);
     Ok(Begun { bytes, end, records: 2 })
+}
+
+fn write_head(file: &mut [u8]) {
+    let mut head =
+        Head { magic: FILE_MAGIC, version: U32::new(VERSION), crc: U32::ZERO, bytes: U64::new(file.len() as u64) };
+    head.crc = U32::new(crc32fast::hash(head.as_bytes()));
+    file[..HEAD_BYTES].copy_from_slice(head.as_bytes());
+}
+
+/// Corrects the head and the records' checksums, so that a fuzzer's mutations reach the code behind them.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn fix_checksums(file: &mut [u8]) {
+    if file.len() < HEAD_BYTES {
+        return;
+    }
+    write_head(file);
+    let mut at = HEAD_BYTES;
+    while let Some((header, rest)) = file.get_mut(at..).and_then(|rest| Header::mut_from_prefix(rest).ok())
+        && header.magic.get() == RECORD_MAGIC
+        && let Some(body) = rest.get(..header.bytes.get() as usize)
+    {
+        header.crc = U32::new(checksum(header, body));
+        at += (HEADER_BYTES + body.len()).next_multiple_of(ALIGN);
+    }
 }
 
 /// The bytes of a new file.
@@ -195,21 +218,15 @@ pub(crate) fn replay(file: &[u8]) -> Result<Replayed, Damage> {
         return Err(Damage::Beginning);
     }
     // Zeros are no record, and there are many of them.
-    let mut later = at;
-    while let Some(found) = file[later..].iter().position(|byte| *byte != 0) {
-        later = (later + found) / ALIGN * ALIGN;
-        let number = records + 1;
-        if record(file, later)
-            .is_some_and(|(header, ..)| header.number.get() > number && header.stable.get() > at as u64)
-        {
+    let blocks = (at..).step_by(ZEROS.len()).zip(file[at..].chunks(ZEROS.len()));
+    let mut torn = false;
+    for (start, block) in blocks.filter(|(_, block)| !ZEROS.starts_with(block)) {
+        torn = true;
+        let mut later = (start..start + block.len()).step_by(ALIGN).filter_map(|offset| record(file, offset));
+        if later.any(|(header, ..)| header.number.get() > records + 1 && header.stable.get() > at as u64) {
             return Err(Damage::Lost { at });
         }
-        later += ALIGN;
-        if later >= file.len() {
-            break;
-        }
     }
-    let torn = file[at..].iter().any(|byte| *byte != 0);
     Ok(Replayed { fence, marks: Marks::replay(&changes), end: at, records, torn })
 }
 
