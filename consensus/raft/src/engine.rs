@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use openraft::storage::RaftLogStorage as _;
 use pollux_state::{View, id::NodeId};
 use tokio::{sync::watch, time::timeout};
@@ -48,7 +49,12 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    pub(crate) async fn start(shared: &SharedParts, opening: Opening) -> Result<Self, StartError> {
+    /// Boxed, or an optimised build would compile openraft again in each crate that starts a node.
+    pub(crate) fn start(shared: &SharedParts, opening: Opening) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(Self::open(shared, opening))
+    }
+
+    async fn open(shared: &SharedParts, opening: Opening) -> Result<Self, StartError> {
         let SharedParts { config, peers, in_flight, view, log_faults } = shared;
         // A disk that is full or fails on purpose does so until the deadline.
         log_faults.check()?;

@@ -173,7 +173,6 @@ impl Backend for Api {
     }
 }
 
-#[async_trait]
 impl Cluster for Api {
     async fn cluster(&self) -> Result<ClusterView, ApiError> {
         let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();

@@ -1,6 +1,5 @@
 //! Changes of what exists, as the API sees them: requests in names become changes of the state.
 
-use async_trait::async_trait;
 use pollux_api::{
     AcceptReplica, ApiError, CreateNic, EjectDisc, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm, SetVm,
     VmView, VolumeView,
@@ -28,7 +27,6 @@ use crate::{
     question::Way,
 };
 
-#[async_trait]
 impl Changes for Api {
     async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
         may_name_files(request.kernel.iter().chain(&request.initrd))?;

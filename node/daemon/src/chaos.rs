@@ -14,7 +14,6 @@ mod target;
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use pollux_agent::host_ms;
 use pollux_api::{
     AbortFaults, AllowFaults, ApiError, ChaosView, FaultForecast, FaultKind, FaultView, InjectFault, PermissionView,
@@ -39,7 +38,6 @@ pub(crate) use away::stay_away;
 pub(crate) use breaking::{begin_here, suffer};
 pub(crate) use effects::check as can_break;
 
-#[async_trait]
 impl Chaos for Api {
     async fn chaos(&self) -> Result<ChaosView, ApiError> {
         let state = self.state().await;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use pollux_api::{
     ApiError, Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, HealingView, LabelNode, MigrateVm,
     NodeView, PlaceVm, SetHealing, VmView,
@@ -148,7 +147,6 @@ impl Api {
     }
 }
 
-#[async_trait]
 impl Hosts for Api {
     async fn drain_plan(&self, name: &str) -> Result<DrainPlan, ApiError> {
         let (state, health) = (self.state().await, self.health().await);

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::LocalBoxFuture;
 use pollux_agent::{
     Clock, DECIDE_MS, LEAVE_MS, Leases, Marks, Minter, NoMachines, Shared, Vms, WallClock,
     platform::{LeftGuests, Platform},
@@ -94,7 +95,12 @@ pub struct RunConfig {
 ///
 /// # Errors
 /// [`RunError`]: the daemon could not start, or a part that it depends on failed.
-pub async fn run(config: RunConfig) -> Result<(), RunError> {
+pub fn run(config: RunConfig) -> LocalBoxFuture<'static, Result<(), RunError>> {
+    // Boxed, or an optimised build would compile the whole daemon again in the caller's crate.
+    Box::pin(run_on_this_host(config))
+}
+
+async fn run_on_this_host(config: RunConfig) -> Result<(), RunError> {
     abort_on_panic();
     let told = Told::listen()?;
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);

@@ -4,7 +4,6 @@ mod taking;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use async_trait::async_trait;
 use pollux_api::{ApiError, CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
 use pollux_http::{Backend as _, Snapshots};
 use pollux_state::{
@@ -35,7 +34,6 @@ pub(super) use taking::take;
 /// Time for the nodes of a new volume to make it, in milliseconds.
 const MADE_MS_MAX: u64 = 5_000;
 
-#[async_trait]
 impl Snapshots for Api {
     async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
         Ok(views(&self.applied()))

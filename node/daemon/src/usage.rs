@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, fs, sync::PoisonError};
 
-use async_trait::async_trait;
 use futures::future::join_all;
 use pollux_agent::host::Used;
 use pollux_api::{ApiError, Usage, UsageView};
@@ -66,7 +65,6 @@ impl Api {
     }
 }
 
-#[async_trait]
 impl Figures for Api {
     async fn usage(&self) -> Result<UsageView, ApiError> {
         let state = self.applied();

@@ -1,6 +1,5 @@
 //! Users, as the API sees them.
 
-use async_trait::async_trait;
 use futures::future::join_all;
 use pollux_api::{AccessView, AddUser, ApiError, KeyView, PortView, SetUser, UserRole, UserView};
 use pollux_http::{Users, caller};
@@ -39,7 +38,6 @@ fn named(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
     state.access.users.get_key_value(name).map(view).ok_or_else(|| refused(&Refusal::NoSuchUser(name.to_owned())))
 }
 
-#[async_trait]
 impl Users for Api {
     async fn access(&self) -> Result<AccessView, ApiError> {
         let state = self.applied();

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use axum::body::Bytes;
-use futures::stream::BoxStream;
+use futures::{future::BoxFuture, stream::BoxStream};
 use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::Start};
 use tokio::sync::watch;
 
@@ -12,17 +12,32 @@ use super::{
 };
 
 /// Makes a trait of each part of the table, with a method for each verb.
+///
+/// They avoid `async_trait`: its lifetime bounds make the compiler prove again in each method that the whole daemon is `Sync` (ADR 0044).
 macro_rules! parts {
     ($($about:literal $part:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
-    )* })*) => { $(
-        #[doc = $about]
-        #[async_trait]
-        pub trait $part: Send + Sync + 'static { $(
+    )* })*) => {
+        $(
+            #[doc = $about]
+            pub trait $part { $(
+                #[doc = $what]
+                fn $verb(&self, $($name: &str,)* $(request: $takes)?) -> impl Future<Output = Result<$answer, ApiError>> + Send;
+            )* }
+        )*
+
+        /// All parts of the table, with boxed futures for use as a trait object.
+        pub trait Verbs: Send + Sync + 'static { $($(
             #[doc = $what]
-            async fn $verb(&self, $($name: &str,)* $(request: $takes)?) -> Result<$answer, ApiError>;
-        )* }
-    )* };
+            fn $verb<'a>(&'a self, $($name: &'a str,)* $(request: $takes)?) -> BoxFuture<'a, Result<$answer, ApiError>>;
+        )*)* }
+
+        impl<T: $($part +)* Send + Sync + 'static> Verbs for T { $($(
+            fn $verb<'a>(&'a self, $($name: &'a str,)* $(request: $takes)?) -> BoxFuture<'a, Result<$answer, ApiError>> {
+                Box::pin($part::$verb(self, $($name,)* $(request as $takes)?))
+            }
+        )*)* }
+    };
 }
 
 verbs!(parts);
@@ -31,7 +46,7 @@ verbs!(parts);
 /// [`pollux_api::REQUEST_MS_MAX`]: a change returns when it is committed, not when its effect is there. Waiting is the server's
 /// business: it calls a read again whenever [`Backend::changes`] moves.
 #[async_trait]
-pub trait Backend: Cluster + Changes + Hosts + Storage + Snapshots + Figures + Users + Chaos {
+pub trait Backend: Verbs {
     /// Moves whenever something that a view shows may have changed on this node: the applied state, a VM's runtime, progress.
     /// Changes on other nodes are found by looking again, every [`super::REREAD_MS`] milliseconds of a wait.
     fn changes(&self) -> watch::Receiver<u64>;

@@ -31,7 +31,7 @@ pub mod server;
 mod tests;
 mod verbs;
 
-pub use backend::{Backend, Changes, Chaos, Cluster, Figures, Hosts, Snapshots, Storage, Users};
+pub use backend::{Backend, Changes, Chaos, Cluster, Figures, Hosts, Snapshots, Storage, Users, Verbs};
 pub use routes::{described, rights, table};
 
 /// Default path of the daemon's socket.

@@ -18,7 +18,7 @@ pub(crate) struct Here;
 impl Daemon for Here {
     async fn run(&self, socket: &Path, verb: Run) -> Result<(), ApiError> {
         logging::start(verb.log_format)?;
-        Box::pin(daemon::run(config(socket, verb))).await.map_err(|error| ended(&error))
+        daemon::run(config(socket, verb)).await.map_err(|error| ended(&error))
     }
 
     async fn check(&self, qemu: &Path, firmware: &Path) -> io::Result<Vec<CheckView>> {

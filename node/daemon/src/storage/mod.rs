@@ -22,7 +22,6 @@ use std::{
     sync::Arc,
 };
 
-use async_trait::async_trait;
 use pollux_api::{
     AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ExportVolume, GrowVolume,
     ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView, UploadView,
@@ -56,7 +55,6 @@ pub(super) use room::{Room, of as shortages_of};
 pub(super) use transfers::note;
 pub(super) use verifying::{begin_here as verify_here, look_here as verification_here};
 
-#[async_trait]
 impl Storage for Api {
     async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
         let state = self.applied();
