@@ -5,9 +5,8 @@ use std::{
     process::Command,
 };
 
-/// Options of the small guest's kernel. Under emulation the self-tests of its cryptography and its CPU mitigations each take a
-/// tenth of a boot or more.
-pub const KERNEL_OPTIONS: &str = "console=ttyS0 quiet cryptomgr.notests mitigations=off";
+/// Options of the test guests' kernels. They switch off self-tests, hardening and tracing, which are slow under emulation.
+pub const KERNEL_OPTIONS: &str = include_str!("../../../deploy/guest/kernel-options").trim_ascii_end();
 
 /// The boot files of the small guest.
 #[derive(Clone, Debug)]
