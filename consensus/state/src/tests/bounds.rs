@@ -12,7 +12,7 @@ use crate::{
     },
     node::Facts,
     operation::OperationResult,
-    vm::{Desired, StopCause},
+    vm::{Desired, StopCause, VmSpec},
 };
 
 #[test]
@@ -121,7 +121,9 @@ fn a_cluster_has_so_many_nodes_and_no_more() {
 fn a_cluster_has_so_many_vms_and_no_more() {
     let mut world = World::three_nodes();
     for number in 0..VMS_MAX {
-        let proposal = world.proposal(N1, create(&format!("v{number}"), N1, Desired::Running));
+        // Without a NIC, whose address would be compared with those of all other VMs.
+        let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
+        let proposal = world.proposal(N1, Command::CreateVm { spec, home: N1, desired: Desired::Running });
         let applied = world.state.apply(1, &proposal);
         assert!(matches!(applied.outcome, Outcome::Created(_)), "{:?}", applied.outcome);
     }
