@@ -615,10 +615,11 @@ impl Actor {
             Effect::CommitToRun { op } => {
                 // At once: from now on the standby counts as one that may have run.
                 let cleared = self.shared.marks.clear(self.vm);
-                self.commit_to_run(op, std::future::ready(cleared));
+                self.commit_to_run(op, None, std::future::ready(cleared));
             }
             Effect::CommitToTakeOver { op } => {
-                self.commit_to_run(op, record_takeover(self.shared.marks.clone(), self.vm, op));
+                let standby = self.guest.borrow().clone();
+                self.commit_to_run(op, standby, record_takeover(self.shared.marks.clone(), self.vm, op));
             }
             Effect::Pair { op, to, generation } => {
                 let reporter = self.begin_session();
@@ -675,10 +676,24 @@ impl Actor {
     }
 
     /// Tells the core that the guest may run, once this host has `recorded` that, or why it could not.
-    fn commit_to_run(&self, op: OpId, recorded: impl Future<Output = io::Result<()>> + Send + 'static) {
+    ///
+    /// A `standby` is probed first. A killed QEMU takes a while to exit, and after the record the previous owner's copy cannot be used
+    /// any more (safety rule 17).
+    fn commit_to_run(
+        &self,
+        op: OpId,
+        standby: Option<Arc<dyn Guest>>,
+        recorded: impl Future<Output = io::Result<()>> + Send + 'static,
+    ) {
         let reporter = self.reporter.clone();
         let committing = async move {
             fault_points::at(Place::Run).await;
+            if let Some(standby) = standby
+                && standby.is_dead().await
+            {
+                let _ = reporter.send(Event::MachineEnded("QEMU has closed its monitor".into())).await;
+                return;
+            }
             let event = match recorded.await {
                 Ok(()) => Event::CommittedToRun,
                 Err(error) => {

@@ -174,6 +174,11 @@ pub trait Guest: GuestState {
     /// Opens the gate for frames of `generation`, then lets the guest run.
     async fn resume(&self, generation: Generation) -> Result<(), ResumeError>;
 
+    /// Probes the machine, for at most a second. True if it is certainly dead, even if its exit has not been reported yet.
+    async fn is_dead(&self) -> bool {
+        false
+    }
+
     /// Prepares for the next pause while the guest runs, so that it is shorter.
     async fn before_pause(&self) {}
 

@@ -411,7 +411,7 @@ pub enum Effect {
     CloseCopy,
     /// Secondary that has taken the VM over: record on stable storage that the guest may act here from now on, before it
     /// does and before its disks are opened. Without this record the takeover was in vain, also after the host has
-    /// rebooted. Answer, within about a second: `CommittedToRun` or `CommitToRunFailed`.
+    /// rebooted. Answer, within two seconds: `CommittedToRun`, `CommitToRunFailed`, or `MachineEnded` if the standby is dead.
     CommitToTakeOver {
         /// The pair.
         op: OpId,

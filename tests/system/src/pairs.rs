@@ -199,8 +199,15 @@ impl Pairs {
             Fault::OwnerDaemon => self.dies(owner, hold),
             Fault::SecondaryDaemon => self.dies(secondary, hold),
             Fault::Third => self.dies(third, hold),
-            Fault::OwnerQemu => self.loses_qemu(owner, hold),
-            Fault::SecondaryQemu => self.loses_qemu(secondary, hold),
+            Fault::OwnerQemu => {
+                self.world.kill_qemu(owner);
+                drop(hold);
+            }
+            Fault::SecondaryQemu => {
+                // The daemon continues before it can have noticed.
+                self.world.kill_qemu_without_waiting(secondary);
+                drop(hold);
+            }
             Fault::LinkThere => self.is_cut(&format!("{owner}>{secondary}"), hold, away),
             Fault::LinkBack => self.is_cut(&format!("{secondary}>{owner}"), hold, away),
             Fault::Link => self.is_cut(&format!("{owner}:{secondary}"), hold, away),
@@ -216,17 +223,6 @@ impl Pairs {
         drop(hold);
         until("its QEMUs to die with it", SETTLE, || self.world.has(node, 0));
         self.world.start_again(node);
-    }
-
-    fn loses_qemu(&self, node: &str, hold: Hold) {
-        let arrives = || self.world.vm(node, "web").runtime == "receiving";
-        let had_won = arrives();
-        self.world.kill_qemu(node);
-        if had_won {
-            // Let go before its daemon has heard, the guest would be told to run, and nobody could say whether it did.
-            until("its daemon to hear of it", SETTLE, || if arrives() { Err("it has not".to_owned()) } else { Ok(()) });
-        }
-        drop(hold);
     }
 
     fn is_cut(&self, cable: &str, hold: Hold, away: Duration) {

@@ -464,14 +464,17 @@ impl World {
     /// If there is none, or another.
     #[track_caller]
     pub fn kill_qemu(&self, node: &str) {
+        wait_for_exit(self.kill_qemu_without_waiting(node));
+    }
+
+    /// Sends SIGKILL to the one QEMU of a node, and returns its process id.
+    #[track_caller]
+    pub(crate) fn kill_qemu_without_waiting(&self, node: &str) -> i32 {
         let qemus = census::qemus(&self.host(node)).expect("its processes can be listed");
         let [qemu] = qemus[..] else { panic!("one QEMU on {node}, and not {qemus:?}") };
         let process = nix::unistd::Pid::from_raw(qemu);
         nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).expect("it can be killed");
-        until("a killed QEMU to close its files", SETTLE, || match census::files(qemu) {
-            0 => Ok(()),
-            files => Err(format!("{files} files of {qemu}")),
-        });
+        qemu
     }
 
     /// Tells a node's daemon to end, as a shutdown of its host does, and waits until it has.
@@ -487,11 +490,7 @@ impl World {
     fn ends(&self, node: &str, how: impl FnOnce(&Lab) -> Result<(), LabError>) {
         let pid = self.daemon(node);
         how(&self.lab).unwrap_or_else(|error| panic!("{node} cannot be ended: {error}"));
-        // Its first thread may be gone before the others, and with them its lock and its sockets.
-        until("the last thread of a daemon to end", SETTLE, || match census::threads(pid) {
-            0 | 1 => Ok(()),
-            threads => Err(format!("{threads} threads of {pid}")),
-        });
+        wait_for_exit(pid);
     }
 
     /// Starts a node's daemon again.
@@ -651,6 +650,15 @@ impl Drop for World {
             assert!(down.is_ok(), "{down:?}");
         }
     }
+}
+
+/// Waits until a process has closed its files. Its first thread may exit before the others, which keep its locks and sockets open.
+#[track_caller]
+fn wait_for_exit(pid: i32) {
+    until("the last thread of a process to exit", SETTLE, || match (census::threads(pid), census::files(pid)) {
+        (0 | 1, 0) => Ok(()),
+        (threads, files) => Err(format!("{threads} threads and {files} files of {pid}")),
+    });
 }
 
 /// A program of this workspace, as it was built beside the test that runs.

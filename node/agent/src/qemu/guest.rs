@@ -54,6 +54,8 @@ use super::{
 const END_MS: u64 = 10_000;
 /// Maximum time for flushing the guest's disks before it is paused. The rest is flushed during the pause.
 const FLUSH_BEFORE_PAUSE_MAX: Duration = Duration::from_millis(1_000);
+/// Longest wait for QEMU to answer a probe, or to close its monitor. One that is merely slow may hold the guest's last copy.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time until the console of an ended QEMU has been read to its end, in milliseconds. Otherwise the guest
 /// counts as having written to it.
 const CONSOLE_END_MS: u64 = 2_000;
@@ -301,6 +303,10 @@ impl Guest for QemuGuest {
                 Err(self.gives_up(failed("cont")(error), before).await)
             }
         }
+    }
+
+    async fn is_dead(&self) -> bool {
+        matches!(tokio::time::timeout(PROBE_TIMEOUT, self.machine.status()).await, Ok(Err(QmpError::Closed { .. })))
     }
 
     async fn before_pause(&self) {
