@@ -4,13 +4,17 @@ use std::{fs::File, os::unix::fs::FileExt, sync::Arc};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::{changes::Changes, complete, header, kind, part::Part};
+use crate::{archive, changes::Changes, complete, header, kind, part::Part};
 
 /// Looks at a file with these bytes as at an image that somebody brought, up to where `qemu-img` would see it.
 ///
 /// # Panics
 /// An image is found that is not in the file, or the system has no memory for one.
 pub fn image(bytes: &[u8]) {
+    // Directly as well, because few mutations of an archive keep its header checksums valid.
+    if let Ok(text) = str::from_utf8(bytes) {
+        let _ = (archive::ovf::disk_files(text), archive::manifest::parse_line(text));
+    }
     let file = rustix::fs::memfd_create("image", rustix::fs::MemfdFlags::CLOEXEC).expect("there is memory");
     let file = File::from(file);
     file.write_all_at(bytes, 0).expect("there is memory");
@@ -22,7 +26,7 @@ pub fn image(bytes: &[u8]) {
     let Ok(header) = header::read(found.format, &head, found.image.bytes) else { return };
     let stop = CancellationToken::new();
     let _ = complete::check(&found.image, header, &stop);
-    if let Some(digest) = found.digest {
-        let _ = digest.check(&stop);
+    for checksum in found.checksums {
+        let _ = checksum.verify(&stop);
     }
 }

@@ -63,23 +63,91 @@ pub enum Refused {
         why: &'static str,
     },
     /// It is an archive without a disk.
-    #[error(
-        "it is a tar archive without a disk that is taken{}; see what is in it (`tar -tf FILE`)",
-        .why.as_ref().map(|why| format!(": {why}")).unwrap_or_default()
-    )]
-    NoDisk {
-        /// The reason why the first file in it is no disk.
-        why: Option<String>,
-    },
+    #[error("it is a tar archive without a disk; list its content with `tar -tf FILE`")]
+    NoDisk,
     /// It is an archive with several disks.
     #[error("it is an archive with several disks ({names}); unpack it (`tar -xf FILE`), and import each as a volume")]
     Disks {
         /// Their names.
         names: String,
     },
-    /// A disk is not what its archive's manifest says.
-    #[error("its content does not match the digest in its manifest; copy or download it again")]
-    Digest,
+    /// It is an archive with several descriptors, manifests or ISO images.
+    #[error(
+        "it is an archive with several .{extension} files ({names}); unpack it (`tar -xf FILE`) and import the disk"
+    )]
+    Ambiguous {
+        /// Their extension.
+        extension: &'static str,
+        /// Their names.
+        names: String,
+    },
+    /// The disk in an archive is refused.
+    #[error("it is an archive whose disk {name} has to be extracted first (`tar -xf FILE`); as for that file, {why}")]
+    ArchivedDisk {
+        /// The disk's file.
+        name: String,
+        /// The refusal of that file.
+        why: Box<Refused>,
+    },
+    /// The descriptor of an OVA is invalid.
+    #[error("its OVF descriptor {name} {why}; export it again, or unpack it (`tar -xf FILE`) and import the disk")]
+    Ovf {
+        /// The descriptor's file.
+        name: String,
+        /// The defect.
+        why: OvfError,
+    },
+    /// An OVA lacks a disk that its descriptor declares.
+    #[error("its OVF descriptor lists the disk {name}, which is not in the archive; export or download it again")]
+    MissingDisk {
+        /// The disk's file.
+        name: String,
+    },
+    /// The disk of an OVA is stored in chunks.
+    #[error(
+        "its disk {name} is split into chunks; unpack the archive (`tar -xf FILE`), join them (`cat DISK.0* > DISK`), and \
+         import the result"
+    )]
+    Chunked {
+        /// The disk's file, without the number of a chunk.
+        name: String,
+    },
+    /// A line of an OVA's manifest cannot be parsed.
+    #[error(
+        "line {line} of its manifest {manifest} is not a SHA-1 or SHA-2 checksum; download it again, or unpack it (`tar -xf \
+         FILE`) and import the disk unverified"
+    )]
+    ManifestLine {
+        /// The manifest's file.
+        manifest: String,
+        /// The line, from 1.
+        line: usize,
+    },
+    /// An OVA's manifest does not cover its disk.
+    #[error(
+        "its manifest {manifest} has no checksum for the disk {name}; export it again, or unpack it (`tar -xf FILE`) and import \
+         the disk unverified"
+    )]
+    NotInManifest {
+        /// The manifest's file.
+        manifest: String,
+        /// The disk's file.
+        name: String,
+    },
+    /// A file of an OVA contradicts the manifest.
+    #[error(
+        "{name} in it is damaged or was edited: it does not match the digest in its manifest; copy or download it again"
+    )]
+    Checksum {
+        /// The file.
+        name: String,
+    },
+    /// It is an extent of a split VMDK.
+    #[error(
+        "it is one part of a split VMDK; convert the whole disk first, by its small descriptor file (`qemu-img convert -O qcow2 \
+         DISK.vmdk DISK.qcow2`)"
+    )]
+    SplitVmdk,
     /// Its bytes are not what the format says.
     #[error("it is no sound {format} image: {why}")]
     Broken {
@@ -170,6 +238,23 @@ pub enum Refused {
         /// The property that differs.
         what: &'static str,
     },
+}
+
+/// A defect of an OVF descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum OvfError {
+    /// It cannot be parsed.
+    #[error("is not well-formed XML (line {line})")]
+    Malformed {
+        /// The line at which parsing stopped, from 1.
+        line: usize,
+    },
+    /// A disk's `fileRef` matches no `File`.
+    #[error("has a disk whose file is not listed under References")]
+    DanglingReference,
+    /// It is over this limit.
+    #[error("lists more than {0} files and disks")]
+    TooManyReferences(usize),
 }
 
 impl fmt::Display for Format {
@@ -284,8 +369,11 @@ fn vmdk(head: &[u8]) -> Result<u64, Refused> {
     let capacity = le64(head, 12).ok_or_else(short)?;
     let (begin, sectors) = (le64(head, 28).ok_or_else(short)?, le64(head, 36).ok_or_else(short)?);
     // Without any data in this file, the descriptor names the files that have it.
-    if capacity == 0 || sectors == 0 {
+    if capacity == 0 {
         return Err(Refused::OtherFiles);
+    }
+    if sectors == 0 {
+        return Err(Refused::SplitVmdk);
     }
     let place = |sectors: u64| sectors.checked_mul(SECTOR).and_then(|bytes| usize::try_from(bytes).ok());
     let (begin, bytes) = place(begin).zip(place(sectors)).ok_or_else(|| broken("its descriptor lies nowhere"))?;
@@ -323,6 +411,7 @@ fn descriptor(text: &[u8]) -> Result<(), Refused> {
         Some("monolithicsparse" | "streamoptimized") if parts == 1 => Ok(()),
         Some("monolithicsparse" | "streamoptimized") => Err(Refused::OtherFiles),
         Some(_) => Err(Refused::OtherFiles),
+        None if text.is_empty() => Err(Refused::SplitVmdk),
         None => Err(broken("its descriptor does not say what kind it is")),
     }
 }

@@ -4,7 +4,7 @@
 //! sector, a file system. All else, such as a download that is an error page, is refused by name.
 
 use crate::{
-    archive::{self, Digest},
+    archive::{self, manifest::Checksum},
     header::{Format, HEAD_BYTES, Refused, SECTOR, be32, be64, le64},
     part::{Part, Unusable},
 };
@@ -65,8 +65,8 @@ pub(crate) struct Recognised {
     pub(crate) format: Format,
     /// The part of the file that is the image.
     pub(crate) image: Part,
-    /// The digest that it must have, if it came with one.
-    pub(crate) digest: Option<Digest>,
+    /// The checksums from its manifest, if it came with one.
+    pub(crate) checksums: Vec<Checksum>,
 }
 
 /// The mark of a Linux kernel: its offset in bytes, and the bytes there. Documentation/arch/x86/boot.rst of Linux.
@@ -79,7 +79,7 @@ pub(crate) fn recognise(file: Part) -> Result<Recognised, Unusable> {
         return archive::disk_in(&file);
     }
     let (format, image) = disk(file, &head)?;
-    Ok(Recognised { format, image, digest: None })
+    Ok(Recognised { format, image, checksums: Vec::new() })
 }
 
 /// The format and the part of a file that is no archive and begins with `head`.
@@ -145,7 +145,7 @@ pub(crate) fn disc(file: Part) -> Result<Recognised, Unusable> {
             });
         }
     }
-    Ok(Recognised { format: Format::Raw, image: file, digest: None })
+    Ok(Recognised { format: Format::Raw, image: file, checksums: Vec::new() })
 }
 
 /// Bytes of a VHD's footer.

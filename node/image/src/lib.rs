@@ -38,6 +38,6 @@ mod tool;
 
 pub use changes::{Changes, apply, export_changes, is_result};
 pub use convert::{Complete, ConvertError, Inspected, Progress, Report, Written, export, import};
-pub use header::{Format, Header, Refused};
+pub use header::{Format, Header, OvfError, Refused};
 pub use source::{Source, SourceError};
 pub use tool::{Identity, Tool, ToolError, ToolLimits};

@@ -16,7 +16,7 @@ use rustix::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    archive::Digest,
+    archive::manifest::Checksum,
     complete,
     header::{self, Format, HEAD_BYTES, Header, Refused},
     kind::{self, Recognised},
@@ -39,7 +39,7 @@ pub struct Source {
     pub(crate) image: Part,
     opened: Opened,
     header: Header,
-    digest: Option<Digest>,
+    checksums: Vec<Checksum>,
 }
 
 type Seen = (u64, i64, i64);
@@ -141,25 +141,28 @@ impl Source {
     /// See [`SourceError`].
     pub fn open(path: &Path, format: Option<Format>) -> Result<Self, SourceError> {
         Self::open_as(path, |file| match format {
-            Some(format) => Ok(Recognised { format, image: file, digest: None }),
+            Some(format) => Ok(Recognised { format, image: file, checksums: Vec::new() }),
             None => kind::recognise(file),
         })
     }
 
-    /// The same for the image of a CD or a DVD.
+    /// The same for an ISO image. It may be behind a symbolic link, like `virtio-win.iso`: its content is always checked, so a
+    /// link cannot expose other kinds of files.
     ///
     /// # Errors
     /// See [`SourceError`].
     pub fn open_disc(path: &Path) -> Result<Self, SourceError> {
-        Self::open_as(path, kind::disc)
+        let target = path.canonicalize().map_err(|source| SourceError::Open { path: path.to_owned(), source })?;
+        Self::open_as(&target, kind::disc)
     }
 
     fn open_as(path: &Path, recognise: impl FnOnce(Part) -> Result<Recognised, Unusable>) -> Result<Self, SourceError> {
         let opened = Opened::open(path)?;
-        let Recognised { format, image, digest } = recognise(opened.whole()).map_err(|error| opened.unusable(error))?;
+        let Recognised { format, image, checksums } =
+            recognise(opened.whole()).map_err(|error| opened.unusable(error))?;
         let head = image.head(HEAD_BYTES).map_err(|error| opened.unusable(error.into()))?;
         let header = header::read(format, &head, image.bytes).map_err(|refused| opened.unusable(refused.into()))?;
-        Ok(Self { image, opened, header, digest })
+        Ok(Self { image, opened, header, checksums })
     }
 
     /// The format and size according to its header.
@@ -183,7 +186,7 @@ impl Source {
     /// waits for the storage.
     pub(crate) fn complete(&self, stop: &CancellationToken) -> Result<(), SourceError> {
         let looked = complete::check(&self.image, self.header, stop);
-        let compared = || self.digest.as_ref().map_or(Ok(()), |digest| digest.check(stop));
+        let compared = || self.checksums.iter().try_for_each(|checksum| checksum.verify(stop));
         looked.and_then(|()| compared()).map_err(|unusable| self.opened.unusable(unusable))
     }
 

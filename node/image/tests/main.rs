@@ -2,4 +2,5 @@
 
 mod changes;
 mod hostile;
+mod ova;
 mod recognised;

@@ -12,11 +12,11 @@ use pollux_image::{Format, Header, Identity, Inspected, Refused, Source, SourceE
 
 const SIZE: u64 = 8 << 20;
 
-struct Bench(tempfile::TempDir);
+pub(crate) struct Bench(tempfile::TempDir);
 
 impl Bench {
     /// A directory with `disk.raw`: a boot sector, and some data.
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let bench = Self(tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap());
         let mut disk = vec![0; usize::try_from(SIZE).unwrap()];
         disk[510..512].copy_from_slice(&[0x55, 0xaa]);
@@ -25,26 +25,26 @@ impl Bench {
         bench
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn write(&self, name: &str, bytes: &[u8]) {
+    pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
         fs::write(self.path(name), bytes).unwrap();
     }
 
-    fn run(&self, words: &str) {
+    pub(crate) fn run(&self, words: &str) {
         let mut words = words.split(' ');
         let mut command = Command::new(words.next().unwrap());
         let ended = command.args(words).current_dir(self.0.path()).stdin(Stdio::null()).output().unwrap();
         assert!(ended.status.success(), "{ended:?}");
     }
 
-    fn open(&self, name: &str) -> Result<Source, SourceError> {
+    pub(crate) fn open(&self, name: &str) -> Result<Source, SourceError> {
         Source::open(&self.path(name), None)
     }
 
-    fn refused(&self, name: &str) -> Refused {
+    pub(crate) fn refused(&self, name: &str) -> Refused {
         match self.open(name) {
             Err(SourceError::Refused { refused, .. }) => refused,
             other => panic!("{name}: {other:?}"),
@@ -52,8 +52,8 @@ impl Bench {
     }
 }
 
-const RAW: Header = Header { format: Format::Raw, size: SIZE };
-const VMDK: Header = Header { format: Format::Vmdk, size: SIZE };
+pub(crate) const RAW: Header = Header { format: Format::Raw, size: SIZE };
+pub(crate) const VMDK: Header = Header { format: Format::Vmdk, size: SIZE };
 
 #[test]
 fn a_raw_disk_is_known_by_what_every_disk_has() {
@@ -148,7 +148,7 @@ fn appliance(bench: &Bench) {
     bench.write("a.mf", digests.lines().filter_map(line).collect::<String>().as_bytes());
 }
 
-fn tool() -> Tool {
+pub(crate) fn tool() -> Tool {
     let identity = rustix::process::geteuid().is_root().then_some(Identity { uid: 0x7000_0000, gid: 0x7000_0000 });
     let limits = ToolLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
     Tool { program: "/usr/bin/qemu-img".into(), identity, limits }
@@ -192,7 +192,7 @@ fn an_archive_is_taken_only_if_one_disk_is_in_it() {
     for format in ["gnu", "pax --sparse-version=0.0", "pax --sparse-version=0.1", "pax --sparse-version=1.0"] {
         bench.run(&format!("tar --sparse --format={format} -cf holes.tar disk.raw"));
         let refused = bench.refused("holes.tar").to_string();
-        assert!(refused.contains("without its holes; unpack it (`tar -xf"), "{format}: {refused}");
+        assert!(refused.contains("sparse files; unpack it (`tar -xf"), "{format}: {refused}");
     }
 
     // The medium that an appliance was installed from is no disk of it.
@@ -209,5 +209,23 @@ fn an_archive_is_taken_only_if_one_disk_is_in_it() {
     assert!(bench.refused("packed.ova").to_string().contains("gzip"));
 
     bench.run("tar -cf none.tar a.ovf");
-    assert_eq!(bench.refused("none.tar"), Refused::NoDisk { why: None });
+    assert_eq!(bench.refused("none.tar"), Refused::NoDisk);
+}
+
+#[test]
+fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
+    let bench = Bench::new();
+    bench.run("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw split.vmdk");
+    assert_eq!(bench.refused("split-s001.vmdk"), Refused::SplitVmdk);
+    assert_eq!(bench.refused("split.vmdk"), Refused::OtherFiles);
+}
+
+#[test]
+fn a_symbolic_link_is_followed_to_an_iso_image_only() {
+    let bench = Bench::new();
+    bench.write("tools-1.2.iso", &[&[0; 32_768][..], b"\0BEA01", &[0; 2042]].concat());
+    bench.run("ln -s tools-1.2.iso tools.iso");
+    bench.run("ln -s disk.raw disk.iso");
+    assert_eq!(Source::open_disc(&bench.path("tools.iso")).unwrap().bytes(), 34_816);
+    assert!(matches!(Source::open_disc(&bench.path("disk.iso")), Err(SourceError::Refused { .. })));
 }
