@@ -73,6 +73,9 @@ pub struct LockstepCost {
     pub delay_us_p50: u32,
     /// 99th percentile of the delay, in microseconds.
     pub delay_us_p99: u32,
+    /// Longest pause or output delay of the last ten minutes, in milliseconds; 0 from a host with an older version.
+    #[serde(default)]
+    pub stall_ms_max: u64,
     /// Share of the time in which it runs, in percent.
     pub speed_percent: u32,
     /// Share of the time in which it is paused because it writes or sends more than the link carries, in percent.

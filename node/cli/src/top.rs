@@ -279,6 +279,7 @@ mod tests {
             pause_us_p99: 1_900,
             delay_us_p50: 8_400,
             delay_us_p99: 9_000,
+            stall_ms_max: 12,
             speed_percent: 91,
             held_back_percent: 0,
             held_bytes: 0,

@@ -409,6 +409,7 @@ pub(super) fn cost_view(cost: &Cost) -> pollux_api::LockstepCost {
         pause_us_p99: cost.halted_us_p99,
         delay_us_p50: cost.waited_us_p50,
         delay_us_p99: cost.waited_us_p99,
+        stall_ms_max: cost.stall_ms_max,
         speed_percent: cost.runs_percent,
         held_back_percent: cost.held_back_percent,
         held_bytes: cost.held_bytes,

@@ -6,14 +6,15 @@
 
 use std::{net::IpAddr, os::fd::OwnedFd, os::unix::net::UnixStream as StdUnixStream, sync::Arc, time::Duration};
 
+use rustix::{
+    io::Errno,
+    net::{SendFlags, send},
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::UnixStream,
-    sync::Mutex,
-    time::timeout,
-};
+use tokio::{io::AsyncReadExt, net::UnixStream, sync::Mutex, time::timeout};
+
+use crate::sys;
 
 /// The channel's name, by which the agent finds it.
 pub(crate) const CHANNEL: &str = "org.qemu.guest_agent.0";
@@ -150,9 +151,12 @@ impl GuestAgent {
 impl Channel {
     /// Begins a conversation, and skips everything that was sent before.
     async fn greet(&mut self) -> Result<(), GuestAgentError> {
-        self.number = self.number.wrapping_add(1);
-        let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": self.number } });
-        self.say(&[&[SENTINEL], request.to_string().as_bytes()].concat()).await?;
+        // QEMU reads nothing while no agent has the port open. Further greetings would only fill the socket.
+        if !sys::unread(&self.stream).map_err(|_| GuestAgentError::Gone)? {
+            self.number = self.number.wrapping_add(1);
+            let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": self.number } });
+            self.say(&[&[SENTINEL], request.to_string().as_bytes()].concat()).await?;
+        }
         loop {
             let line = self.line().await?;
             let Some(at) = line.iter().rposition(|byte| *byte == SENTINEL) else { continue };
@@ -177,7 +181,13 @@ impl Channel {
     async fn say(&mut self, request: &[u8]) -> Result<(), GuestAgentError> {
         let line = [request, b"\n"].concat();
         let _runs = self.halting.lock().await;
-        self.stream.write_all(&line).await.map_err(|_| GuestAgentError::Gone)
+        // The next epoch needs this lock, and the guest decides when the socket has room: never wait for that. The next
+        // greeting makes the agent discard a partial request.
+        match send(&self.stream, &line, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            Ok(sent) if sent == line.len() => Ok(()),
+            Ok(_) | Err(Errno::AGAIN) => Err(GuestAgentError::Silent),
+            Err(_) => Err(GuestAgentError::Gone),
+        }
     }
 
     async fn line(&mut self) -> Result<Vec<u8>, GuestAgentError> {
@@ -239,11 +249,18 @@ impl Address {
 
 #[cfg(test)]
 mod tests {
+    use tokio::{io::AsyncWriteExt, time::Instant};
+
     use super::*;
 
     /// An agent that answers so to each request after the greeting, behind whatever `before` is.
     async fn agent(before: &'static [u8], answer: &'static str) -> GuestAgent {
         let (agent, qemus) = GuestAgent::channel().unwrap();
+        answer_on(qemus, before, answer);
+        agent
+    }
+
+    fn answer_on(qemus: OwnedFd, before: &'static [u8], answer: &'static str) {
         let mut guest = UnixStream::from_std(qemus.into()).unwrap();
         tokio_util::task::TaskTracker::new().spawn(async move {
             guest.write_all(before).await.unwrap();
@@ -262,7 +279,6 @@ mod tests {
                 }
             }
         });
-        agent
     }
 
     #[tokio::test]
@@ -300,8 +316,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_is_waited_for_in_vain() {
+    async fn greetings_do_not_pile_up_and_an_agent_that_starts_late_is_found() {
+        let (agent, qemus) = GuestAgent::channel().unwrap();
+        for _ in 0..1_000 {
+            assert!(matches!(agent.time().await, Err(GuestAgentError::Silent)));
+        }
+        assert!(rustix::io::ioctl_fionread(&qemus).unwrap() < 100, "more than one greeting waits");
+
+        tokio::time::resume();
+        answer_on(qemus, b"", r#"{"return": 7}"#);
+        assert_eq!(agent.time().await.unwrap(), Duration::from_nanos(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_socket_does_not_delay_an_epoch() {
         let (agent, _qemus) = GuestAgent::channel().unwrap();
-        assert!(matches!(agent.time().await, Err(GuestAgentError::Silent)));
+        let mut channel = agent.channel.lock().await;
+        while send(&channel.stream, &[0; 64], SendFlags::DONTWAIT).is_ok() {}
+        let (halting, began) = (channel.halting.clone(), Instant::now());
+
+        let epoch = async { drop(halting.lock().await) };
+        let (sent, ()) = tokio::join!(biased; timeout(ANSWER_MAX, channel.say(b"{}")), epoch);
+
+        assert!(matches!(sent, Ok(Err(GuestAgentError::Silent))));
+        assert_eq!(began.elapsed(), Duration::ZERO);
     }
 }

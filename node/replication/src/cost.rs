@@ -10,6 +10,8 @@ use super::{micros, millis};
 const SPAN: Duration = Duration::from_secs(10);
 /// but no more than this many.
 const EPOCHS_MAX: usize = 1_000;
+/// The longest stall is reported for this long. A single one disappears in the percentiles.
+const STALL_SPAN: Duration = Duration::from_mins(10);
 
 /// Durations and size of one epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -24,10 +26,19 @@ pub struct Took {
     pub wire_bytes: u64,
 }
 
+impl Took {
+    /// The longest that a client of the guest waited for this epoch.
+    fn stall(&self) -> Duration {
+        self.halted.max(self.waited.unwrap_or_default())
+    }
+}
+
 /// The epochs of one guest since its secondary began to protect it.
 #[derive(Debug, Default)]
 pub struct Costs {
     lately: VecDeque<(Instant, Took)>,
+    /// Stalls within [`STALL_SPAN`] that are longer than all later ones, in milliseconds: the first is the maximum.
+    stalls: VecDeque<(Instant, u64)>,
     halted: Duration,
 }
 
@@ -44,6 +55,8 @@ pub struct Cost {
     pub waited_us_p50: u32,
     /// Delay of the guest's output, 99th percentile, in microseconds.
     pub waited_us_p99: u32,
+    /// Longest pause or output delay of the last ten minutes, in milliseconds.
+    pub stall_ms_max: u64,
     /// Part of the time in which the guest runs, in percent.
     pub runs_percent: u32,
     /// Part of the time in which the guest is paused because it writes or sends more than the link carries, in percent.
@@ -65,6 +78,9 @@ impl Costs {
         while self.lately.len() > EPOCHS_MAX || self.lately.front().is_some_and(old) {
             self.lately.pop_front();
         }
+        let stall_ms = millis(took.stall());
+        self.stalls.retain(|(at, ms)| *ms > stall_ms && now.saturating_duration_since(*at) <= STALL_SPAN);
+        self.stalls.push_back((now, stall_ms));
     }
 
     /// True if the last epoch was recent.
@@ -76,6 +92,7 @@ impl Costs {
     /// Lockstep has ended. The guest's clock still lacks the time that it lost.
     pub fn over(&mut self) {
         self.lately.clear();
+        self.stalls.clear();
     }
 
     /// The guest's clock has been corrected.
@@ -103,6 +120,7 @@ impl Costs {
             halted_us_p99,
             waited_us_p50,
             waited_us_p99,
+            stall_ms_max: self.stalls.front().map_or(0, |(_, ms)| *ms),
             held_back_percent: whole(share(took().map(|took| took.held_back).sum(), 100.0)),
             runs_percent: 100_u32.saturating_sub(whole(share(halted, 100.0))),
             held_bytes: 0,
@@ -144,6 +162,7 @@ mod tests {
             halted_us_p99: 5_000,
             waited_us_p50: 12_000,
             waited_us_p99: 12_000,
+            stall_ms_max: 12,
             runs_percent: 75,
             held_back_percent: 10,
             held_bytes: 0,
@@ -151,5 +170,19 @@ mod tests {
             halted_ms: 20_000,
         };
         assert_eq!(costs.cost(), Some(expected));
+    }
+
+    #[test]
+    fn a_single_stall_is_reported_for_ten_minutes() {
+        let (mut costs, began) = (Costs::default(), Instant::now());
+        let mut after = |second, halted_ms| {
+            let took = Took { halted: Duration::from_millis(halted_ms), ..Took::default() };
+            costs.add(began + Duration::from_secs(second), took);
+            costs.cost().map(|cost| cost.stall_ms_max)
+        };
+        after(0, 2_000);
+        after(1, 300);
+        assert!((2..=600).all(|second| after(second, 5) == Some(2_000)));
+        assert_eq!([after(601, 5), after(602, 5)], [Some(300), Some(5)]);
     }
 }

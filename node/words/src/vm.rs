@@ -126,8 +126,12 @@ pub fn costs(cost: &LockstepCost) -> String {
         (0, 0) => "no output lately".to_owned(),
         (median, most) => format!("output delayed by {} ms (p99 {} ms)", ms(median), ms(most)),
     };
+    let stall = match cost.stall_ms_max {
+        0 => String::new(),
+        longest => format!(", longest stall in 10 min {longest} ms"),
+    };
     format!(
-        "{delay}; runs {} % of the time, {} pauses a second of {} ms (p99 {} ms), {} sent for each{held}; its clock is {:.1} s behind",
+        "{delay}{stall}; runs {} % of the time, {} pauses a second of {} ms (p99 {} ms), {} sent for each{held}; its clock is {:.1} s behind",
         cost.speed_percent,
         cost.epochs_per_10_s / 10,
         ms(cost.pause_us_p50),
