@@ -2,12 +2,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    path::Path,
     time::SystemTime,
 };
 
 use pollux_api::Obstacle;
-use pollux_net::{Carried, Outlook, Vlans};
+use pollux_net::{Carried, Outlook, Vlans, rtnl};
 use pollux_qemu::{AskError, Lack, what_is_missing};
 use pollux_state::vm::{Nic, VmSpec};
 use serde::{Deserialize, Serialize};
@@ -35,7 +34,7 @@ impl QemuHost {
     pub(super) async fn fitness(&self, spec: &VmSpec) -> Vec<Obstacle> {
         let mut found = Vec::new();
         for file in [&spec.kernel, &spec.initrd].into_iter().filter(|file| !file.is_empty()) {
-            if let Err(error) = std::fs::File::open(Path::new(file)) {
+            if let Err(error) = tokio::fs::File::open(file).await {
                 found.push(Obstacle::new("files", format!("{file} cannot be read there: {error}")));
             }
         }
@@ -43,8 +42,10 @@ impl QemuHost {
             found.push(Obstacle::new(FIRMWARE, why));
         }
         found.extend(spec.tpm().and_then(|_| tpm::program().err()).map(|why| Obstacle::new(TPM, why)));
-        found.extend(bridges(spec));
-        found.extend(spec.nics.iter().filter_map(lacking_vlans));
+        let nics = spec.nics.clone();
+        found.extend(
+            rtnl::run(move || [bridges(&nics), nics.iter().filter_map(lacking_vlans).collect()].concat()).await,
+        );
         found.extend(memory(spec, self.spare_mib()));
         match self.of_qemu(spec).await {
             Ok(missing) => found.extend(missing),
@@ -55,7 +56,7 @@ impl QemuHost {
 
     /// The capabilities that this QEMU lacks. It is asked once for each build and each kind of machine.
     async fn of_qemu(&self, spec: &VmSpec) -> Result<Vec<Obstacle>, AskError> {
-        let changed = std::fs::metadata(self.binary()).and_then(|file| file.modified()).ok();
+        let changed = tokio::fs::metadata(self.binary()).await.and_then(|file| file.modified()).ok();
         let key = (changed, spec.machine.clone(), spec.cpu.clone());
         let mut answers = self.answers.lock().await;
         if let Some(known) = answers.get(&key) {
@@ -88,11 +89,11 @@ pub struct Reach {
 
 impl Reach {
     /// The reach of a VM with this specification on this host, as far as the kernel can tell.
-    #[must_use]
-    pub fn of(spec: &VmSpec) -> Self {
+    pub async fn of(spec: &VmSpec) -> Self {
         let mut reach = Self::default();
         for nic @ Nic { bridge, .. } in &spec.nics {
-            match pollux_net::outlook(bridge, &vlans(nic)) {
+            let (name, vlans) = (bridge.clone(), vlans(nic));
+            match rtnl::run(move || pollux_net::outlook(&name, &vlans)).await {
                 Ok(Outlook { cut_off, held_back_ms }) => {
                     reach.cut_off.extend(cut_off.map(|why| (bridge.clone(), why.to_string())));
                     reach.held_back_ms = reach.held_back_ms.max(held_back_ms);
@@ -107,7 +108,7 @@ impl Reach {
 /// Cached answers of QEMU, by the modification time of its file, machine type and CPU model.
 pub(super) type Answers = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Obstacle>>>;
 
-fn bridges(spec: &VmSpec) -> Vec<Obstacle> {
+fn bridges(nics: &[Nic]) -> Vec<Obstacle> {
     let known = match pollux_net::bridges() {
         Ok(known) => known,
         Err(error) => return vec![Obstacle::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
@@ -125,7 +126,7 @@ fn bridges(spec: &VmSpec) -> Vec<Obstacle> {
             (_, Ok(_)) => None,
         }
     };
-    spec.nics.iter().filter_map(obstacle).collect()
+    nics.iter().filter_map(obstacle).collect()
 }
 
 /// The VLANs of a card's port.

@@ -74,7 +74,7 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::Troubles => json::<ask::Troubles>(&troubles_here(daemon)),
         Question::Rehearse(vm, to) => json::<ask::Rehearse>(&rehearse_here(daemon, vm, to).await),
         Question::FailOver(vm, hard) => json::<ask::FailOver>(&fail_over_here(daemon, vm, hard).await),
-        Question::Reach(spec) => json::<ask::Reach>(&Reach::of(&spec)),
+        Question::Reach(spec) => json::<ask::Reach>(&Reach::of(&spec).await),
         Question::Compare(vm) => json::<ask::Compare>(&compare_here(daemon, vm).await),
         Question::GiveKey(to) => json::<ask::GiveKey>(&Box::pin(ca_key::give_here(daemon, to)).await),
         Question::Grow(vm, volume) => json::<ask::Grow>(&grow_here(daemon, vm, volume).await),

@@ -1,6 +1,7 @@
 //! The capabilities of this host, determined once when the daemon starts.
 
 use pollux_agent::platform::Platform;
+use pollux_net::rtnl;
 use pollux_state::{level::LEVEL, node::Facts};
 
 /// Name of the deficiency of a host that cannot hold back a guest's frames.
@@ -8,7 +9,7 @@ pub(super) const FENCE: &str = "fence";
 
 /// Examines the host. Facts that cannot be determined stay empty, with a message in the daemon's log.
 pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
-    let bridges = pollux_net::bridges().unwrap_or_else(|error| {
+    let bridges = rtnl::run(pollux_net::bridges).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot list the bridges of this host");
         Vec::new()
     });
@@ -18,7 +19,8 @@ pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
         facts = facts.with_lack(FENCE, &format!("VMs with network cards cannot run here: {error}"));
     }
     let carried = |bridge: &String| Some((bridge.clone(), pollux_net::carried(bridge).ok()??.mtu));
-    let mtus: Vec<(String, u32)> = facts.bridges.iter().filter_map(carried).collect();
+    let bridges = facts.bridges.clone();
+    let mtus: Vec<(String, u32)> = rtnl::run(move || bridges.iter().filter_map(carried).collect()).await;
     let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
     host.examine(facts.with_authority(authority).with_level(LEVEL)).await
 }
@@ -26,7 +28,9 @@ pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
 /// Tries the kernel's fence and a wire, without a trace. The error is for people.
 async fn can_have_cards() -> Result<(), String> {
     pollux_net::Fence::preflight().await.map_err(|error| error.to_string())?;
-    pollux_net::Wire::open(true).await.map(drop).map_err(|error| pollux_wire::fault::in_words(&error))
+    let wire = pollux_net::Wire::open(true).await.map_err(|error| pollux_wire::fault::in_words(&error))?;
+    rtnl::run(move || drop(wire)).await;
+    Ok(())
 }
 
 /// The facts about a witness. Nothing that guests need matters there.

@@ -116,7 +116,7 @@ async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfi
         return config.map_err(|error| format!("{} and {} cannot be used: {error}", chain.display(), key.display()));
     }
     let authority = web_authority::certificate(daemon).await.map_err(|error| error.message)?;
-    let (path, names, now) = (daemon.dir.credential(), names(daemon), Duration::from_millis(daemon.wall.now()));
+    let (path, names, now) = (daemon.dir.credential(), names(daemon).await, Duration::from_millis(daemon.wall.now()));
     let kept = dir::read_json::<Credential>(&path).ok();
     let credential = match kept {
         Some(kept) if !kept.is_due(&names, &authority, now) => kept,
@@ -137,7 +137,7 @@ async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfi
 }
 
 /// The names and addresses by which people reach this host.
-fn names(daemon: &Daemon) -> Vec<String> {
+async fn names(daemon: &Daemon) -> Vec<String> {
     let node = daemon.identity.name();
     let listed =
         ["/proc/sys/kernel/hostname", "/etc/hosts"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
@@ -148,11 +148,7 @@ fn names(daemon: &Daemon) -> Vec<String> {
                 .all(|part| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
         })
     };
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
-    let addresses = interfaces.filter_map(|address| {
-        let v6 = || address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
-        address.as_sockaddr_in().map(|it| IpAddr::from(it.ip())).or_else(|| v6().map(IpAddr::from))
-    });
+    let addresses = pollux_net::rtnl::run(interface_addresses).await;
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
     let words =
         [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_long_name)).map(str::to_owned);
@@ -163,4 +159,13 @@ fn names(daemon: &Daemon) -> Vec<String> {
         }
     }
     names
+}
+
+fn interface_addresses() -> Vec<IpAddr> {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    let addresses = interfaces.filter_map(|address| {
+        let v6 = || address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
+        address.as_sockaddr_in().map(|it| IpAddr::from(it.ip())).or_else(|| v6().map(IpAddr::from))
+    });
+    addresses.collect()
 }

@@ -211,7 +211,10 @@ impl Run {
     /// Counts events for the metrics.
     async fn count_events(&self) {
         let counted = futures::future::join(measure::count(self.daemon.clone()), crate::usage::watch(&self.daemon));
-        self.api_over.run_until_cancelled(Box::pin(counted)).await;
+        // A task of its own, so that it runs on the workers that it watches.
+        let stalls =
+            TaskTracker::new().spawn(self.api_over.clone().run_until_cancelled_owned(metrics::stalls::watch()));
+        let _ = tokio::join!(stalls, self.api_over.run_until_cancelled(Box::pin(counted)));
     }
 
     /// Does the leader's work whenever this node leads.

@@ -36,7 +36,7 @@ use crate::{
     awake::{slept, suspended},
     netlink,
     nftables::{Keys, Nftables, Transaction},
-    sys,
+    rtnl, sys,
     tap::Tap,
 };
 
@@ -123,7 +123,7 @@ impl Fence {
     /// # Errors
     /// As [`Fence::raise`].
     pub async fn raise_by(tap: &Tap, time: Duration, clock: fn() -> Duration) -> Result<Self, FenceError> {
-        Self::on(tap.name(), time, clock).await
+        Self::on(tap.name(), tap.index(), time, clock).await
     }
 
     /// The duration of its permissions, and its clock, for a fence that replaces it.
@@ -140,10 +140,7 @@ impl Fence {
         *self.time.lock().unwrap_or_else(PoisonError::into_inner) = time;
     }
 
-    async fn on(name: &str, time: Duration, clock: fn() -> Duration) -> Result<Self, FenceError> {
-        let failed = |what| move |source| FenceError::Kernel { tap: name.to_owned(), what, source };
-        let link = netlink::link(name).and_then(|link| link.ok_or_else(|| io::ErrorKind::NotFound.into()));
-        let interface = link.map_err(failed("finding the interface"))?.index;
+    async fn on(name: &str, interface: u32, time: Duration, clock: fn() -> Duration) -> Result<Self, FenceError> {
         let kernel = Nftables::open().map_err(|source| refine(name, source))?;
         let table = format!("{TABLE_PREFIX}{name}");
         let mut tries = 0;
@@ -175,14 +172,18 @@ impl Fence {
     /// See [`FenceError`]: no VM with a network card can run here.
     pub async fn preflight() -> Result<(), FenceError> {
         let name = format!("pxf{}", std::process::id());
-        let made = sys::make_tap(&name, false);
-        let tap = made.map_err(|source| FenceError::Kernel { tap: name.clone(), what: "making a TAP", source })?;
-        let fence = Self::on(&name, Duration::from_secs(1), suspended).await?;
+        let tap = name.clone();
+        let made = rtnl::run(move || {
+            io::Result::Ok((sys::make_tap(&tap, false)?, netlink::link(&tap)?.ok_or(io::ErrorKind::NotFound)?))
+        });
+        let (tap, link) =
+            made.await.map_err(|source| FenceError::Kernel { tap: name.clone(), what: "making a TAP", source })?;
+        let fence = Self::on(&name, link.index, Duration::from_secs(1), suspended).await?;
         fence.note(1)?;
         fence.unlock(1)?;
         fence.renew()?;
         // In this order, as always.
-        drop((tap, fence));
+        rtnl::run(move || drop((tap, fence))).await;
         Ok(())
     }
 

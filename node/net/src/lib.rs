@@ -14,6 +14,8 @@
 //! which works even while this process sleeps (rule 5). The output of a guest in lockstep waits in between, in `hold`,
 //! until its secondary has the epoch (rule 9).
 //!
+//! Functions that look at or change interfaces block. Tasks call them through [`rtnl::run`].
+//!
 //! It must never depend on the log or on QEMU: it is told generations, and gets a [`Wire`].
 
 mod announce;
@@ -33,6 +35,7 @@ mod outlook;
 mod plug;
 mod port;
 mod pump;
+pub mod rtnl;
 mod sys;
 mod tap;
 mod vlans;

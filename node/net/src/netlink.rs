@@ -323,6 +323,7 @@ impl Request {
     fn ask(mut self) -> io::Result<Answer> {
         let length = u32::try_from(self.bytes.len()).expect("requests here are a few dozen bytes long");
         self.bytes[..4].copy_from_slice(&length.to_ne_bytes());
+        crate::rtnl::assert_may_block();
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
         send(&socket, &self.bytes, SendFlags::empty())?;

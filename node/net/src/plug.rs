@@ -2,19 +2,24 @@
 //!
 //! Somebody who reconfigures a host's network may delete a TAP, or a bridge; a bridge that is created again has lost
 //! its ports. The guest's network card would then be cut off without a sign. So the port's task checks every second,
-//! restores what is missing, and reports what it cannot restore.
+//! restores what is missing, and reports what it cannot restore. The check runs on another thread, and frames flow meanwhile.
 
 use std::{
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
 
 use crate::{
     fence::{Fence, FenceError},
     pump::Pump,
-    tap::{Place, TapError},
+    rtnl,
+    tap::{Place, Status, Tap, TapError},
 };
 
 /// Interval between checks.
@@ -69,8 +74,26 @@ pub(crate) struct Plug {
     fence: SharedFence,
     /// The parameters of the fence that has to exist.
     terms: Option<(Duration, fn() -> Duration)>,
-    pub(crate) look_at: Instant,
+    due: Instant,
+    running: Option<Pin<Box<dyn Future<Output = Check> + Send>>>,
     trouble: watch::Sender<Option<String>>,
+}
+
+/// The result of one check.
+pub(crate) struct Check {
+    place: Result<Place, TapError>,
+    /// The attempt to replace a TAP that is gone. The new one has no fence yet.
+    replacement: Option<Result<Tap, TapError>>,
+    status: Status,
+}
+
+impl Check {
+    /// Blocks.
+    fn of(tap: &Tap, is_gone: bool) -> Self {
+        let place = if is_gone { Ok(Place::Gone) } else { tap.reattach() };
+        let replacement = matches!(place, Ok(Place::Gone)).then(|| tap.again());
+        Self { place, replacement, status: Tap::status(tap.name()) }
+    }
 }
 
 /// The port is cut off from its bridge.
@@ -87,13 +110,38 @@ impl Plug {
     pub(crate) fn new(fence: SharedFence) -> (Self, watch::Receiver<Option<String>>) {
         let terms = fence.slot().fence.as_ref().map(Fence::terms);
         let (trouble, told) = watch::channel(None);
-        (Self { fence, terms, look_at: Instant::now() + LOOK_EVERY, trouble }, told)
+        (Self { fence, terms, due: Instant::now() + LOOK_EVERY, running: None, trouble }, told)
     }
 
-    /// Checks the place of the pump's TAP, and restores it.
-    pub(crate) async fn look(&mut self, pump: &mut Pump) {
+    /// Waits for the result of the next check. Cancel safe.
+    pub(crate) async fn checked(&mut self, pump: &Pump) -> Check {
+        if self.running.is_none() {
+            sleep_until(self.due).await;
+        }
+        let running = self.running.get_or_insert_with(|| {
+            let (tap, is_gone) = (pump.tap.clone(), pump.tap_is_gone);
+            Box::pin(rtnl::run(move || Check::of(&tap, is_gone)))
+        });
+        let check = running.await;
+        (self.running, self.due) = (None, Instant::now() + LOOK_EVERY);
+        check
+    }
+
+    /// Starts the next check at once.
+    pub(crate) fn check_now(&mut self) {
+        self.due = Instant::now();
+    }
+
+    /// Waits for a check that is under way, because it keeps the TAP open.
+    pub(crate) async fn finish(&mut self) -> Option<Check> {
+        Some(self.running.take()?.await)
+    }
+
+    /// Applies the result of a check to the pump, and reports any trouble.
+    pub(crate) async fn apply(&mut self, check: Check, pump: &mut Pump) {
         let tap = pump.tap.name().to_owned();
-        let trouble = match self.mend(pump).await {
+        pump.update(check.status);
+        let trouble = match self.repair(check, pump).await {
             Ok(Place::OnBridge) => None,
             Ok(place @ (Place::BackOnBridge | Place::Gone)) => {
                 tracing::warn!(tap, ?place, "the TAP was removed from its bridge or its VLANs; it has been restored");
@@ -109,21 +157,20 @@ impl Plug {
             *told = trouble;
             news
         });
-        self.look_at = Instant::now() + LOOK_EVERY;
     }
 
-    async fn mend(&self, pump: &mut Pump) -> Result<Place, CutOff> {
-        let place = if pump.tap_is_gone { Place::Gone } else { pump.tap.reattach()? };
-        if place == Place::Gone {
-            pump.tap_is_gone = true;
-            let tap = pump.tap.again()?;
-            if let Some((time, clock)) = self.terms {
-                // The old one goes first, for they share a name. The new one is locked: the log is asked again.
-                drop(self.fence.slot().fence.take());
-                self.fence.install(Fence::raise_by(&tap, time, clock).await?);
-            }
-            pump.plug(tap);
+    async fn repair(&mut self, check: Check, pump: &mut Pump) -> Result<Place, CutOff> {
+        let Some(replacement) = check.replacement else { return Ok(check.place?) };
+        pump.tap_is_gone = true;
+        let tap = Arc::new(replacement?);
+        let mut fenced = Ok(());
+        if let Some((time, clock)) = self.terms {
+            // The old one goes first, for they share a name. The new one is locked: the log is asked again.
+            drop(self.fence.slot().fence.take());
+            fenced = Fence::raise_by(&tap, time, clock).await.map(|fence| self.fence.install(fence));
         }
-        Ok(place)
+        let unused = if fenced.is_ok() { pump.plug(tap) } else { tap };
+        rtnl::run(move || drop(unused)).await;
+        Ok(fenced.map(|()| Place::Gone)?)
     }
 }

@@ -33,8 +33,9 @@ use crate::{
     counters::Counters,
     fence::{Fence, FenceError},
     gate::{OpenRefused, Refusal},
-    plug::{Plug, SharedFence},
+    plug::{Check, Plug, SharedFence},
     pump::Pump,
+    rtnl,
     tap::Tap,
     wire::Wire,
 };
@@ -176,20 +177,29 @@ impl Port {
                 Ok(Some(Command::Stop) | None) => Err(PortEnd::Stopped),
                 Ok(Some(command)) => self.apply(command),
                 Err(Woken::Frames) => self.pump.turn(),
-                Err(Woken::Look) => {
+                Err(Woken::Checked(check)) => {
                     self.pump.counters.lost_out += self.pump.wire.lost();
-                    self.plug.look(&mut self.pump).await;
+                    self.plug.apply(*check, &mut self.pump).await;
                     Ok(())
                 }
             };
             if let Err(end) = end {
-                // The last look at what ends with the TAP.
-                self.pump.counters.dropped_in_full = Tap::dropped(self.pump.tap.name()).unwrap_or_default();
-                self.publish();
+                self.close().await;
                 return end;
             }
             self.publish();
         }
+    }
+
+    /// Publishes the last counters, and deletes the TAP.
+    async fn close(mut self) {
+        let check = self.plug.finish().await;
+        rtnl::run(move || {
+            self.pump.update(Tap::status(self.pump.tap.name()));
+            self.publish();
+            drop((check, self));
+        })
+        .await;
     }
 
     /// Waits for a command, or for anything else there is to do, which is then done by a turn of the pump.
@@ -202,8 +212,10 @@ impl Port {
                 if let Err(reason) = self.pump.announce_due() {
                     tracing::debug!(%reason, "the rest of the announcement is not sent");
                 }
+                // Its next frames depend on whether the bridge blocks the port.
+                self.plug.check_now();
             }
-            () = sleep_until(self.plug.look_at) => return Err(Woken::Look),
+            check = self.plug.checked(&self.pump) => return Err(Woken::Checked(Box::new(check))),
             // An error here is found again, and told apart, by the read or write that follows.
             _ = self.pump.wire.readable() => {}
             _ = self.pump.tap.readable(), if self.pump.takes_in() => {}
@@ -271,10 +283,7 @@ impl Port {
     }
 
     fn publish(&self) {
-        let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
-        let dropped_in_full = self.pump.counters.dropped_in_full.max(published.dropped_in_full);
-        *published = Counters { dropped_in_full, ..self.pump.counters };
-        drop(published);
+        *self.published.lock().unwrap_or_else(PoisonError::into_inner) = self.pump.counters;
         let held = self.pump.held_bytes();
         self.held.send_if_modified(|known| std::mem::replace(known, held) != held);
         if self.pump.counters.frames_out > 0 {
@@ -291,8 +300,8 @@ impl Port {
 enum Woken {
     /// There may be frames to move.
     Frames,
-    /// It is time to look after the TAP.
-    Look,
+    /// The TAP has been checked.
+    Checked(Box<Check>),
 }
 
 impl PortHandle {
@@ -350,9 +359,9 @@ impl PortHandle {
     }
 
     /// Tells whether the bridge still blocks all traffic of this port.
-    #[must_use]
-    pub fn is_held_back(&self) -> bool {
-        Tap::is_held_back(&self.tap)
+    pub fn is_held_back(&self) -> impl Future<Output = bool> + use<> {
+        let tap = self.tap.clone();
+        rtnl::run(move || Tap::status(&tap).held_back)
     }
 
     fn lock(&self) {
@@ -439,21 +448,16 @@ impl PortHandle {
         }
     }
 
-    /// The figures as of the last frames moved, and what the kernel has dropped by now.
+    /// The counters as of the last frames moved. Drops in the kernel are added once a second.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        // Once it has ended, another port's TAP may bear the name.
-        let dropped = if self.end.borrow().is_none() { Tap::dropped(&self.tap) } else { None };
-        let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
-        published.dropped_in_full = published.dropped_in_full.max(dropped.unwrap_or_default());
-        *published
+        *self.published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Frames of the guest that were written to the TAP, as of the last ones moved. Asks the kernel nothing, unlike
-    /// [`PortHandle::counters`]: it is wanted while a guest stands still.
+    /// Frames of the guest that were written to the TAP, as of the last ones moved.
     #[must_use]
     pub fn frames_out(&self) -> u64 {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner).frames_out
+        self.counters().frames_out
     }
 
     /// The reason, for people, why this port passes nothing even with an open gate: it has ended, or its TAP is on no
@@ -485,7 +489,8 @@ impl PortHandle {
         // A port that no longer takes commands has ended already.
         drop(self.commands.send(Command::Stop).await);
         self.ended().await;
-        self.counters()
+        // This drops the fence, whose removal waits for an RCU grace period.
+        rtnl::run(move || self.counters()).await
     }
 
     async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, PortEnd> {

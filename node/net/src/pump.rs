@@ -1,5 +1,5 @@
 //! Moves a port's frames: one function for each direction, each a bounded amount of work that never waits. The port's
-//! task calls them when there is something to do. Nothing else uses the TAP, so a change between two calls, such as
+//! task calls them when there is something to do. Nothing else writes to the TAP, so a change between two calls, such as
 //! closing the gate, applies to every later frame. That is the barrier that `close_gate` guarantees.
 
 use std::{io, ops::Range, sync::Arc, time::Duration};
@@ -19,7 +19,7 @@ use crate::{
     hold::Hold,
     membership::{ASKED_VLANS_MAX, queries},
     port::{Drained, PortEnd},
-    tap::Tap,
+    tap::{Status, Tap},
     wire::{self, Wire},
 };
 
@@ -35,7 +35,9 @@ const FULL_MAX: Duration = Duration::from_millis(128);
 /// One NIC's two ends and what lies between them.
 pub(crate) struct Pump {
     pub(crate) wire: Wire,
-    pub(crate) tap: Tap,
+    pub(crate) tap: Arc<Tap>,
+    /// The bridge blocked the TAP at the last check.
+    held_back: bool,
     /// Somebody has deleted the TAP: nothing passes until there is another.
     pub(crate) tap_is_gone: bool,
     pub(crate) gate: Gate,
@@ -64,7 +66,8 @@ impl Pump {
     pub(crate) fn new(wire: Wire, tap: Tap, stamp: Generation) -> Self {
         Self {
             wire,
-            tap,
+            tap: Arc::new(tap),
+            held_back: false,
             tap_is_gone: false,
             gate: Gate::closed(),
             counters: Counters::default(),
@@ -77,9 +80,20 @@ impl Pump {
         }
     }
 
-    /// Frames pass through this TAP from here on.
-    pub(crate) fn plug(&mut self, tap: Tap) {
-        (self.tap, self.tap_is_gone) = (tap, false);
+    /// Frames pass through this TAP from here on. Returns the previous one.
+    pub(crate) fn plug(&mut self, tap: Arc<Tap>) -> Arc<Tap> {
+        self.tap_is_gone = false;
+        std::mem::replace(&mut self.tap, tap)
+    }
+
+    /// Takes over the kernel's view of the TAP.
+    pub(crate) fn update(&mut self, status: Status) {
+        self.counters.dropped_in_full = self.counters.dropped_in_full.max(status.dropped);
+        self.held_back = status.held_back;
+        // After a slow check the whole announcement may have been sent in vain.
+        if let Some(announcement) = self.announcement.as_mut().filter(|it| status.held_back && it.due().is_none()) {
+            announcement.step(Instant::now(), true);
+        }
     }
 
     /// One turn in each direction.
@@ -189,7 +203,7 @@ impl Pump {
                 },
             }
         }
-        announcement.step(Instant::now(), Tap::is_held_back(self.tap.name()));
+        announcement.step(Instant::now(), self.held_back);
         self.ask_for_groups();
         Ok(())
     }

@@ -36,6 +36,15 @@ pub struct Tap {
     file: AsyncFd<File>,
 }
 
+/// The kernel's view of a TAP.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Status {
+    /// Frames for the guest that were dropped because nobody read them.
+    pub(crate) dropped: u64,
+    /// The bridge blocks all traffic of this port, for now or for good.
+    pub(crate) held_back: bool,
+}
+
 /// The place where a TAP was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
@@ -308,15 +317,14 @@ impl Tap {
         bytes.min(FRAME_BYTES_MAX)
     }
 
-    /// Number of frames for the guest that the kernel has dropped because nobody read them; `None`: the interface is
-    /// gone.
-    pub(crate) fn dropped(name: &str) -> Option<u64> {
-        netlink::link(name).ok().flatten().map(|link| link.tx_dropped)
+    /// Queries the kernel; the default if the interface is gone.
+    pub(crate) fn status(name: &str) -> Status {
+        let link = netlink::link(name).ok().flatten();
+        link.map_or_else(Status::default, |link| Status { dropped: link.tx_dropped, held_back: link.held_back })
     }
 
-    /// Tells whether the bridge blocks all traffic between this port and the network, for now or for good.
-    pub(crate) fn is_held_back(name: &str) -> bool {
-        netlink::link(name).ok().flatten().is_some_and(|link| link.held_back)
+    pub(crate) fn index(&self) -> u32 {
+        self.index
     }
 
     /// The host's own address on this interface.

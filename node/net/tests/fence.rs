@@ -249,8 +249,7 @@ fn a_tap_that_is_made_again_lets_nothing_out_before_the_log_was_asked_again() {
         port.renew().unwrap();
 
         ip(&["link", "delete", &name]);
-        until("there is another TAP", || has_interface(&name)).await;
-        guest.says(1);
+        guest.repeats_until_written(1).await;
         until("its fence has refused a frame", || tables().contains("counter packets 1 ")).await;
         assert!(matches!(port.renew(), Err(FenceError::Expired { .. })));
 
@@ -270,10 +269,11 @@ fn a_recreated_tap_keeps_the_shorter_timeout() {
         let fence = Fence::raise(&tap, Duration::from_secs(3600)).await.unwrap();
         let guest = Guest::behind(tap, Some(fence), G1).await;
         let port = &guest.port;
+        port.open_gate(G1).await.unwrap();
         port.fence_for(TIME);
 
         ip(&["link", "delete", &name]);
-        until("there is another TAP", || has_interface(&name)).await;
+        guest.repeats_until_written(1).await;
         until("it has a fence, and that is unlocked", || {
             port.note(1).and_then(|()| port.unlock(1)).is_ok() && tables().contains("expires")
         })

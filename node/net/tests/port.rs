@@ -3,7 +3,7 @@
 use std::{io::Write as _, time::Duration};
 
 use crate::world::*;
-use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortEnd, Tap};
+use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortEnd, Tap, rtnl};
 use pollux_wire::id::{Generation, MacAddr};
 
 const G1: Generation = Generation(1);
@@ -286,7 +286,7 @@ fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {
 
         guest.port.announce(GUEST).await.unwrap();
 
-        assert!(guest.port.is_held_back());
+        assert!(guest.port.is_held_back().await);
         let heard = loop {
             let frame = world.sees().await;
             if frame[6..12] == GUEST.0 {
@@ -294,7 +294,7 @@ fn an_announcement_is_made_again_when_the_bridge_lets_the_port_pass() {
             }
         };
         assert_eq!(heard[12..14], [0x80, 0x35]);
-        assert!(!guest.port.is_held_back());
+        assert!(!guest.port.is_held_back().await);
     });
 }
 
@@ -488,8 +488,7 @@ fn a_tap_deleted_by_someone_else_is_made_again() {
         ip(&["link", "delete", &guest.tap]);
         guest.says(1);
         until("the frame was lost", || guest.port.counters().lost_out == 1).await;
-        until("there is another TAP", || has_interface(&guest.tap)).await;
-        guest.says(2);
+        guest.repeats_until_written(2).await;
 
         assert_eq!(world.sees_number().await, 2);
         world.says(3, 60).await;
@@ -539,4 +538,39 @@ fn an_interface_that_is_down_loses_frames_and_nothing_else() {
 
         assert_eq!(world.sees_number().await, 2);
     });
+}
+
+/// The lock itself would stall every other test, so the threads that wait for it are kept busy instead.
+#[test]
+fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
+    in_a_namespace(|| async {
+        let world = World::join();
+        let guest = Guest::start(G1).await;
+        let lock = std::sync::Arc::new(tokio::sync::Mutex::new(()));
+        let (held, mut waiters) = (lock.lock().await, tokio::task::JoinSet::new());
+        for lock in std::iter::repeat_n(lock.clone(), rtnl::THREADS_MAX) {
+            waiters.spawn(rtnl::run(move || drop(lock.blocking_lock())));
+        }
+
+        // An announcement starts a check of the TAP.
+        guest.port.open_gate(G1).await.unwrap();
+        guest.port.announce(GUEST).await.unwrap();
+        until("it is announced", || guest.port.counters().announced == 3).await;
+        guest.port.hold(1, 1).await.unwrap();
+        guest.says(7);
+        guest.port.release(guest.port.seal().await.unwrap()).await;
+        assert_eq!(world.sees_number().await, 7);
+
+        drop(held);
+        guest.port.stop().await;
+        assert!(!has_interface("px1n0"));
+    });
+}
+
+#[tokio::test]
+#[cfg(debug_assertions)]
+async fn a_task_that_takes_the_rtnl_lock_itself_is_caught() {
+    let tasks = tokio_util::task::TaskTracker::new();
+    assert!(tasks.spawn(async { pollux_net::bridges() }).await.unwrap_err().is_panic());
+    assert!(tasks.spawn(rtnl::run(pollux_net::bridges)).await.is_ok());
 }

@@ -115,12 +115,13 @@ async fn a_card_gets_its_vlan_back_and_is_never_up_in_another() {
         let shown = Command::new("bridge").args(["vlan", "show", "dev", CARD]).output().unwrap().stdout;
         String::from_utf8_lossy(&shown).split_whitespace().skip(2).eq([CARD, "20", "PVID", "Egress", "Untagged"])
     };
+    let is_up = || !Command::new("ip").args(["link", "show", "dev", CARD, "up"]).output().unwrap().stdout.is_empty();
     let monitor = Monitor::start();
 
     ip(&["link", "set", CARD, "nomaster"]);
     until("it is back on its bridge", is_back).await;
     ip(&["link", "delete", CARD]);
-    until("it is made again", is_back).await;
+    until("it is made again", || is_back() && is_up()).await;
     assert!(!monitor.saw_it_up_in_the_default_vlan());
 
     // The control of that monitor: somebody attaches it anew while it is up.

@@ -7,7 +7,7 @@ use std::{sync::Mutex as StdMutex, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use pollux_hooks::protections::{self, Protection};
-use pollux_net::{Counters, Fence, FenceError, GateError, Port, PortConfig, PortHandle, Tap, Wire, tap_name};
+use pollux_net::{Counters, Fence, FenceError, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name};
 use pollux_qemu::NicFd;
 use pollux_replication::GuestError;
 use pollux_state::{
@@ -194,7 +194,8 @@ impl Cards {
 
     /// True while a bridge does not pass the frames of a card yet.
     pub(super) async fn are_held_back(&self) -> bool {
-        self.ports.read().await.iter().any(|(_, port)| port.is_held_back())
+        let queries: Vec<_> = self.ports.read().await.iter().map(|(_, port)| port.is_held_back()).collect();
+        futures::future::join_all(queries).await.contains(&true)
     }
 
     pub(super) async fn announce(&self) {
@@ -284,8 +285,9 @@ impl Maker {
         let number = u8::try_from(at).map_err(failed("a network card's number"))?;
         let (wire, card) = card((nic, at), offloads).await?;
         let name = tap_name(vm, number).map_err(failed("a network card"))?;
+        let (bridge, mtu, vlans) = (nic.bridge.clone(), nic.mtu, crate::fitness::vlans(nic));
         let tap =
-            Tap::open_in(&name, &nic.bridge, nic.mtu, crate::fitness::vlans(nic)).map_err(failed("a network card"))?;
+            rtnl::run(move || Tap::open_in(&name, &bridge, mtu, vlans)).await.map_err(failed("a network card"))?;
         let fence =
             Fence::raise(&tap, fence_time(Duration::from_millis(FENCE_MS))).await.map_err(failed("a network card"))?;
         let config = PortConfig { vm, nic: number, runs_under: generation };

@@ -12,6 +12,7 @@
 mod moves;
 mod objects;
 mod sample;
+pub(crate) mod stalls;
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -58,6 +59,7 @@ macro_rules! metrics {
 metrics! {
     BUILD_INFO = Gauge "pollux_build_info" ["version qemu accelerator"] "Always 1 once the daemon has started; the labels name the versions on this node.";
     INCARNATION = Gauge "pollux_node_incarnation" [""] "Incarnation of the daemon: the number of its starts; 0 until the cluster has recorded this one.";
+    RUNTIME_STALL = Histogram "pollux_runtime_stall_seconds" [""] "Stalls of the daemon of 0.2 s or more, which delay heartbeats and guest traffic.";
 
     VMS = Gauge "pollux_vms" ["phase"] "VMs of the cluster by ownership, as known on this node.";
     VMS_HERE = Gauge "pollux_vms_here" ["runtime"] "VMs that this node owns, by their current state.";
@@ -168,6 +170,7 @@ fn recorder() -> Result<PrometheusRecorder, BuildError> {
     Ok(PrometheusBuilder::new()
         .set_buckets_for_metric(bounds(MOVE_PAUSE), &SECONDS)?
         .set_buckets_for_metric(bounds(MOVE_BLACKOUT), &SECONDS)?
+        .set_buckets_for_metric(bounds(RUNTIME_STALL), &SECONDS)?
         .set_buckets_for_metric(bounds(PROPOSAL), &SECONDS)?
         .set_buckets_for_metric(bounds(MOVE_TIME), &MOVE_SECONDS)?
         .set_buckets_for_metric(bounds(MOVE_ROUNDS), &ROUNDS)?
@@ -184,6 +187,7 @@ fn begin() {
         }
     }
     moves::begin();
+    drop(::metrics::histogram!(RUNTIME_STALL));
     ::metrics::counter!(LEADER_CHANGES).absolute(0);
     for outcome in Proposed::ALL {
         drop(::metrics::histogram!(PROPOSAL, "outcome" => outcome.word()));

@@ -164,6 +164,15 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
+    /// Repeats a frame until the port has written one to a TAP. A new TAP is visible before the port uses it.
+    pub(crate) async fn repeats_until_written(&self, number: u32) {
+        while self.port.frames_out() == 0 {
+            self.says(number);
+            self.port.drained().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// A guest whose QEMU runs under `generation`; its gate is closed.
     pub(crate) async fn start(generation: Generation) -> Self {
         Self::start_with(generation, MTU).await
