@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   prlimit   processor time, memory, no files written, no core
+//!   choom     the first victim of the OOM killer
 //!   unshare   no network, no shared memory of others
 //!   setpriv   a user that owns nothing, no groups, no capabilities, no new privileges
 //!   qemu-img  reads descriptor 0 and writes descriptor 1, both NBD connections
@@ -183,6 +184,7 @@ impl Tool {
         let mut command = Command::new("/usr/bin/prlimit");
         command.arg(format!("--cpu={}", limits.cpu_s)).arg(format!("--as={}", limits.memory_bytes));
         command.args(["--fsize=0", "--core=0"]).arg(format!("--nofile={DESCRIPTORS}")).arg("--");
+        command.args(["/usr/bin/choom", "--adjust=1000", "--"]);
         if let Some(Identity { uid, gid }) = self.identity {
             command.args(["/usr/bin/unshare", "--net", "--ipc", "--", "/usr/bin/setpriv"]);
             command.arg(format!("--reuid={uid}")).arg(format!("--regid={gid}"));

@@ -13,6 +13,7 @@ use std::{
 
 use nix::unistd::{Gid, Pid};
 use rustix::{
+    fs::{Mode, OFlags},
     pipe::PipeFlags,
     process::{PidfdFlags, Resource, Rlimit, Signal},
 };
@@ -59,7 +60,8 @@ pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
     command.args(&arguments).arg0(title).env_clear().current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let parent = rustix::process::getpid();
-    let preparation = Preparation { groups, cgroup, identity, threads, parent, progress: progress_theirs };
+    let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
+    let preparation = Preparation { oom_score, groups, cgroup, identity, threads, parent, progress: progress_theirs };
     let required = wish == TrackingWish::Required;
     let wish = if cfg!(target_arch = "x86_64") { wish } else { TrackingWish::Off };
     sys::before_exec(&mut command, descriptors, move || preparation.run(wish));
@@ -115,6 +117,7 @@ pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
 enum Step {
     Session,
     Cgroup,
+    OomScore,
     Core,
     Limits,
     Groups,
@@ -128,9 +131,10 @@ enum Step {
 }
 
 impl Step {
-    const ALL: [(Self, &'static str); 12] = [
+    const ALL: [(Self, &'static str); 13] = [
         (Self::Session, "leave the daemon's session"),
         (Self::Cgroup, "join the VM's control group"),
+        (Self::OomScore, "raise its oom_score_adj"),
         (Self::Core, "forbid core dumps"),
         (Self::Limits, "limit its open files and threads"),
         (Self::Groups, "give up supplementary groups; run the daemon as root or leave `identity` out"),
@@ -151,8 +155,18 @@ impl Step {
 /// Maximum number of files that QEMU may have open; it has a few dozen.
 const FILES_MAX: u64 = 1024;
 
+/// The daemon has the memory of all guests mapped, so the OOM killer would pick it, and every guest would end. Children get an
+/// `oom_score_adj` that is higher by this much, and so do not inherit the exemption that the systemd unit gives the daemon.
+const OOM_SCORE_ABOVE_DAEMON: i32 = 500;
+
+fn child_oom_score() -> io::Result<String> {
+    let own: i32 = std::fs::read_to_string("/proc/self/oom_score_adj")?.trim().parse().map_err(io::Error::other)?;
+    Ok((own + OOM_SCORE_ABOVE_DAEMON).min(1000).to_string())
+}
+
 /// The data that the new process needs between fork and exec; allocated before the fork.
 struct Preparation {
+    oom_score: String,
     groups: Vec<Gid>,
     cgroup: Option<OwnedFd>,
     identity: Option<Identity>,
@@ -169,6 +183,10 @@ impl Preparation {
         if let Some(procs) = &self.cgroup {
             rustix::io::write(procs, b"0").map_err(io::Error::from).map_err(at(Step::Cgroup))?;
         }
+        rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())
+            .and_then(|file| rustix::io::write(file, self.oom_score.as_bytes()))
+            .map_err(io::Error::from)
+            .map_err(at(Step::OomScore))?;
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         rustix::process::setrlimit(Resource::Core, none).map_err(io::Error::from).map_err(at(Step::Core))?;
         let most = |count| Rlimit { current: Some(count), maximum: Some(count) };

@@ -22,6 +22,9 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
     assert_eq!(field("TracerPid:"), Some("0"), "nobody traces it any more");
     assert_eq!(field("NoNewPrivs:"), Some("1"));
     assert_eq!(field("Seccomp:"), Some("2"), "the sandbox is on");
+    let oom_score =
+        |of: &str| fs::read_to_string(format!("/proc/{of}/oom_score_adj")).unwrap().trim().parse::<i32>().unwrap();
+    assert_eq!(oom_score(&pid.to_string()), (oom_score("self") + 500).min(1000), "it is killed before the daemon");
     if rustix::process::geteuid().is_root() {
         assert_eq!(field("Uid:").unwrap(), NOBODY.uid.to_string());
         assert_eq!(field("Groups:"), None, "no supplementary groups");
