@@ -14,12 +14,13 @@ use super::{
     run::QEMU_IMG,
 };
 
+const TPM: &str = "a TPM for guests";
 /// Programs that a node calls for some of its work: the program, its purpose, the severity of its absence, and Debian's
 /// package that has it.
 const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
     (QEMU_IMG, "import and export of images", CheckState::Optional, "qemu-utils"),
     ("mkfs.xfs", "pools on whole devices", CheckState::Optional, "xfsprogs"),
-    ("swtpm", "a TPM for guests", CheckState::Optional, "swtpm"),
+    ("swtpm", TPM, CheckState::Optional, "swtpm"),
     ("blkid", "finding devices", CheckState::Missing, "util-linux"),
     ("prlimit", "holding programs to limits", CheckState::Missing, "util-linux"),
 ];
@@ -33,8 +34,17 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     let host = QemuHost::start(qemu.to_owned(), firmware, Users::default(), &group, None)?;
     let facts = facts::gather(&host, false).await;
     let uefi = host.uefi(false).map(str::to_owned).map_err(str::to_owned);
+    let swtpm = host.test_swtpm().await;
     host.close();
-    Ok(findings(&facts, qemu, &uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref())))
+    let mut all =
+        findings(&facts, qemu, &uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref()));
+    all.extend(swtpm.err().map(|error| CheckView {
+        what: TPM.into(),
+        state: CheckState::Optional,
+        found: pollux_wire::fault::in_words(&error),
+        todo: "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`".into(),
+    }));
+    Ok(all)
 }
 
 /// True if the program exists in a directory of `path`, or among the system's administration programs.

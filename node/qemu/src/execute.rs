@@ -13,7 +13,8 @@ use std::{
 
 use nix::unistd::{Gid, Pid};
 use rustix::{
-    fs::{Mode, OFlags},
+    fs::{CWD, Mode, OFlags},
+    mount::{MountPropagationFlags, MoveMountFlags, mount_change, move_mount},
     pipe::PipeFlags,
     process::{PidfdFlags, Resource, Rlimit, Signal},
 };
@@ -30,6 +31,8 @@ pub(crate) struct Execution<'a> {
     pub(crate) descriptors: Vec<RawFd>,
     pub(crate) groups: Vec<Gid>,
     pub(crate) cgroup: Option<OwnedFd>,
+    /// A detached mount that becomes its `/tmp`, in a mount namespace of its own.
+    pub(crate) tmp: Option<OwnedFd>,
     pub(crate) identity: Option<Identity>,
     /// Maximum number of threads of its user.
     pub(crate) threads: u64,
@@ -48,7 +51,7 @@ pub(crate) struct Executing {
 /// # Errors
 /// The step that failed; no process is left.
 pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
-    let Execution { name, binary, title, arguments, descriptors, groups, cgroup, identity, threads, wish } = order;
+    let Execution { name, binary, title, arguments, descriptors, groups, cgroup, tmp, identity, threads, wish } = order;
     let name = name.to_owned();
     let failed = |step| {
         let name = name.clone();
@@ -61,7 +64,8 @@ pub(crate) fn execute(order: Execution<'_>) -> Result<Executing, SpawnError> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let parent = rustix::process::getpid();
     let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
-    let preparation = Preparation { oom_score, groups, cgroup, identity, threads, parent, progress: progress_theirs };
+    let preparation =
+        Preparation { oom_score, groups, cgroup, tmp, identity, threads, parent, progress: progress_theirs };
     let required = wish == TrackingWish::Required;
     let wish = if cfg!(target_arch = "x86_64") { wish } else { TrackingWish::Off };
     sys::before_exec(&mut command, descriptors, move || preparation.run(wish));
@@ -118,6 +122,7 @@ enum Step {
     Session,
     Cgroup,
     OomScore,
+    Tmp,
     Core,
     Limits,
     Groups,
@@ -131,10 +136,11 @@ enum Step {
 }
 
 impl Step {
-    const ALL: [(Self, &'static str); 13] = [
+    const ALL: [(Self, &'static str); 14] = [
         (Self::Session, "leave the daemon's session"),
         (Self::Cgroup, "join the VM's control group"),
         (Self::OomScore, "raise its oom_score_adj"),
+        (Self::Tmp, "mount its private /tmp"),
         (Self::Core, "forbid core dumps"),
         (Self::Limits, "limit its open files and threads"),
         (Self::Groups, "give up supplementary groups; run the daemon as root or leave `identity` out"),
@@ -164,9 +170,18 @@ fn child_oom_score() -> io::Result<String> {
     Ok((own + OOM_SCORE_ABOVE_DAEMON).min(1000).to_string())
 }
 
+fn mount_private_tmp(tmp: &OwnedFd) -> io::Result<()> {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
+    // The host does not see this mount, and its own unmounts still arrive here.
+    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    Ok(move_mount(tmp, c"", CWD, c"/tmp", flags)?)
+}
+
 /// The data that the new process needs between fork and exec; allocated before the fork.
 struct Preparation {
     oom_score: String,
+    tmp: Option<OwnedFd>,
     groups: Vec<Gid>,
     cgroup: Option<OwnedFd>,
     identity: Option<Identity>,
@@ -187,6 +202,9 @@ impl Preparation {
             .and_then(|file| rustix::io::write(file, self.oom_score.as_bytes()))
             .map_err(io::Error::from)
             .map_err(at(Step::OomScore))?;
+        if let Some(tmp) = &self.tmp {
+            mount_private_tmp(tmp).map_err(at(Step::Tmp))?;
+        }
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         rustix::process::setrlimit(Resource::Core, none).map_err(io::Error::from).map_err(at(Step::Core))?;
         let most = |count| Rlimit { current: Some(count), maximum: Some(count) };
@@ -273,6 +291,7 @@ mod tests {
                 descriptors: Vec::new(),
                 groups: Vec::new(),
                 cgroup: None,
+                tmp: None,
                 identity: Some(NOBODY),
                 threads: 1,
                 wish,

@@ -105,6 +105,8 @@ pub(crate) struct Companion {
     pub(crate) arguments: Vec<OsString>,
     /// It inherits these under their numbers.
     pub(crate) descriptors: Vec<OwnedFd>,
+    /// A detached mount that becomes its `/tmp`.
+    pub(crate) tmp: OwnedFd,
     pub(crate) identity: Option<Identity>,
     pub(crate) cgroup: Option<PathBuf>,
 }
@@ -250,6 +252,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
         descriptors,
         groups: groups.into_iter().collect(),
         cgroup,
+        tmp: None,
         identity: launch.identity,
         threads: u64::from(launch.vcpus.saturating_add(THREADS_BEYOND_VCPUS)),
         wish: launch.tracking,
@@ -260,7 +263,7 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
 
 /// Starts one companion; runs on the spawner's thread.
 fn start_companion(launch: Companion) -> Result<Spawned, SpawnError> {
-    let Companion { name, binary, title, arguments, descriptors, identity, cgroup } = launch;
+    let Companion { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
     let order = Execution {
         name: &name,
         binary: &binary,
@@ -269,6 +272,7 @@ fn start_companion(launch: Companion) -> Result<Spawned, SpawnError> {
         descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
         groups: Vec::new(),
         cgroup: open_group(&name, cgroup.as_deref())?,
+        tmp: Some(tmp),
         identity,
         threads: THREADS_BEYOND_VCPUS.into(),
         wish: TrackingWish::Off,
@@ -296,6 +300,7 @@ fn trial(binary: PathBuf, identity: Option<Identity>) -> Result<(), SpawnError> 
         descriptors: Vec::new(),
         groups: Vec::new(),
         cgroup: None,
+        tmp: None,
         identity,
         threads: THREADS_BEYOND_VCPUS.into(),
         wish: TrackingWish::Required,

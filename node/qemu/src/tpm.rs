@@ -47,6 +47,10 @@ const ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Time within which a process exits that has begun to end.
 const EXIT_GRACE: Duration = Duration::from_secs(2);
 
+/// `CMD_INIT` of the control channel, without flags (swtpm-ioctls(3)).
+const INIT: [u8; 8] = [0, 0, 0, 2, 0, 0, 0, 0];
+const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The swtpm of this host, by the daemon's `PATH`.
 #[must_use]
 pub fn find_swtpm() -> Option<PathBuf> {
@@ -78,6 +82,9 @@ pub enum TpmError {
     /// The process has ended.
     #[error("swtpm ended with {0}")]
     Exited(Exit),
+    /// It runs, but does not initialise the TPM, or stores no state.
+    #[error("swtpm did not initialise a TPM (result {0:#x})")]
+    Init(u32),
     /// A socket or its file failed.
     #[error("cannot talk to swtpm, or read its state")]
     Io(#[from] io::Error),
@@ -114,15 +121,33 @@ impl Tpm {
     /// See [`TpmError`]; no process is left.
     pub async fn start(spawner: &Spawner, launch: TpmLaunch) -> Result<(Self, OwnedFd), TpmError> {
         let TpmLaunch { name, binary, state, identity, cgroup } = launch;
-        let file = StateFile::with(state)?;
-        let (shared, (qemu, qemus), (swtpm, control)) = (file.share()?, pair()?, pair()?);
-        let store = format!("backend-uri=file:///proc/self/fd/{}", shared.as_raw_fd());
+        let (file, tmp) = StateFile::create(state, identity)?;
+        let ((qemu, qemus), (swtpm, control)) = (pair()?, pair()?);
+        let store = format!("backend-uri=file:///tmp/{}", file::NAME);
         let channel = format!("type=unixio,clientfd={}", control.as_raw_fd());
         let arguments = ["socket", "--tpm2", "--tpmstate", &store, "--ctrl", &channel].map(OsString::from).into();
-        let descriptors = vec![shared, control];
-        let companion = Companion { name, binary, title: SWTPM, arguments, descriptors, identity, cgroup };
+        let descriptors = vec![control];
+        let companion = Companion { name, binary, title: SWTPM, arguments, descriptors, tmp, identity, cgroup };
         let child = spawner.spawn_companion(companion).await?;
         Ok((Self { child, file, control: Channel { qemu, swtpm } }, qemus))
+    }
+
+    /// Initialises a new TPM without a QEMU, and reads the state that swtpm stores.
+    ///
+    /// # Errors
+    /// No VM with a TPM would start on this host.
+    pub async fn self_test(&mut self) -> Result<(), TpmError> {
+        let init = async {
+            self.control.swtpm.write_all(&INIT).await?;
+            tokio::time::timeout(SELF_TEST_TIMEOUT, self.control.swtpm.read_u32()).await?
+        };
+        match init.await {
+            Ok(0) if self.file.changed()?.is_some() => Ok(()),
+            Ok(result) => Err(TpmError::Init(result)),
+            Err(error) => Err(tokio::time::timeout(EXIT_GRACE, self.child.exited())
+                .await
+                .map_or(TpmError::Io(error), TpmError::Exited)),
+        }
     }
 
     /// Passes requests and answers on until QEMU has ended. Each new permanent state goes to `keep` before the answer that
@@ -226,6 +251,30 @@ async fn answer(swtpm: &mut UnixStream) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
+    async fn start(spawner: &Spawner, binary: PathBuf) -> Tpm {
+        let identity = Some(Identity { uid: 65534, gid: 65534 });
+        let launch = TpmLaunch { name: "test".into(), binary, state: Bytes::new(), identity, cgroup: None };
+        Tpm::start(spawner, launch).await.unwrap().0
+    }
+
+    #[tokio::test]
+    async fn the_state_is_a_regular_file_that_only_its_swtpm_sees() {
+        let spawner = Spawner::start().unwrap();
+        let mut tpm = start(&spawner, find_swtpm().unwrap()).await;
+        tpm.self_test().await.unwrap();
+
+        let path = format!("/tmp/{}", file::NAME);
+        assert!(std::fs::symlink_metadata(format!("/proc/{}/root{path}", tpm.child.pid())).unwrap().is_file());
+        assert!(!std::fs::exists(path).unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_swtpm_that_does_not_start_fails_the_self_test() {
+        let spawner = Spawner::start().unwrap();
+        let tested = start(&spawner, "/bin/false".into()).await.self_test().await;
+        assert!(matches!(tested, Err(TpmError::Exited(_))), "{tested:?}");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn neither_half_a_command_nor_a_silent_swtpm_holds_the_relay() {
         let (mut ours, _silent) = UnixStream::pair().unwrap();
@@ -236,7 +285,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn swtpm_may_be_silent_for_long_only_while_it_owes_the_machine_no_reply() {
         let ((mut qemus, qemu), (swtpm, mut swtpms)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let (mut control, mut file) = (Channel { qemu, swtpm }, StateFile::with(Bytes::new()).unwrap());
+        let (mut control, mut file) = (Channel { qemu, swtpm }, StateFile::create(Bytes::new(), None).unwrap().0);
         let begun = Instant::now();
         let machine = async {
             qemus.write_u32(1).await.unwrap();

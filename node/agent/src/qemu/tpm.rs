@@ -4,14 +4,14 @@ use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use pollux_cgroup::Group;
-use pollux_qemu::{SWTPM, StateFrom, Tpm, TpmLaunch, find_swtpm};
+use pollux_qemu::{SWTPM, StateFrom, Tpm, TpmError, TpmLaunch, find_swtpm};
 use pollux_replication::GuestError;
 use pollux_volume::Saver;
-use pollux_wire::fault::in_words;
+use pollux_wire::{fault::in_words, id::VmId};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{Maker, Order, failed};
+use super::{Maker, Order, QemuHost, failed};
 
 /// A TPM's end of its volume.
 pub(super) struct TpmVolume {
@@ -29,6 +29,19 @@ pub(super) struct TpmVolume {
 /// The program for TPMs, or the reason why there is none, in words.
 pub(crate) fn program() -> Result<PathBuf, String> {
     find_swtpm().ok_or_else(|| format!("{SWTPM} is not installed, which a VM with a TPM needs"))
+}
+
+impl QemuHost {
+    /// Starts a swtpm as for a VM, if one is installed, and ends it again.
+    ///
+    /// # Errors
+    /// It is installed, and does not work.
+    pub async fn test_swtpm(&self) -> Result<(), TpmError> {
+        let Some(binary) = find_swtpm() else { return Ok(()) };
+        let identity = self.maker.users.of(VmId(0));
+        let launch = TpmLaunch { name: "self-test".into(), binary, state: Bytes::new(), identity, cgroup: None };
+        Tpm::start(&self.maker.spawner, launch).await?.0.self_test().await
+    }
 }
 
 impl Maker {

@@ -1,5 +1,8 @@
 //! The file in which swtpm keeps its state: in memory, so that no key is left on a host's disk.
 //!
+//! It lies in a tmpfs that only this swtpm has mounted, as its `/tmp`. A memfd would need a path in `/proc/self/fd`, but newer
+//! versions of swtpm do not follow symbolic links, and its AppArmor profile allows few directories.
+//!
 //! The format is swtpm's linear store (`swtpm_nvstore_linear.h`), in little-endian numbers. Only its first section counts here,
 //! the permanent state. That has the same bytes as the file `tpm2-00.permall` of swtpm's directories.
 //!
@@ -14,7 +17,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::{
+    fs::{Mode, OFlags, openat},
+    mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen},
+};
+
+use crate::Identity;
+
+/// The file's name in its tmpfs.
+pub(super) const NAME: &str = "tpm-state";
 
 /// Magic, version, and the header's length.
 const BEGINNING: &[u8; 12] = b"nilmptws\x01\0\xc0\0";
@@ -30,21 +41,23 @@ pub(super) struct StateFile {
 }
 
 impl StateFile {
-    /// A file with this permanent state, or an empty one.
-    pub(super) fn with(state: Bytes) -> io::Result<Self> {
-        let mut file = File::from(memfd_create("pollux-tpm", MemfdFlags::CLOEXEC)?);
+    /// Creates the file with this permanent state, which may be empty. Returns its tmpfs too, which is mounted nowhere yet.
+    pub(super) fn create(state: Bytes, owner: Option<Identity>) -> io::Result<(Self, OwnedFd)> {
+        let tmpfs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        fsconfig_set_string(&tmpfs, "size", "16m")?;
+        fsconfig_set_string(&tmpfs, "mode", "0755")?;
+        fsconfig_create(&tmpfs)?;
+        let mount = fsmount(&tmpfs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NOEXEC)?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC;
+        let mut file = File::from(openat(&mount, NAME, flags, Mode::RUSR | Mode::WUSR)?);
+        std::os::unix::fs::fchown(&file, owner.map(|it| it.uid), owner.map(|it| it.gid))?;
         if !state.is_empty() {
             let length = u32::try_from(state.len()).map_err(io::Error::other)?;
             let mut header = [BEGINNING, [HEADER_BYTES, length, length].map(u32::to_le_bytes).as_flattened()].concat();
             header.resize(HEADER_BYTES as usize, 0);
             file.write_all(&[&header, &state[..]].concat())?;
         }
-        Ok(Self { file, known: state })
-    }
-
-    /// The descriptor for swtpm.
-    pub(super) fn share(&self) -> io::Result<OwnedFd> {
-        self.file.try_clone().map(OwnedFd::from)
+        Ok((Self { file, known: state }, mount))
     }
 
     /// The permanent state, if there is one, and it differs from the last. swtpm must be idle.
