@@ -27,7 +27,7 @@ const AFAR: &str = "From another machine";
 /// The way to a cluster from afar.
 #[derive(Debug, Args)]
 pub(super) struct Afar {
-    /// Use these nodes instead of the socket: the first that answers, such as `n1,n2` or `https://n1.example.org:7443`.
+    /// Use these nodes instead of the socket: the first with a quorum, such as `n1,n2` or `https://n1.example.org:7443`.
     #[arg(long, global = true, env = "POLLUX_CLUSTER", value_name = "ADDRESS", value_delimiter = ',', help_heading = AFAR)]
     cluster: Vec<Address>,
     /// File with your key, unless that is in POLLUX_KEY [default: ~/.config/pollux/key].

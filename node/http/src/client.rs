@@ -14,7 +14,9 @@ use std::{
 use axum::body::{Body, Bytes};
 use futures::{StreamExt, future::BoxFuture};
 use http_body_util::{BodyExt, Limited};
-use hyper::{HeaderMap, Method, Request, StatusCode, client::conn::http1, header, upgrade::Upgraded};
+use hyper::{
+    HeaderMap, Method, Request, StatusCode, client::conn::http1, header, http::request::Builder, upgrade::Upgraded,
+};
 use hyper_util::rt::TokioIo;
 use pollux_api::{
     AGE_HEADER, ANSWER_BYTES_MAX, ApiError, DeleteVolume, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
@@ -357,20 +359,16 @@ impl Client {
 
     async fn connect(&self) -> Result<Box<dyn Duplex>, ApiError> {
         match &self.remote {
-            Some(remote) => remote.connect().await,
+            Some(remote) => remote.connect(has_quorum).await,
             None => Ok(Box::new(UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?)),
         }
     }
 
     /// The head of a request to the daemon that was connected last.
-    fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
-        let request = Request::builder().method(method).uri(path);
-        match &self.remote {
-            Some(remote) => {
-                request.header(header::HOST, remote.host()).header(header::AUTHORIZATION, &remote.authorization)
-            }
-            None => request.header(header::HOST, HOST),
-        }
+    fn request(&self, method: Method, path: &str) -> Builder {
+        let request =
+            self.remote.as_ref().map_or_else(|| Builder::new().header(header::HOST, HOST), |remote| remote.request());
+        request.method(method).uri(path)
     }
 
     /// That daemon, for people.
@@ -379,9 +377,13 @@ impl Client {
     }
 
     fn refusal(&self, path: &str, reply: &Reply) -> ApiError {
+        if let Some(remote) = self.remote.as_ref().filter(|_| reply.status.is_server_error()) {
+            remote.probe_again();
+        }
         serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
             let kind = ErrorKind::from_status(reply.status.as_u16());
             ApiError::new(kind, format!("{} answered {path} with {}", self.place(), reply.status))
+                .todo(if self.is_afar() { proxy_advice(reply.status) } else { "" })
         })
     }
 
@@ -403,6 +405,26 @@ impl Client {
         } else {
             ApiError::unavailable(message).todo("check that the daemon runs, and read its log; then try again")
         }
+    }
+}
+
+/// Makes a read that needs a quorum. A refusal of the key counts as a pass: the request itself will report it.
+async fn has_quorum(stream: Box<dyn Duplex>, request: Builder) -> bool {
+    let Ok(request) = request.uri("/v1/nodes").body(Body::empty()) else { return false };
+    exchange(stream, request).await.is_ok_and(|reply| !reply.status.is_server_error())
+}
+
+/// Advice for an error page that is not from Pollux.
+fn proxy_advice(status: StatusCode) -> &'static str {
+    match status {
+        StatusCode::PAYLOAD_TOO_LARGE => {
+            "a proxy limits uploads; for nginx set `client_max_body_size 0` (docs/users.md, \"Behind a reverse proxy\")"
+        }
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => {
+            "a proxy got no answer from the node, which needs TLS 1.3; for nginx set `proxy_ssl_protocols TLSv1.3` (docs/users.md, \
+             \"Behind a reverse proxy\"). Check the state before you repeat a change"
+        }
+        _ => "",
     }
 }
 

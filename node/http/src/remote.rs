@@ -1,26 +1,34 @@
-//! The way of a client to a cluster from afar: the first of its nodes that answers, over TLS, with a user's key.
+//! Remote access to a cluster: connections to one of its nodes, over TLS, with a user's key.
 
 use std::{
+    collections::VecDeque,
     fmt, io,
+    net::Ipv6Addr,
     str::FromStr,
     sync::Arc,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     time::Duration,
 };
 
-use hyper::{Uri, header::HeaderValue};
+use hyper::{
+    Uri,
+    header::{AUTHORIZATION, HOST, HeaderValue},
+    http::request::Builder,
+};
 use pollux_api::{ApiError, ErrorKind, WEB_PORT};
 use pollux_trust::Key;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
     TlsConnector,
-    rustls::{self, ClientConfig, pki_types::ServerName},
+    rustls::{self, CertificateError, ClientConfig, pki_types::ServerName},
 };
 
 use super::console::Duplex;
 
 /// Time for one node to take a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(4);
+/// Time for one node to confirm that it has a quorum.
+const PROBE_MAX: Duration = Duration::from_millis(1_500);
 
 /// The port of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +44,9 @@ impl FromStr for Address {
     /// Takes `https://HOST:PORT`, with or without the beginning and the port.
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
+        if let Ok(address) = text.parse::<Ipv6Addr>() {
+            return Ok(Self { host: format!("[{address}]"), port: WEB_PORT });
+        }
         let wrong = || format!("{text:?} is no address like https://n1.example.org:{WEB_PORT}");
         let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let uri: Uri = whole.parse().map_err(|_| wrong())?;
@@ -64,8 +75,10 @@ pub struct Remote {
     addresses: Vec<Address>,
     /// The one that answered last. It is asked first, since uploads and transfers are its own.
     last: AtomicUsize,
+    /// The nodes are to be probed for a quorum before the next request.
+    needs_probe: AtomicBool,
     tls: Arc<ClientConfig>,
-    pub(crate) authorization: HeaderValue,
+    authorization: HeaderValue,
 }
 
 impl Remote {
@@ -81,48 +94,57 @@ impl Remote {
             HeaderValue::try_from(format!("Bearer {key}")).map_err(|error| ApiError::internal(error.to_string()))?;
         authorization.set_sensitive(true);
         let tls = pollux_trust::client_config(key).map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(Self { addresses, last: AtomicUsize::new(0), tls, authorization })
+        Ok(Self { addresses, last: AtomicUsize::new(0), needs_probe: AtomicBool::new(true), tls, authorization })
     }
 
     pub(crate) fn address(&self) -> &Address {
         &self.addresses[self.last.load(Ordering::Relaxed)]
     }
 
-    /// The value of the header `Host`.
-    pub(crate) fn host(&self) -> String {
-        let Address { host, port } = self.address();
-        format!("{host}:{port}")
+    /// The head of a request to the node that was connected last.
+    pub(crate) fn request(&self) -> Builder {
+        self.request_to(self.address())
     }
 
-    /// Nothing has been sent when this fails.
-    pub(crate) async fn connect(&self) -> Result<Box<dyn Duplex>, ApiError> {
+    fn request_to(&self, Address { host, port }: &Address) -> Builder {
+        Builder::new().header(HOST, format!("{host}:{port}")).header(AUTHORIZATION, &self.authorization)
+    }
+
+    /// The current node may have lost its quorum.
+    pub(crate) fn probe_again(&self) {
+        self.needs_probe.store(true, Ordering::Relaxed);
+    }
+
+    /// Connects to the first node that passes `has_quorum`, or else to the first that answers. The node is chosen before the
+    /// request, so that no change is ever sent twice.
+    pub(crate) async fn connect<F: Future<Output = bool>>(
+        &self,
+        has_quorum: impl Fn(Box<dyn Duplex>, Builder) -> F,
+    ) -> Result<Box<dyn Duplex>, ApiError> {
         let (first, count) = (self.last.load(Ordering::Relaxed), self.addresses.len());
-        let (mut reasons, mut is_doubted) = (Vec::new(), false);
-        for at in (first..count).chain(0..first) {
+        let probes = count > 1 && self.needs_probe.load(Ordering::Relaxed);
+        let mut candidates: VecDeque<_> =
+            (first..count).chain(0..first).map(|at| (at, probes || at != first)).collect();
+        let mut failures = Vec::new();
+        while let Some((at, probe)) = candidates.pop_front() {
             let address = &self.addresses[at];
             let connected = timeout(CONNECT_MAX, Box::pin(self.connect_to(address))).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(stream) if probe && !candidates.is_empty() => {
+                    match timeout(PROBE_MAX, Box::pin(has_quorum(stream, self.request_to(address)))).await {
+                        Ok(true) => candidates.push_front((at, false)),
+                        Ok(false) | Err(_) => candidates.push_back((at, false)),
+                    }
+                }
                 Ok(stream) => {
                     self.last.store(at, Ordering::Relaxed);
+                    self.needs_probe.store(false, Ordering::Relaxed);
                     return Ok(stream);
                 }
-                Err(error) => {
-                    let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
-                    is_doubted |= matches!(tls, Some(rustls::Error::InvalidCertificate(_)));
-                    reasons.push(format!("{address}: {error}"));
-                }
+                Err(error) => failures.push((address, error)),
             }
         }
-        let reasons = reasons.join("; ");
-        Err(if is_doubted {
-            ApiError::new(ErrorKind::Unauthorized, format!("the key was not sent, because the node is not known to be of its cluster: {reasons}")).todo(
-                "check the address and this machine's clock. After `cluster recover` each user needs a new key; for a company's certificate, \
-                 name its authority in SSL_CERT_FILE",
-            )
-        } else {
-            ApiError::unavailable(format!("no node answers: {reasons}"))
-                .todo("give several nodes, as in --cluster n1,n2; on a host, `pollux user ports` says which are open")
-        })
+        Err(unreachable(&failures))
     }
 
     async fn connect_to(&self, Address { host, port }: &Address) -> io::Result<Box<dyn Duplex>> {
@@ -134,6 +156,36 @@ impl Remote {
     }
 }
 
+/// The error after every node has failed.
+fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
+    let reasons = failures.iter().map(|(address, error)| format!("{address}: {error}")).collect::<Vec<_>>().join("; ");
+    let invalid = failures.iter().find_map(|(_, error)| {
+        let rustls::Error::InvalidCertificate(why) = error.get_ref()?.downcast_ref()? else { return None };
+        Some(why)
+    });
+    let todo = match invalid {
+        None => {
+            return ApiError::unavailable(format!("no node answers: {reasons}"))
+                .todo("give several nodes, as in --cluster n1,n2; on a host, `pollux user ports` says which are open");
+        }
+        Some(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
+            "use a name that the certificate lists as a subjectAltName; its common name does not count (`openssl req -addext \
+             subjectAltName=DNS:NAME`)"
+        }
+        Some(CertificateError::UnknownIssuer) if std::env::var_os("SSL_CERT_FILE").is_some() => {
+            "SSL_CERT_FILE contains neither this certificate nor its CA: check that file and the address. After `cluster recover` \
+             each user needs a new key"
+        }
+        Some(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "check the address. After `cluster recover` each user needs a new key; for your own certificate, name it or its CA in \
+             SSL_CERT_FILE"
+        }
+        Some(_) => "check this machine's clock, and the certificate (`openssl s_client -connect HOST:PORT`)",
+    };
+    let message = format!("the key was not sent, because the node is not known to be of its cluster: {reasons}");
+    ApiError::new(ErrorKind::Unauthorized, message).todo(todo)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -141,6 +193,7 @@ mod tests {
     #[test]
     fn an_address_is_understood_as_people_type_it() {
         for (typed, meant) in [
+            ("::1", "https://[::1]:7443"),
             ("n1", "https://n1:7443"),
             (" https://n1.example.org/ ", "https://n1.example.org:7443"),
             ("192.0.2.1:443", "https://192.0.2.1:443"),

@@ -18,7 +18,9 @@ function answered(status, text) {
   } catch {
     throw new Failure(
       `the answer, with status ${status}, is not one of Pollux`,
-      "see whether a proxy is in between",
+      status === 413
+        ? "a proxy limits uploads; for nginx set client_max_body_size 0"
+        : 'check the proxy in between (docs/users.md, "Behind a reverse proxy")',
       "unknown",
     );
   }

@@ -62,6 +62,55 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
+impl Verifier {
+    fn verify_chain(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        trusted: Vec<CertificateDer<'_>>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted);
+        verify_server_cert_signed_by_trust_anchor(
+            &ParsedCertificate::try_from(own)?,
+            &roots,
+            chain,
+            now,
+            self.algorithms.all,
+        )
+    }
+
+    /// Verifies a certificate that the cluster did not issue.
+    fn verify_foreign(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        trusted: Vec<CertificateDer<'_>>,
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        match x509_parser::parse_x509_certificate(own) {
+            // `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA as a server. Like curl, accept
+            // it if exactly this certificate is trusted.
+            Ok((_, parsed)) if parsed.is_ca() => {
+                if !trusted.contains(own) {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
+                let (validity, now) = (parsed.validity(), now.as_secs().cast_signed());
+                if now < validity.not_before.timestamp() {
+                    return Err(CertificateError::NotValidYet.into());
+                }
+                if now > validity.not_after.timestamp() {
+                    return Err(CertificateError::Expired.into());
+                }
+            }
+            Ok(_) | Err(_) => self.verify_chain(own, chain, trusted, now)?,
+        }
+        verify_server_name(&ParsedCertificate::try_from(own)?, name)
+    }
+}
+
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -71,15 +120,9 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (own, mut roots) = (ParsedCertificate::try_from(own)?, RootCertStore::empty());
-        let named = chain.iter().find(|certificate| self.key.names(certificate));
-        match named {
-            Some(authority) => roots.add(authority.clone())?,
-            None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-        }
-        verify_server_cert_signed_by_trust_anchor(&own, &roots, chain, now, self.algorithms.all)?;
-        if named.is_none() {
-            verify_server_name(&own, name)?;
+        match chain.iter().find(|certificate| self.key.names(certificate)) {
+            Some(authority) => self.verify_chain(own, chain, vec![authority.clone()], now)?,
+            None => self.verify_foreign(own, chain, rustls_native_certs::load_native_certs().certs, name, now)?,
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -129,6 +172,32 @@ mod tests {
             panic!("nothing waits")
         };
         made.unwrap()
+    }
+
+    #[test]
+    fn a_self_signed_ca_certificate_serves_if_it_is_trusted_valid_and_has_the_name() {
+        let [own, other] = [(); 2].map(|()| {
+            let mut params = rcgen::CertificateParams::new(["n1".to_owned()]).unwrap();
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
+        });
+        let key = Key::new(Secret::random().unwrap(), b"");
+        let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
+        let verify = |trusted: &CertificateDer<'_>, name: &str, now| {
+            verifier.verify_foreign(
+                &own,
+                &[],
+                vec![trusted.clone()],
+                &name.try_into().unwrap(),
+                UnixTime::since_unix_epoch(now),
+            )
+        };
+        assert_eq!(verify(&own, "n1", NOW), Ok(()));
+        assert_eq!(verify(&other, "n1", NOW), Err(CertificateError::UnknownIssuer.into()));
+        assert_eq!(verify(&own, "n1", NOW * 2), Err(CertificateError::Expired.into()));
+        assert_eq!(verify(&own, "n1", DAY), Err(CertificateError::NotValidYet.into()));
+        assert!(verify(&own, "n2", NOW).is_err());
     }
 
     #[test]

@@ -123,6 +123,24 @@ fn the_port_is_open_from_the_first_user_to_the_last_and_outlives_the_authority()
 }
 
 #[test]
+fn a_node_without_a_quorum_is_skipped() {
+    let cluster = Cluster::of(3);
+    let root = cluster.user("root", "admin");
+    let exits_with =
+        |node, code| Some(root.runs_at(&[node], "vm list")).filter(|said| said.code == code).ok_or_else(String::new);
+    until("n2 and n3 to serve", || exits_with("n2", 0).and(exits_with("n3", 0)));
+    cluster.run("chaos allow 10m --operator ada --node n3").done();
+    cluster.run("chaos inject n3 cut --for 2m").done();
+    until("n3 to be cut off", || exits_with("n3", 5)).failed(5, &["no quorum"]);
+    until("n2 to have a quorum", || exits_with("n2", 0));
+
+    root.runs_at(&["n3", "n2"], "user add bob --role viewer").done();
+
+    // With no better node it still shows what it knew.
+    root.runs_at(&["n3", "n4"], "vm list --stale").done();
+}
+
+#[test]
 fn each_route_refuses_strangers_and_every_role_below_its_own() {
     let cluster = Cluster::of(1);
     let roles = [UserRole::Viewer, UserRole::Operator, UserRole::Admin];
