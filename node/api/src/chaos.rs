@@ -112,8 +112,8 @@ pub struct InjectFault {
     /// For `clock`: the lead over the host's clock in milliseconds, up to a day; negative: it is behind.
     #[serde(default = "default_ahead_ms")]
     pub ahead_ms: i64,
-    /// Words by which problems are accepted, such as the name of a VM. With any other problem of the cluster, and for any other VM that would be
-    /// down, the request is refused.
+    /// Words that accept problems: the names of all VMs in a problem, or a word of one without VMs. With any other problem of the cluster,
+    /// and for any other VM that would be down, the request is refused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accept: Vec<String>,
     /// For `kill` and `restart`: true if the caller starts the daemon again. Otherwise systemd has to.
@@ -125,7 +125,10 @@ impl Problem {
     /// Remedy of a problem that speaks against a fault on purpose. The user may also accept it.
     #[must_use]
     pub fn todo_or_accept(&self) -> String {
-        format!("{}; or accept it by a word in it, such as the name of a VM: `--accept WORD`", self.todo)
+        match self.subjects.vms.join(" --accept ").as_str() {
+            "" => format!("{}; or accept it by a word in it: `--accept WORD`", self.todo),
+            vms => format!("{}; or accept it: `--accept {vms}`", self.todo),
+        }
     }
 }
 

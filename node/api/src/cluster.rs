@@ -40,7 +40,7 @@ pub struct ClusterView {
     /// Number of VMs that have an owner, without those on nodes that are down.
     pub vms_running: u64,
     /// Problems, the worst first.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<crate::Problem>,
     /// Protected VMs that no other node could take if their host were lost now; `problems` says why.
     #[serde(default)]
     pub cannot_restart: Vec<String>,
@@ -50,15 +50,6 @@ pub struct ClusterView {
     /// Time without protection, summed over all existing VMs. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected: Option<crate::Unprotected>,
-}
-
-/// A problem, with its remedy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Problem {
-    /// Description, with the affected object.
-    pub what: String,
-    /// Remedy.
-    pub todo: String,
 }
 
 /// Request for a join token.

@@ -36,6 +36,7 @@ mod node;
 mod operation;
 mod placement;
 mod pool;
+mod problem;
 mod protection;
 pub mod request;
 pub mod size;
@@ -56,7 +57,7 @@ pub use chaos::{
     PermissionView, VmFate, VmForecast,
 };
 pub use check::{CheckState, CheckView};
-pub use cluster::{ClusterView, Problem, TokenRequest, TokenView};
+pub use cluster::{ClusterView, TokenRequest, TokenView};
 pub use create::{
     CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
     WINDOWS_VCPUS_DEFAULT, Watchdog,
@@ -79,6 +80,7 @@ pub use node::{Health, LogState, Lost, NodeRole, NodeView, Refused, RemoveNode, 
 pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
 pub use placement::{LATELY_MAX, PlaceView, WhyView};
 pub use pool::{AddPool, PoolState, PoolView};
+pub use problem::{Problem, ProblemCode, Subjects};
 pub use protection::{
     BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
     SecondaryView, Unprotected,

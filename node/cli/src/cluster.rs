@@ -298,10 +298,11 @@ mod tests {
             vms: 2,
             vms_running: 1,
             cannot_restart: Vec::new(),
-            problems: vec![Problem {
-                what: "node n3 has been silent for 1m35s".into(),
-                todo: "see whether its host and its daemon run".into(),
-            }],
+            problems: vec![Problem::new(
+                pollux_api::ProblemCode::NodeDown,
+                "node n3 has been silent for 1m35s",
+                "see whether its host and its daemon run",
+            )],
             failovers: FailoversView::default(),
             unprotected: None,
         }

@@ -328,10 +328,11 @@ mod tests {
                 vms_running: 1,
                 cannot_restart: Vec::new(),
                 healthy: false,
-                problems: vec![Problem {
-                    what: "node n2 is down: nothing heard from it for 40 s".into(),
-                    todo: String::new(),
-                }],
+                problems: vec![Problem::new(
+                    pollux_api::ProblemCode::NodeDown,
+                    "node n2 is down: nothing heard from it for 40 s",
+                    "",
+                )],
                 id: String::new(),
                 answered_by: "n1".into(),
                 leader: Some("n1".into()),

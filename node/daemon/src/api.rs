@@ -7,7 +7,7 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{ApiError, ErrorKind, Health, NodeView, Problem, UserRole};
+use pollux_api::{ApiError, ErrorKind, Health, NodeView, UserRole};
 use pollux_http::caller;
 use pollux_raft::{Consensus, NodeHealth, ProposeError, View};
 use pollux_state::{
@@ -224,9 +224,4 @@ fn not_proposed(error: &ProposeError) -> ApiError {
         ApiError::unavailable(format!("the change was not made: {error}"))
             .todo("see `pollux cluster status` for the cause")
     }
-}
-
-/// Something that is wrong, and what to do.
-pub(super) fn problem(what: impl Into<String>, todo: impl Into<String>) -> Problem {
-    Problem { what: what.into(), todo: todo.into() }
 }

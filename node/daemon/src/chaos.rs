@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use pollux_agent::host_ms;
 use pollux_api::{
     AbortFaults, AllowFaults, ApiError, ChaosView, FaultForecast, FaultKind, FaultView, InjectFault, PermissionView,
+    Problem, ProblemCode,
 };
 use pollux_http::Chaos;
 use pollux_state::{
@@ -29,7 +30,7 @@ use pollux_state::{
 use self::target::Target;
 use super::forward;
 use crate::{
-    api::{Api, problem, refused},
+    api::{Api, refused},
     lookup::node_named,
     question::{FaultOrder, ask},
 };
@@ -66,7 +67,8 @@ impl Chaos for Api {
         // A node that does not answer is a problem of the cluster already.
         let asked = ask::CanBreak(order(&state, target, &request, permission)?);
         let answer = forward::ask(&self.0, target.node.id, asked).await;
-        told.impossible = answer.and_then(Result::err).map(|why| problem(why.message, why.todo));
+        told.impossible =
+            answer.and_then(Result::err).map(|why| Problem::new(ProblemCode::FaultImpossible, why.message, why.todo));
         Ok(told)
     }
 

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use pollux_api::Problem;
+use pollux_api::{Problem, ProblemCode};
 use pollux_link::Token;
 use pollux_state::id::NodeId;
 
 use super::forward;
 use crate::{
-    api::problem,
     daemon::Daemon,
     question::{Troubles, ask},
 };
@@ -37,10 +36,11 @@ pub(super) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
         .map(|(node, ahead)| {
             let by = humantime::format_duration(Duration::from_secs(ahead.abs_diff(usual) / 1000));
             let way = if ahead > usual { "ahead of" } else { "behind" };
-            problem(
+            Problem::new(
+                ProblemCode::ClockSkew,
                 format!("the clock of node {node} is {by} {way} the others"),
                 "enable time synchronisation on that host (`timedatectl set-ntp true`); until then its events have the wrong time. VMs are not affected",
-            )
+            ).nodes([node])
         })
         .collect()
 }

@@ -1,7 +1,7 @@
 //! Hosts that are down: all that hangs on one, in one problem with one way out.
 
 use pollux_agent::host_ms;
-use pollux_api::{NodeView, Problem};
+use pollux_api::{NodeView, Problem, ProblemCode};
 use pollux_state::{
     ClusterState,
     chaos::Fault,
@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::{names::named, storage};
-use crate::api::{Down, problem};
+use crate::api::Down;
 
 /// The remedy for a node that is broken on purpose.
 pub(super) const END_FAULT: &str = "none, the fault ends by itself. To end it now: `pollux chaos abort`, \
@@ -26,20 +26,26 @@ pub(super) fn how(state: &ClusterState, node: NodeId) -> String {
 pub(super) fn of(state: &ClusterState, node: &NodeView, down: &Down, scheduler: &Scheduler<'_>) -> Problem {
     let (id, silent) = (NodeId(node.id), node.silent_ms.unwrap_or_default() / 1000);
     let mut what = format!("node {} is {}: no heartbeat for {silent} s", node.name, how(state, id));
-    for effect in vms(state, id, down, scheduler).into_iter().chain(volumes(state, id, down)) {
-        what.push_str("; ");
-        what.push_str(&effect);
+    let (vms, volumes) = (vms(state, id, down, scheduler), volumes(state, id, down));
+    for (kind, effects) in [("VM", &vms), ("volume", &volumes)] {
+        for (how, names) in effects.iter().filter(|(_, names)| !names.is_empty()) {
+            what += &format!("; {how}: {}", named(kind, names.iter().copied()));
+        }
     }
-    if state.chaos.fault_of(id, host_ms()).is_some() {
-        return problem(what, END_FAULT);
-    }
-    let todo = format!(
-        "start its daemon, or check the network to {}; everything else then recovers by itself. {}",
-        node.address,
-        if_lost(state, id, &node.name)
-    );
-    problem(what, todo)
+    let todo = match state.chaos.fault_of(id, host_ms()) {
+        Some(_) => END_FAULT.to_owned(),
+        None => format!(
+            "start its daemon, or check the network to {}; everything else then recovers by itself. {}",
+            node.address,
+            if_lost(state, id, &node.name)
+        ),
+    };
+    let [vms, volumes] = [vms, volumes].map(|effects| effects.into_iter().flat_map(|(_, names)| names));
+    Problem::new(ProblemCode::NodeDown, what, todo).nodes([&node.name]).vms(vms).volumes(volumes)
 }
+
+/// Effects of a node's failure, each with the names of the affected objects.
+type Effects<'a> = Vec<(String, Vec<&'a str>)>;
 
 /// The command that makes the cluster go on without a node for good, as it has to be typed.
 pub(super) fn if_lost(state: &ClusterState, node: NodeId, name: &str) -> String {
@@ -56,7 +62,7 @@ pub(super) fn if_lost(state: &ClusterState, node: NodeId, name: &str) -> String 
 }
 
 /// Says what became of VMs that need the node.
-fn vms(state: &ClusterState, node: NodeId, down: &Down, scheduler: &Scheduler<'_>) -> Vec<String> {
+fn vms<'a>(state: &'a ClusterState, node: NodeId, down: &Down, scheduler: &Scheduler<'_>) -> Effects<'a> {
     let (mut off, mut restart, mut wait) = (Vec::new(), Vec::new(), Vec::new());
     let (mut go_on, mut alone, mut why) = (Vec::new(), Vec::new(), String::new());
     let beside = |vm: &Vm| vm.pair.as_ref().map(|pair| pair.secondary.node);
@@ -79,19 +85,17 @@ fn vms(state: &ClusterState, node: NodeId, down: &Down, scheduler: &Scheduler<'_
             alone.push(name);
         }
     }
-    let told = [
+    vec![
         ("off with it".to_owned(), off),
         ("going on in the second node".to_owned(), go_on),
         ("restarting on another node".to_owned(), restart),
         (format!("unable to restart elsewhere ({why})"), wait),
         ("without a second node".to_owned(), alone),
-    ];
-    let told = told.into_iter().filter(|(_, names)| !names.is_empty());
-    told.map(|(how, names)| format!("{how}: {}", named("VM", names))).collect()
+    ]
 }
 
 /// Says what became of volumes with replicas on the node.
-fn volumes(state: &ClusterState, node: NodeId, down: &Down) -> Vec<String> {
+fn volumes<'a>(state: &'a ClusterState, node: NodeId, down: &Down) -> Effects<'a> {
     let (mut unusable, mut poorer) = (Vec::new(), Vec::new());
     for volume in state.volumes.values().filter(|volume| volume.snapshot.is_none()) {
         let at = |replica| state.node_of_replica(volume, replica);
@@ -102,9 +106,7 @@ fn volumes(state: &ClusterState, node: NodeId, down: &Down) -> Vec<String> {
         let told = if dead { &mut unusable } else { &mut poorer };
         told.push(volume.name.as_str());
     }
-    let told = [("out of reach", unusable), ("short of a replica", poorer)];
-    let told = told.into_iter().filter(|(_, names)| !names.is_empty());
-    told.map(|(how, names)| format!("{how}: {}", named("volume", names))).collect()
+    vec![("out of reach".to_owned(), unusable), ("short of a replica".to_owned(), poorer)]
 }
 
 /// True if the node has the right to run the VM.
@@ -146,10 +148,12 @@ mod tests {
         state.vms.insert(vm.id, vm);
         let told = |down: &[u64]| {
             let down: Down = down.iter().map(|id| NodeId(*id)).collect();
-            vms(&state, NodeId(1), &down, &Scheduler::new(&state, down.clone()))
+            let node = NodeView { id: 1, ..views::node() };
+            of(&state, &node, &down, &Scheduler::new(&state, down.clone()))
         };
-        assert_eq!(told(&[1]), ["going on in the second node: VM web"]);
-        assert_eq!(told(&[1, 2]), ["off with it: VM web"]);
+        assert!(told(&[1]).what.ends_with(" s; going on in the second node: VM web"));
+        assert!(told(&[1, 2]).what.ends_with(" s; off with it: VM web"));
+        assert_eq!(told(&[1]).subjects.vms, ["web"]);
     }
 
     #[test]

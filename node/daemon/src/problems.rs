@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{Health, LogState, NodeRole, NodeView, Problem};
+use pollux_api::{Health, LogState, NodeRole, NodeView, Problem, ProblemCode};
 use pollux_leader::restarting::halts;
 use pollux_raft::Status;
 use pollux_state::{
@@ -22,7 +22,7 @@ use super::{
     names::{is_full, named},
 };
 use crate::{
-    api::{Down, down_among, problem},
+    api::{Down, down_among},
     question::Troubles,
 };
 
@@ -49,17 +49,22 @@ pub(super) fn of(state: &ClusterState, status: &Status, nodes: &[NodeView], quor
 fn of_log(state: &ClusterState, status: &Status, quorum: bool) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(failure) = &status.failure {
-        problems.push(problem(format!("this node cannot write its log: {failure}"), MEND_LOG));
+        let what = format!("this node cannot write its log: {failure}");
+        problems.push(Problem::new(ProblemCode::LogFailed, what, MEND_LOG).nodes(state.name_of(status.node)));
     }
     // A node that cannot write its log does not answer the others, so it cannot tell whether they have a quorum.
     if !quorum && status.failure.is_none() {
         let voters = status.voters.iter().filter_map(|voter| state.name_of(*voter));
         let todo = format!(
-            "bring voters back until a majority of {} is connected; meanwhile VMs keep running, except that those with restart protection are paused. If \
-             the hosts are lost for good: `pollux cluster recover --help`",
+            "bring voters back until a majority of {} is connected; meanwhile VMs keep running, except that those with restart protection are paused, and \
+             a VM in lockstep falls silent if it loses its secondary. If the hosts are lost for good: `pollux cluster recover --help`",
             voters.collect::<Vec<_>>().join(", ")
         );
-        problems.push(problem("no quorum: no majority of the voters is reachable, and changes are impossible", todo));
+        problems.push(Problem::new(
+            ProblemCode::NoQuorum,
+            "no quorum: no majority of the voters is reachable, and changes are impossible",
+            todo,
+        ));
     }
     problems
 }
@@ -72,45 +77,56 @@ fn of_nodes(state: &ClusterState, nodes: &[NodeView], down: &Down) -> Vec<Proble
         let silent = node.silent_ms.unwrap_or_default() / 1000;
         let name = &node.name;
         let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != Health::Down);
-        problems.extend(fault.map(|fault| problem(format!("node {name} is {}", fault.told()), dead_hosts::END_FAULT)));
+        problems.extend(fault.map(|fault| {
+            Problem::new(ProblemCode::FaultInjected, format!("node {name} is {}", fault.told()), dead_hosts::END_FAULT)
+                .nodes([name])
+        }));
         match node.log {
             LogState::Failed => {
                 let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
-                problems.push(problem(what, MEND_LOG));
+                problems.push(Problem::new(ProblemCode::LogFailed, what, MEND_LOG).nodes([name]));
                 continue;
             }
-            LogState::Low => problems.push(problem(
+            LogState::Low => problems.push(Problem::new(
+                ProblemCode::LogSpaceLow,
                 format!("node {name} is low on space for its log: {}", node.log_trouble),
                 "free space on the file system of its state directory; with a full disk the node accepts no changes",
-            )),
+            ).nodes([name])),
             LogState::Ok | LogState::Unknown => {}
         }
         match node.health {
-            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => problems.push(problem(
+            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => problems.push(Problem::new(
+                ProblemCode::NodeNeverStarted,
                 format!("node {name} has joined, but its daemon has never started"),
                 format!("start it with `systemctl start pollux` on that host, or remove the node: `pollux node remove {name}`"),
-            )),
+            ).nodes([name])),
             Health::Down => {
                 problems.push(dead_hosts::of(state, node, down, &scheduler));
                 // What else is wrong with it does not matter now.
                 continue;
             }
-            Health::Suspect => problems.push(problem(
+            Health::Suspect => problems.push(Problem::new(
+                ProblemCode::NodeSuspect,
                 format!("node {} is overdue: no heartbeat for {silent} s", node.name),
                 "wait a moment; if this persists, check its load and network",
-            )),
+            ).nodes([name])),
             Health::Alive | Health::Unknown => {}
         }
         if node.incarnation > 0 && node.tracking != "ok" {
-            problems.push(problem(
-                format!("VMs cannot be moved away from node {}: {}", node.name, node.tracking),
-                "repair the cause, and restart the node's daemon",
-            ));
+            problems.push(
+                Problem::new(
+                    ProblemCode::NoDirtyTracking,
+                    format!("VMs cannot be moved away from node {}: {}", node.name, node.tracking),
+                    "repair the cause, and restart the node's daemon",
+                )
+                .nodes([name]),
+            );
         }
         // `pollux node show` reports the lesser deficiencies.
         if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.lack("fence")) {
             let todo = "repair the cause, and restart the node's daemon";
-            problems.push(problem(format!("node {}: {lack}", node.name), todo));
+            problems
+                .push(Problem::new(ProblemCode::NoFence, format!("node {}: {lack}", node.name), todo).nodes([name]));
         }
     }
     problems
@@ -129,16 +145,18 @@ fn of_vms(state: &ClusterState, down: &Down) -> Vec<Problem> {
 fn not_running(vm: &Vm) -> Option<Problem> {
     let name = &vm.spec.name;
     match (&vm.phase, vm.desired) {
-        (Phase::Stopped { cause: StopCause::StartFailed(why) }, Desired::Running) => Some(problem(
+        (Phase::Stopped { cause: StopCause::StartFailed(why) }, Desired::Running) => Some(Problem::new(
+            ProblemCode::VmStartFailed,
             format!("VM {name} does not start ({} attempts): {why}", vm.failed_starts),
             "repair the cause; the next attempt follows automatically",
-        )),
-        (Phase::Arriving { .. }, _) => Some(problem(
+        ).vms([name])),
+        (Phase::Arriving { .. }, _) => Some(Problem::new(
+            ProblemCode::VmSwitchoverUnconfirmed,
             format!("VM {name} was handed over, and its target has not reported yet that it runs"),
             format!(
                 "if this persists, bring the target back; if the target is permanently lost, see `pollux vm takeback {name} --help`"
             ),
-        )),
+        ).vms([name])),
         (Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. }, _) => None,
     }
 }
@@ -167,7 +185,12 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     }
     let told = by_reason.into_iter().map(|((how, todo), vms)| {
         let host = if vms.len() == 1 { "its host" } else { "their hosts" };
-        problem(format!("{} would not survive the loss of {host} now: {how}", named("VM", vms)), todo)
+        Problem::new(
+            ProblemCode::VmUnprotected,
+            format!("{} would not survive the loss of {host} now: {how}", named("VM", vms.iter().copied())),
+            todo,
+        )
+        .vms(vms)
     });
     told.collect()
 }
@@ -176,7 +199,7 @@ fn of_ca_key(state: &ClusterState) -> Option<Problem> {
     let todo =
         "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")";
     let what = "no node holds the cluster's CA key: no host can join";
-    (!state.nodes.values().any(|node| node.authority)).then(|| problem(what, todo))
+    (!state.nodes.values().any(|node| node.authority)).then(|| Problem::new(ProblemCode::NoCaKey, what, todo))
 }
 
 /// The problem of a VM whose host is down, and its remedy.
@@ -187,11 +210,20 @@ pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Pr
     if vm.leased && vm.needs_lease() {
         let scheduler = Scheduler::new(state, down.clone());
         return Some(match scheduler.place(vm.into(), Some(host)) {
-            Some(_) => problem(what, "none: the VM restarts on another node, unless a problem below prevents it"),
-            None => problem(
+            Some(_) => Problem::new(
+                ProblemCode::VmHostDown,
+                what,
+                "none: the VM restarts on another node, unless a problem below prevents it",
+            )
+            .vms([name])
+            .nodes([host_name]),
+            None => Problem::new(
+                ProblemCode::VmHostDown,
                 format!("{what}, and no other node can start it: {}", scheduler.why_nowhere(vm.into(), Some(host))),
                 "repair the cause; the VM then starts automatically",
-            ),
+            )
+            .vms([name])
+            .nodes([host_name]),
         });
     }
     let again =
@@ -200,7 +232,7 @@ pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Pr
         "bring {host_name} back: {again}; if that host is permanently lost: `pollux vm release {name} --operator YOU`, then \
          `pollux vm start {name} --node NODE`"
     );
-    Some(problem(what, todo))
+    Some(Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]))
 }
 
 /// The problem of a VM whose host lives, and has a fault on purpose.
@@ -208,7 +240,15 @@ pub(super) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &Down) -> Opti
     let host = vm.phase.owner().filter(|owner| !down.contains(&owner.node))?.node;
     let fault = state.chaos.fault_of(host, host_ms())?;
     let (name, host) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
-    Some(problem(format!("VM {name} runs on node {host}, which is {}", fault.told()), dead_hosts::END_FAULT))
+    Some(
+        Problem::new(
+            ProblemCode::FaultInjected,
+            format!("VM {name} runs on node {host}, which is {}", fault.told()),
+            dead_hosts::END_FAULT,
+        )
+        .vms([name])
+        .nodes([host]),
+    )
 }
 
 /// Gaps in self-healing: users paused it, or no node could take the VMs of a dead host. Also the names of those VMs.
@@ -223,14 +263,16 @@ pub(super) fn of_healing(state: &ClusterState, down: &Down, now: UnixMs) -> (Vec
 
 fn halted(halt: Halt, now: UnixMs) -> Problem {
     match halt {
-        Halt::Paused(until) => problem(
+        Halt::Paused(until) => Problem::new(
+            ProblemCode::HealingPaused,
             format!(
                 "a user has paused the automatic restart of VMs from silent hosts, for another {} min",
                 until.saturating_sub(now).div_ceil(60_000)
             ),
             "none, the pause ends by itself; or end it with `pollux cluster resume-healing`",
         ),
-        Halt::Storm { silent, of } => problem(
+        Halt::Storm { silent, of } => Problem::new(
+            ProblemCode::FailureStorm,
             format!(
                 "{silent} of {of} nodes are silent at once: this may be a network failure, so their VMs do not restart on other nodes"
             ),
@@ -259,11 +301,12 @@ fn without_room(state: &ClusterState, down: &Down) -> (Vec<Problem>, Vec<String>
     }
     let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
     let told = losses.into_iter().map(|(why, nodes, vms)| {
-        problem(
-            format!("if node {} is lost, {} cannot restart: {why}", nodes.join(" or "), named("VM", vms)),
+        Problem::new(
+            ProblemCode::NoRestartTarget,
+            format!("if node {} is lost, {} cannot restart: {why}", nodes.join(" or "), named("VM", vms.iter().copied())),
             "depending on that reason, give the volumes a replica on another node (`pollux volume replica add`), free memory there, change the \
              placement rules (`pollux vm place`), or end the protection of less important VMs (`pollux vm protect NAME none`)",
-        )
+        ).nodes(nodes).vms(vms)
     });
     (told.collect(), all)
 }
@@ -279,7 +322,7 @@ fn of_memory(state: &ClusterState) -> impl Iterator<Item = Problem> {
             "node {} is overcommitted: its VMs may use {all} MiB of memory, it has {has} MiB, and its kernel kills VMs if they use more",
             node.name
         );
-        Some(problem(what, "migrate VMs away, or stop some; `pollux vm list` shows their memory"))
+        Some(Problem::new(ProblemCode::MemoryOvercommitted, what, "migrate VMs away, or stop some; `pollux vm list` shows their memory").nodes([&node.name]))
     })
 }
 
@@ -293,22 +336,30 @@ pub(super) fn of_guests(state: &ClusterState, told: Troubles) -> Vec<Problem> {
         } else {
             "repair the cause"
         };
-        problem(
+        Problem::new(
+            ProblemCode::VmDiskError,
             format!("VM {name} is paused by a disk error: {why}"),
             format!("{todo}; no data is lost, and the VM then resumes automatically"),
         )
+        .vms([name])
     };
     let unsaved = |(name, why): (&str, String)| {
         let what = format!("VM {name} runs, but its firmware's variables or its TPM's state are not saved: {why}");
-        problem(
+        Problem::new(
+            ProblemCode::VmStateNotSaved,
             what,
             "repair the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a fresh \
              boot loses them",
-        )
+        ).vms([name])
     };
     let cut_off = |(name, why): (&str, String)| {
         let what = format!("VM {name} runs, but has lost its network: {why}");
-        problem(what, "repair the cause, and the VM is connected again automatically; or move it to another node")
+        Problem::new(
+            ProblemCode::VmNetworkLost,
+            what,
+            "repair the cause, and the VM is connected again automatically; or move it to another node",
+        )
+        .vms([name])
     };
     let waiting = told.waits.into_iter().filter_map(named).map(waits);
     let not_saved = told.unsaved.into_iter().filter_map(named).map(unsaved);
@@ -338,23 +389,32 @@ fn of_voters(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
         .map(|node| node.name.as_str())
         .collect();
     if margin(nodes) == Some(0) && !dead.is_empty() {
-        return Some(problem(
-            format!(
-                "{} of {} voters are alive: after the loss of one more, changes are impossible",
-                voters.len() - dead.len(),
-                voters.len()
-            ),
-            format!("bring back {}; or add a node: a healthy one takes over the vote automatically", dead.join(", ")),
-        ));
+        return Some(
+            Problem::new(
+                ProblemCode::NoSpareVoter,
+                format!(
+                    "{} of {} voters are alive: after the loss of one more, changes are impossible",
+                    voters.len() - dead.len(),
+                    voters.len()
+                ),
+                format!(
+                    "bring back {}; or add a node: a healthy one takes over the vote automatically",
+                    dead.join(", ")
+                ),
+            )
+            .nodes(dead),
+        );
     }
     if voters.len().is_multiple_of(2) {
-        return Some(problem(
+        return Some(Problem::new(
+            ProblemCode::EvenVoters,
             format!("an even number of voters ({}): it tolerates no more failures than one voter less", voters.len()),
             "wait: the number becomes odd once another healthy node has received the log",
         ));
     }
     if started >= SAFE_VOTERS && voters.len() < SAFE_VOTERS {
-        return Some(problem(
+        return Some(Problem::new(
+            ProblemCode::TooFewVoters,
             format!("only {} of {started} nodes votes: after its loss, changes are impossible", voters.len()),
             "wait until two other nodes have received the log; check that their daemons run",
         ));
@@ -370,7 +430,8 @@ fn of_versions(nodes: &[NodeView]) -> Option<Problem> {
     let each = by_version.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
     (by_version.len() > 1).then(|| {
         let what = format!("the nodes run different versions of pollux: {}", each.collect::<Vec<_>>().join("; "));
-        problem(
+        Problem::new(
+            ProblemCode::VersionSkew,
             what,
             "upgrade all nodes to one version, one host at a time: install it, then `systemctl restart pollux`, which only pauses the VMs \
              there. New features become available once all nodes have the same version",

@@ -1,6 +1,6 @@
 //! Reasons for the place of a VM and against other places, from the log's history and the current answers of each node.
 
-use pollux_api::{Obstacle, PlaceView, Problem};
+use pollux_api::{Obstacle, PlaceView, Problem, ProblemCode};
 use pollux_state::{
     ClusterState,
     event::Event,
@@ -82,20 +82,18 @@ pub(super) fn boots_nothing(vm: &str, console: &[u8]) -> Option<Problem> {
     let end = String::from_utf8_lossy(&console[console.len().saturating_sub(LAST_WORDS)..]);
     let said = NOTHING_BOOTS.into_iter().find(|words| end.contains(words))?;
     if String::from_utf8_lossy(console).contains(UNSIGNED) {
-        return Some(Problem {
-            what: format!("the firmware of VM {vm} refuses its loader: Secure Boot finds no valid signature on it"),
-            todo: format!(
-                "install a signed loader, or `pollux vm stop {vm} --force`, then `pollux vm set {vm} --secure-boot no`"
-            ),
-        });
+        let what = format!("the firmware of VM {vm} refuses its loader: Secure Boot finds no valid signature on it");
+        let todo = format!(
+            "install a signed loader, or `pollux vm stop {vm} --force`, then `pollux vm set {vm} --secure-boot no`"
+        );
+        return Some(Problem::new(ProblemCode::VmUnsignedLoader, what, todo).vms([vm]));
     }
-    Some(Problem {
-        what: format!("the firmware of VM {vm} found nothing to boot from: \"{said}\""),
-        todo: format!(
-            "check that its first disk has an operating system (`pollux vm show {vm}`); if that needs UEFI: `pollux vm stop {vm} --force`, then \
-             `pollux vm set {vm} --firmware uefi`"
-        ),
-    })
+    let what = format!("the firmware of VM {vm} found nothing to boot from: \"{said}\"");
+    let todo = format!(
+        "check that its first disk has an operating system (`pollux vm show {vm}`); if that needs UEFI: `pollux vm stop {vm} --force`, then \
+         `pollux vm set {vm} --firmware uefi`"
+    );
+    Some(Problem::new(ProblemCode::VmNoBootDevice, what, todo).vms([vm]))
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ fn but(change: impl FnOnce(&mut Overview)) -> Overview {
 
 #[test]
 fn the_sentence_promises_no_more_than_is_known() {
-    let problem = Problem { what: String::new(), todo: String::new() };
+    let problem = Problem::new(pollux_api::ProblemCode::NodeDown, "", "");
     for (overview, tone, words) in [
         (well(), Tone::Good, "survives the loss of any one host"),
         (but(|it| it.vms[0].protection = Protection::None), Tone::Good, "but 1 VM would stop"),

@@ -40,7 +40,7 @@ pub struct Options {
     /// Nodes of the cluster, as `ssh` knows them, separated by commas. Without this option: the node on this machine, which is then spared.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
     pub via: Vec<String>,
-    /// Accept a problem by a word in it, such as the name of a VM that would be down; repeatable.
+    /// Accept a problem by the name of each VM in it, or by a word in one without VMs; repeatable.
     #[arg(long, value_name = "WORD")]
     pub accept: Vec<String>,
     /// A VM whose nodes are spared; repeatable.

@@ -71,8 +71,8 @@ mod tests {
             vm("db", VmFate::Restarts, Some("n1")),
             vm("web", VmFate::Continues, Some("n3")),
         ];
-        let problem = Problem { what: "VM cron would be down".into(), todo: "protect it".into() };
-        let other = Problem { what: "volume db is not in sync".into(), todo: "wait".into() };
+        let problem = Problem::new(pollux_api::ProblemCode::FaultStopsVm, "VM cron would be down", "protect it");
+        let other = Problem::new(pollux_api::ProblemCode::VolumeDegraded, "volume db is not in sync", "wait");
         let problems = vec![other, problem.clone(), problem];
         let forecast = FaultForecast { node: "n2".into(), fault: FaultKind::Kill, vms, problems, impossible: None };
         assert_eq!(text(&forecast), "kill n2: cron would be down, db restarts on n1, web continues on n3\n");
@@ -83,8 +83,11 @@ mod tests {
         assert!(refused.todo.starts_with("protect it; or accept it"), "{refused:?}");
         assert_eq!(judge(std::iter::empty()), Ok(()));
 
-        let impossible =
-            Some(Problem { what: "nothing would start n2 again".into(), todo: "make it a service".into() });
+        let impossible = Some(Problem::new(
+            pollux_api::ProblemCode::FaultImpossible,
+            "nothing would start n2 again",
+            "make it a service",
+        ));
         let refused = judge_all(&[FaultForecast { impossible, ..forecast }]).unwrap_err();
         assert!(refused.message.starts_with("refused: nothing would start n2 again; volume db"), "{refused:?}");
         assert_eq!(refused.todo, "make it a service", "nobody can accept that");

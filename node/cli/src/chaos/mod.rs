@@ -88,7 +88,7 @@ pub(crate) struct Inject {
     /// Its length, from 1s to 10m. `kill-vm`, `restart` and `reset` are over at once.
     #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
     time: Duration,
-    /// Accept a problem by a word in it, such as the name of a VM; repeatable.
+    /// Accept a problem by the name of each VM in it, or by a word in one without VMs; repeatable.
     #[arg(long, value_name = "WORD")]
     accept: Vec<String>,
     /// Change nothing: show the fate of each VM, and the reasons against the fault.

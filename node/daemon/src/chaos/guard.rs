@@ -1,6 +1,6 @@
 //! The look at the cluster before a fault on purpose: each problem that there is, or would be with it, has to be accepted by the user.
 
-use pollux_api::{ApiError, FaultForecast, InjectFault, Problem, VmFate, VmForecast};
+use pollux_api::{ApiError, FaultForecast, InjectFault, Problem, ProblemCode, VmFate, VmForecast};
 use pollux_http::Cluster as _;
 use pollux_state::{
     ClusterState,
@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{forecast, kind, target::Target};
-use crate::api::{Api, down_among, problem};
+use crate::api::{Api, down_among};
 
 impl Api {
     /// Refuses a fault for the first problem that the request does not accept.
@@ -41,10 +41,12 @@ impl Api {
         // Without the process of a VM its node votes on.
         if target.vm.is_none() && cluster.may_lose == Some(0) && cluster.voters.contains(&node.name) {
             let what = format!("without {}, changes are impossible: the cluster has no vote to spare", node.name);
-            problems.push(problem(what, "add a node: three can lose one"));
+            problems.push(
+                Problem::new(ProblemCode::NoSpareVoter, what, "add a node: three can lose one").nodes([&node.name]),
+            );
         }
         problems.extend(vms.iter().filter_map(|vm| missed(state, node, vm)));
-        problems.retain(|problem| !request.accept.iter().any(|word| names(problem, word)));
+        problems.retain(|problem| !is_accepted(problem, &request.accept));
         Ok(FaultForecast { node: node.name.clone(), fault: request.fault, vms, problems, impossible: None })
     }
 }
@@ -53,7 +55,7 @@ impl Api {
 fn missed(state: &ClusterState, node: &Node, told: &VmForecast) -> Option<Problem> {
     let vm = state.vms.values().find(|vm| told.fate == VmFate::Down && vm.spec.name == told.vm)?;
     let (why, todo) = reason(state, node, vm);
-    Some(problem(format!("{}, as {why}", told.loss()), todo))
+    Some(Problem::new(ProblemCode::FaultStopsVm, format!("{}, as {why}", told.loss()), todo).vms([&told.vm]))
 }
 
 fn reason(state: &ClusterState, node: &Node, vm: &Vm) -> (String, &'static str) {
@@ -69,20 +71,36 @@ fn reason(state: &ClusterState, node: &Node, vm: &Vm) -> (String, &'static str) 
     }
 }
 
-/// True if the problem has this word.
-fn names(problem: &Problem, word: &str) -> bool {
+/// A problem of VMs is accepted by all their names, and any other by a word of its description.
+fn is_accepted(problem: &Problem, accepted: &[String]) -> bool {
+    let vms = &problem.subjects.vms;
+    if !vms.is_empty() {
+        return vms.iter().all(|vm| accepted.contains(vm));
+    }
     let mut words = problem.what.split(|letter: char| !letter.is_alphanumeric() && letter != '-');
-    !word.is_empty() && words.any(|known| known == word)
+    words.any(|word| !word.is_empty() && accepted.iter().any(|accepted| accepted == word))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn accepts(problem: &Problem, words: &str) -> bool {
+        is_accepted(problem, &words.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
     #[test]
-    fn a_problem_is_accepted_by_a_whole_word_of_it() {
-        let problem = problem("VM cron-2 would not survive the loss of n1: no copy", "");
-        assert!(names(&problem, "cron-2") && names(&problem, "n1"));
-        assert!(!names(&problem, "cron") && !names(&problem, "") && !names(&problem, "n"));
+    fn a_problem_without_vms_is_accepted_by_a_whole_word_of_it() {
+        let problem = Problem::new(ProblemCode::NodeSuspect, "node rack-2 is overdue: no heartbeat", "");
+        assert!(accepts(&problem, "rack-2") && accepts(&problem, "overdue"));
+        assert!(!accepts(&problem, "rack") && !accepts(&problem, ""));
+    }
+
+    #[test]
+    fn accepting_one_vm_does_not_accept_the_others() {
+        let what = "VMs cron and 1 more would not survive the loss of their hosts";
+        let problem = Problem::new(ProblemCode::VmUnprotected, what, "").vms(["cron", "web"]);
+        assert!(accepts(&problem, "web cron"));
+        assert!(!accepts(&problem, "cron") && !accepts(&problem, "cron survive"));
     }
 }

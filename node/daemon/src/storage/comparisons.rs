@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{ComparedView, DifferingReplica, Problem};
+use pollux_api::{ComparedView, DifferingReplica, Problem, ProblemCode};
 use pollux_pools::Compared;
 use pollux_state::{
     ClusterState,
@@ -12,7 +12,7 @@ use pollux_state::{
 
 use super::super::forward;
 use crate::{
-    api::{Api, Down, problem},
+    api::{Api, Down},
     question::ask,
 };
 
@@ -84,7 +84,7 @@ pub(crate) fn problems_of(state: &ClusterState, newest: &Newest) -> Vec<Problem>
             "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of {authority} is broken, \
              `pollux volume replica remove {name} {authority}`"
         );
-        Some(problem(what, todo))
+        Some(Problem::new(ProblemCode::ReplicasDiffer, what, todo).volumes([name]))
     });
     found.collect()
 }

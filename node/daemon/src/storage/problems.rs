@@ -1,6 +1,6 @@
 //! Problems of volumes, and their remedies.
 
-use pollux_api::Problem;
+use pollux_api::{Problem, ProblemCode};
 use pollux_pools::Space;
 use pollux_state::{
     ClusterState,
@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{Room, views};
-use crate::api::{Down, problem};
+use crate::api::Down;
 
 /// The reason why a replica does not count.
 enum Fault {
@@ -69,10 +69,10 @@ pub(crate) fn of_volume(state: &ClusterState, volume: &Volume, down: &Down, room
             }
             None => todo,
         };
-        return Some(problem(what, todo));
+        return Some(Problem::new(ProblemCode::VolumeUnavailable, what, todo).volumes([name]));
     }
     let what = format!("volume {name} has {sound} of {all} replicas in sync: {told}");
-    Some(problem(what, first.todo(name, place, true)))
+    Some(Problem::new(ProblemCode::VolumeDegraded, what, first.todo(name, place, true)).volumes([name]))
 }
 
 /// The replicas that do not count, by place.
@@ -93,7 +93,14 @@ fn interrupted(state: &ClusterState, volume: &Volume) -> Option<Problem> {
     }
     let name = &volume.name;
     let what = format!("an import into volume {name} was never finished, and its content is incomplete");
-    Some(problem(what, format!("delete it (`pollux volume delete {name}`) and import it again")))
+    Some(
+        Problem::new(
+            ProblemCode::VolumeIncomplete,
+            what,
+            format!("delete it (`pollux volume delete {name}`) and import it again"),
+        )
+        .volumes([name]),
+    )
 }
 
 fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, replica: &Replica, down: &Down) -> Option<Fault> {

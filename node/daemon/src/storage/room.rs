@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytesize::ByteSize;
-use pollux_api::Problem;
+use pollux_api::{Problem, ProblemCode};
 use pollux_pools::Space;
 use pollux_state::{
     ClusterState,
@@ -16,7 +16,7 @@ use pollux_state::{
 
 use super::usage_on;
 use crate::{
-    api::{Api, Down, problem},
+    api::{Api, Down},
     names::named,
 };
 
@@ -61,7 +61,8 @@ fn of_pool(state: &ClusterState, room: &Room, pool: &Pool, short: &BTreeSet<Pool
     };
     let users: BTreeSet<VmId> = within.iter().filter(stops).filter_map(|volume| volume.user).collect();
     let vms = users.iter().filter_map(|vm| state.vms.get(vm)).filter(|vm| vm.phase.owner().is_some());
-    let vms = named("VM", vms.map(|vm| vm.spec.name.as_str()));
+    let names = vms.map(|vm| vm.spec.name.as_str());
+    let vms = named("VM", names.clone());
     let (free, size) = (ByteSize(space.free).display().iec(), ByteSize(space.size).display().iec());
     let place = state.place_of(pool.id);
     let what = match (space.is_full(), vms.is_empty()) {
@@ -83,7 +84,8 @@ fn of_pool(state: &ClusterState, room: &Room, pool: &Pool, short: &BTreeSet<Pool
         |command| format!("move a volume to another pool: `{command}`"),
     );
     let then = if space.is_full() { ". Everything then goes on by itself" } else { "" };
-    Some(problem(what, format!("{delete}enlarge its file system, or {go}{then}")))
+    let code = if space.is_full() { ProblemCode::PoolFull } else { ProblemCode::PoolSpaceLow };
+    Some(Problem::new(code, what, format!("{delete}enlarge its file system, or {go}{then}")).pools([place]).vms(names))
 }
 
 /// The command that moves the largest replica in `pool` that has room elsewhere. No two replicas get onto one node.

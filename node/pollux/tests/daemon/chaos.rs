@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_api::{ApiError, ErrorKind, FaultKind, FaultView, InjectFault};
+use pollux_api::{ApiError, ErrorKind, FaultKind, FaultView, InjectFault, Problem, ProblemCode};
 use serde_json::Value;
 
 use crate::{
@@ -63,6 +63,8 @@ fn a_node_breaks_only_by_permission_and_says_so_until_it_is_well() {
     assert!(begun.starts_with("n2 is slow to send on purpose until ") && begun.ends_with("(ada)\n"), "{begun}");
     let told = problems(&cluster);
     assert!(told.contains("node n2 is slow to send on purpose until "), "{told}");
+    let all: Vec<Problem> = serde_json::from_str(&told).unwrap();
+    assert!(all.iter().any(|it| it.code == ProblemCode::FaultInjected && it.subjects.nodes == ["n2"]), "{told}");
     let why: Value = cluster.json("vm why web");
     assert!(why["troubles"].to_string().contains("which is slow to send on purpose"), "{why}");
     let refused = inject(&cluster, &slow("n2")).unwrap_err();

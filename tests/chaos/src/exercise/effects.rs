@@ -34,7 +34,8 @@ impl Case<'_> {
         let (protection, excuse) = was.held(meanwhile);
         let hit = aimed.hits(vm, &was.node);
         let begins = format!("VM {vm} {STARTS}");
-        let boots = events.iter().filter(|event| event.text.starts_with(&begins)).count();
+        let starts = events.iter().filter(|event| event.text.starts_with(&begins)).count();
+        let boots = starts.max(told.as_ref().map_or(0, |told| told.boots));
         Effect {
             vm: vm.to_owned(),
             protection,

@@ -47,6 +47,8 @@ pub(super) struct Told {
     pub(super) answers: u64,
     /// Those that were lost, a sentence for each kind.
     pub(super) lost: Vec<String>,
+    /// Boots, by the guest's own boot ID. The cluster has no event for a reset inside QEMU.
+    pub(super) boots: usize,
     /// The story of a second copy.
     pub(super) twice: Option<String>,
 }
@@ -73,12 +75,12 @@ impl Observer {
         let silence = self.silence.mark("round");
         let known = self.boots.len();
         self.boots.extend(silence.boot_ids.iter().chain(&ledger.boot_ids).cloned());
-        let has_booted = self.boots.len() > known && known > 0;
-        if has_booted {
+        let boots = self.boots.len().saturating_sub(known.max(1));
+        if boots > 0 {
             let_go(self.ledger.take());
             self.ledger = Some(ledger_with(self.address, PATIENCE));
         }
-        told(&ledger, &silence, has_booted)
+        told(&ledger, &silence, boots)
     }
 
     /// Ends the ledger. The number of acknowledged answers since the last boot that cannot be read back.
@@ -94,9 +96,9 @@ impl Drop for Observer {
 }
 
 /// Answers and connections of an earlier boot are gone with its memory.
-fn told(ledger: &LedgerReport, silence: &BlackoutReport, has_booted: bool) -> Told {
+fn told(ledger: &LedgerReport, silence: &BlackoutReport, boots: usize) -> Told {
     let twice = Observed { datagrams: Some(silence), ..Observed::default() }.twice();
-    Told { answers: ledger.acked, lost: if has_booted { Vec::new() } else { forgotten(ledger) }, twice }
+    Told { answers: ledger.acked, boots, lost: if boots > 0 { Vec::new() } else { forgotten(ledger) }, twice }
 }
 
 /// True if somebody else asks the guest at this address all the time: it counts the datagrams that it answers.
@@ -132,14 +134,12 @@ mod tests {
     fn a_boot_explains_lost_answers_and_nothing_explains_a_second_copy() {
         let ledger = LedgerReport { acked: 9, lost_acks: 3, ..LedgerReport::default() };
         let silence = |late| BlackoutReport { late, ..BlackoutReport::default() };
-        assert_eq!(told(&ledger, &silence(0), true), Told { answers: 9, ..Told::default() });
-        assert!(told(&ledger, &silence(0), false).lost[0].contains("3 acknowledged answers"));
-        assert!(told(&ledger, &silence(2), true).twice.is_some_and(|story| story.contains("2 questions")));
+        assert_eq!(told(&ledger, &silence(0), 1), Told { answers: 9, boots: 1, ..Told::default() });
+        assert!(told(&ledger, &silence(0), 0).lost[0].contains("3 acknowledged answers"));
+        assert!(told(&ledger, &silence(2), 1).twice.is_some_and(|story| story.contains("2 questions")));
         // Both copies of a VM in lockstep are of one boot.
         let stale = BlackoutReport { counter_regressions: 4, ..BlackoutReport::default() };
-        assert!(
-            told(&ledger, &stale, false).twice.is_some_and(|story| story.contains("4 answers came from older memory"))
-        );
+        assert!(told(&ledger, &stale, 0).twice.is_some_and(|story| story.contains("4 answers came from older memory")));
     }
 
     /// A guest's echo on this host, which counts its answers.

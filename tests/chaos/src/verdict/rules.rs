@@ -290,7 +290,21 @@ fn protected_hit(record: &Record) -> Look {
     let times: u64 = held.map(|round| round.effects.iter().filter(is_hit).count() as u64).sum();
     let todo = "let it run for longer, or name a victim: `on = \"owner:VM\"`";
     let missing = (times == 0).then(|| ("no protected VM was hit".to_owned(), todo));
-    (times, missing.into_iter().collect())
+    (times, missing.into_iter().chain(hit_without_secondary(record)).collect())
+}
+
+/// Such a VM is allowed to reboot, so a PASS would say nothing about its lockstep.
+fn hit_without_secondary(record: &Record) -> impl Iterator<Item = (String, &'static str)> {
+    let wants_lockstep =
+        |name: &str| record.vms.iter().any(|vm| vm.name == name && vm.protection == Protection::Lockstep);
+    let effects = record
+        .rounds
+        .iter()
+        .filter(|round| record.users_own && round.missed.is_none())
+        .flat_map(|round| &round.effects);
+    let alone = effects.filter(move |it| it.hit && it.protection == Protection::Restart && wants_lockstep(&it.vm));
+    let todo = "see `pollux vm why`, and repeat the run without accepting that VM's problems";
+    alone.map(move |effect| (format!("{} had no secondary when it was hit", effect.vm), todo))
 }
 
 fn finished(record: &Record) -> Look {

@@ -153,6 +153,15 @@ fn a_cluster_that_never_recovers_fails() {
 }
 
 #[test]
+fn a_vm_in_lockstep_that_is_hit_without_a_secondary_proves_nothing() {
+    let mut record = Record { users_own: true, ..held() };
+    record.rounds[1].effects[0] = Effect { hit: false, ..effect("web", Protection::Restart) };
+    assert_eq!(judge(&record).verdict, Verdict::Pass);
+    record.rounds[1].effects[0] = Effect { boots: 1, ..effect("web", Protection::Restart) };
+    assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
+}
+
+#[test]
 fn a_long_run_may_miss_a_fault_now_and_then() {
     let mut record = broken(Rule::FaultsHeld);
     record.limits.rounds_per_miss = 2;

@@ -1,0 +1,150 @@
+//! Problems of a cluster: a text for people, and a reason code with subjects for programs.
+
+use serde::{Deserialize, Serialize};
+
+/// A problem, with its remedy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Problem {
+    /// Stable reason code.
+    #[serde(default)]
+    pub code: ProblemCode,
+    /// All objects that it is about, also if the description names only the first few.
+    #[serde(default)]
+    pub subjects: Subjects,
+    /// Description, with the affected object. Its wording may change.
+    pub what: String,
+    /// Remedy.
+    pub todo: String,
+}
+
+/// Objects of a cluster, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default)]
+pub struct Subjects {
+    /// Nodes.
+    pub nodes: Vec<String>,
+    /// VMs.
+    pub vms: Vec<String>,
+    /// Volumes.
+    pub volumes: Vec<String>,
+    /// Pools, as `NODE:POOL`.
+    pub pools: Vec<String>,
+}
+
+/// The kind of a problem. Later versions add codes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemCode {
+    /// A node cannot write its log.
+    LogFailed,
+    /// A node is low on space for its log.
+    LogSpaceLow,
+    /// No majority of the voters is reachable.
+    NoQuorum,
+    /// The loss of one more voter ends the quorum.
+    NoSpareVoter,
+    /// The number of voters is even.
+    EvenVoters,
+    /// There are nodes for three voters, but fewer vote.
+    TooFewVoters,
+    /// Nodes run different versions.
+    VersionSkew,
+    /// A node's clock differs from the others.
+    ClockSkew,
+    /// No node holds the key of the cluster's CA.
+    NoCaKey,
+    /// A node has joined, but its daemon has never run.
+    NodeNeverStarted,
+    /// A node's heartbeat is overdue.
+    NodeSuspect,
+    /// A node is down.
+    NodeDown,
+    /// A host cannot track its guests' writes, so they cannot migrate.
+    NoDirtyTracking,
+    /// A host cannot fence NICs.
+    NoFence,
+    /// The VMs of a host may use more memory than it has.
+    MemoryOvercommitted,
+    /// A user has paused automatic restarts.
+    HealingPaused,
+    /// So many nodes are silent that automatic restarts are suspended.
+    FailureStorm,
+    /// VMs could not restart elsewhere if their host failed.
+    NoRestartTarget,
+    /// A VM's host is down.
+    VmHostDown,
+    /// A VM does not start.
+    VmStartFailed,
+    /// The target of a migration has not confirmed that the VM runs.
+    VmSwitchoverUnconfirmed,
+    /// VMs in lockstep have no secondary that could take over.
+    VmUnprotected,
+    /// A VM is paused by a disk error.
+    VmDiskError,
+    /// A VM's firmware variables or TPM state cannot be saved.
+    VmStateNotSaved,
+    /// A NIC of a VM is cut off.
+    VmNetworkLost,
+    /// A VM's firmware found nothing to boot.
+    VmNoBootDevice,
+    /// Secure Boot refuses a VM's boot loader.
+    VmUnsignedLoader,
+    /// Some replicas of a volume are not in sync.
+    VolumeDegraded,
+    /// No replica of a volume can be used.
+    VolumeUnavailable,
+    /// An import into a volume did not finish.
+    VolumeIncomplete,
+    /// A comparison found differences between replicas.
+    ReplicasDiffer,
+    /// A pool is nearly full.
+    PoolSpaceLow,
+    /// A pool is full.
+    PoolFull,
+    /// A node has an injected fault.
+    FaultInjected,
+    /// A node cannot carry out the requested fault.
+    FaultImpossible,
+    /// The requested fault would stop a VM.
+    FaultStopsVm,
+    /// The daemon is older than reason codes, or newer than this program.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl Problem {
+    /// A problem without subjects.
+    #[must_use]
+    pub fn new(code: ProblemCode, what: impl Into<String>, todo: impl Into<String>) -> Self {
+        Self { code, subjects: Subjects::default(), what: what.into(), todo: todo.into() }
+    }
+
+    /// Adds affected nodes.
+    #[must_use]
+    pub fn nodes(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.subjects.nodes.extend(names.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds affected VMs.
+    #[must_use]
+    pub fn vms(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.subjects.vms.extend(names.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds affected volumes.
+    #[must_use]
+    pub fn volumes(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.subjects.volumes.extend(names.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds affected pools.
+    #[must_use]
+    pub fn pools(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.subjects.pools.extend(names.into_iter().map(Into::into));
+        self
+    }
+}
