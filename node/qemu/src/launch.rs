@@ -279,8 +279,8 @@ impl Launch {
                 line.with("-global", "ICH9-LPC.noreboot=off");
             }
         }
-        line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-mon", "chardev=qmp,mode=control");
-        line.with("-chardev", format!("socket,id=saves,fd={saves}")).with("-mon", "chardev=saves,mode=control");
+        line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-qmp", "chardev:qmp");
+        line.with("-chardev", format!("socket,id=saves,fd={saves}")).with("-qmp", "chardev:saves");
         line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
         if let Some(agent) = &self.agent {
             use std::os::fd::AsRawFd;

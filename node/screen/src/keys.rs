@@ -17,6 +17,7 @@ const NAMED: &[(&str, u32)] = &[
     ("backspace", 0xff08),
     ("del", 0xffff),
     ("insert", 0xff63),
+    ("sysrq", 0xff15),
     ("home", 0xff50),
     ("end", 0xff57),
     ("pageup", 0xff55),
@@ -98,6 +99,7 @@ mod tests {
             assert_eq!(written.parse(), Ok(Chord(vec![0xffe3, 0xffe9, 0xffff])), "{written}");
         }
         assert_eq!("alt-F2".parse(), Ok(Chord(vec![0xffe9, 0xffbf])));
+        assert_eq!("Alt+SysRq+s".parse(), Ok(Chord(vec![0xffe9, 0xff15, 0x73])));
         assert_eq!("f".parse(), Ok(Chord(vec![0x66])));
         for wrong in ["", "ctrl-", "f13", "f0", "any"] {
             assert!(wrong.parse::<Chord>().is_err(), "{wrong}");

@@ -12,7 +12,7 @@ use crate::{
     requests::Request,
     updates::{self, Updates},
     wire::{
-        self, Broken, Format, HELLO, LIGHTS, NAME, NO_SECURITY, RAW, RRE, Reader, SCANCODES, SIZE, Size, TIGHT, Unread,
+        self, Broken, Format, HELLO, NAME, NO_SECURITY, RAW, RRE, Reader, SCANCODES, SIZE, Size, TIGHT, Unread,
         VERSION, broken,
     },
 };
@@ -289,9 +289,10 @@ impl Relay {
         }
     }
 
-    /// Those encodings of the viewer whose messages can be cut apart here.
+    /// Those encodings of the viewer whose messages can be cut apart here. Not the keyboard LEDs: without `lock-key-sync` QEMU
+    /// reports them as off, and viewers would press Num Lock and Caps Lock to match their own.
     fn offer(&self) -> Request {
-        let known = [TIGHT, RAW, SCANCODES, LIGHTS].into_iter().filter(|it| self.encodings.contains(it));
+        let known = [TIGHT, RAW, SCANCODES].into_iter().filter(|it| self.encodings.contains(it));
         let level = self.encodings.iter().copied().find(|it| LEVELS.contains(it));
         Request::Encodings(known.chain(level).chain([SIZE]).collect())
     }

@@ -137,7 +137,7 @@ impl FromStr for MacAddr {
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let mut bytes = [0; 6];
-        let mut parts = text.split(':');
+        let mut parts = text.split(if text.contains('-') { '-' } else { ':' });
         for byte in &mut bytes {
             let [high, low] = parts.next().ok_or(ParseIdError)?.as_bytes() else { return Err(ParseIdError) };
             *byte = hex_digit(*high)? << 4 | hex_digit(*low)?;
@@ -168,4 +168,17 @@ pub fn is_node_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         && !name.starts_with('-')
         && !name.ends_with('-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mac_address_is_read_as_linux_and_windows_print_it() {
+        for text in ["00:15:5d:01:02:03", "00-15-5D-01-02-03"] {
+            assert_eq!(text.parse().ok(), Some(MacAddr([0, 0x15, 0x5d, 1, 2, 3])));
+        }
+        assert!("00-15-5D:01:02:03".parse::<MacAddr>().is_err());
+    }
 }

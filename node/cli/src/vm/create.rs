@@ -219,6 +219,9 @@ impl From<PriorityKind> for Priority {
 
 pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> {
     let (must_run, timeout) = (verb.wait, verb.timeout);
+    if context.client.is_afar() {
+        spec::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
+    }
     let file = verb.file.as_deref().map(spec::load).transpose()?.unwrap_or_default();
     let here = std::env::current_dir()
         .map_err(|error| Failure::new(Exit::Internal, format!("cannot find the current directory: {error}")))?;

@@ -132,6 +132,9 @@ pub(crate) struct Rename {
 }
 
 pub(crate) async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
+    if context.client.is_afar() {
+        spec::refuse_relative_boot_files([&verb.wishes.kernel, &verb.wishes.initrd])?;
+    }
     let request = request(verb.wishes)?;
     change(context, &verb.name, &request, |vm| match &vm.next {
         Some(next) => format!(

@@ -39,6 +39,14 @@ fn parse(text: &str, path: &Path, beside: &Path) -> Result<VmFile, Failure> {
     Ok(file)
 }
 
+/// With `--cluster` a kernel is a file on the hosts, so a path relative to this machine's directory means nothing.
+pub(crate) fn refuse_relative_boot_files(paths: [&Option<impl AsRef<Path>>; 2]) -> Result<(), Failure> {
+    let mut paths = paths.into_iter().flatten().map(AsRef::as_ref);
+    let Some(path) = paths.find(|path| path.is_relative() && *path != Path::new("")) else { return Ok(()) };
+    Err(Failure::usage(format!("{} is a relative path, but --kernel and --initrd are not uploaded", path.display()))
+        .todo("copy the file to the hosts, and give its absolute path there"))
+}
+
 /// A path without `.` and, as far as text can tell, as it is written: links are the nodes' business, each has its own.
 pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, Failure> {
     let path: PathBuf = std::path::absolute(path)

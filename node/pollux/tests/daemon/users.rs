@@ -104,6 +104,7 @@ fn the_port_is_open_from_the_first_user_to_the_last_and_outlives_the_authority()
     until("n2 to serve", || {
         Some(root.runs_at(&["n2"], "vm list")).filter(|said| said.code == 0).ok_or_else(String::new)
     });
+    root.runs("vm create web --kernel vmlinuz").failed(2, &["vmlinuz is a relative path"]);
     let mut plain = TcpStream::connect(port_of("n1")).unwrap();
     plain.write_all(b"GET /v1/vms HTTP/1.1\r\n\r\n").unwrap();
     assert!(head_of(&mut plain).starts_with("HTTP/1.1 400"));

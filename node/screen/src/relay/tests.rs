@@ -42,7 +42,8 @@ impl Relay {
         let mut relay = Self::default();
         relay.heard_viewer(HELLO).unwrap();
         relay.meet(Size(4, 4));
-        let asks = [Request::Encodings(vec![16, TIGHT, RRE, SIZE, NAME, -250]), Request::whole(Size(4, 4))];
+        let asks =
+            [Request::Encodings(vec![16, TIGHT, RRE, SIZE, NAME, wire::LIGHTS, -250]), Request::whole(Size(4, 4))];
         relay.heard_viewer(&bytes_of(&asks)).unwrap();
         relay.shown();
         relay.delivered();

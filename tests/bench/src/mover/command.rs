@@ -80,7 +80,7 @@ pub(super) fn line(programs: &Programs, machine: &Machine<'_>, tap: &str, qmp: &
     with("-device", "pvpanic".into());
     with("-action", "panic=pause".into());
     with("-chardev", format!("socket,id=qmp,path={},server=on,wait=off", qmp.display()));
-    with("-mon", "chardev=qmp,mode=control".into());
+    with("-qmp", "chardev:qmp".into());
     with("-chardev", format!("file,id=console,path={}", console.display()));
     with("-serial", "chardev:console".into());
     with("-chardev", "null,id=agent".into());
