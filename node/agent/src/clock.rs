@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use pollux_net::suspended;
 use pollux_vm::Millis;
 use tokio::time::Instant;
+
+use crate::suspend::suspended;
 
 /// The clock of the cores. See the module's text.
 #[derive(Debug, Clone, Copy)]

@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    time::SystemTime,
+    time::{Duration, Instant, SystemTime},
 };
 
 use pollux_api::Obstacle;
-use pollux_net::{Carried, Outlook, Vlans, rtnl};
+use pollux_net::{Carried, CutOff, Outlook, Vlans, rtnl};
 use pollux_qemu::{AskError, Lack, what_is_missing};
 use pollux_state::vm::{Nic, VmSpec};
 use serde::{Deserialize, Serialize};
@@ -100,9 +100,27 @@ impl Reach {
                 }
                 Err(error) => tracing::debug!(bridge, %error, "cannot determine where the ports of a bridge lead"),
             }
+            reach.cut_off.extend(firewall(bridge).await.map(|why| (bridge.clone(), why.to_string())));
         }
         reach
     }
+}
+
+/// Tests whether the host's firewall drops the traffic of guests on `bridge`.
+pub async fn firewall(bridge: &str) -> Option<CutOff> {
+    /// The VMs of a failed host all ask at once, and share one test.
+    const CACHED: Duration = Duration::from_secs(1);
+    static RESULTS: Mutex<BTreeMap<String, (Instant, bool)>> = Mutex::const_new(BTreeMap::new());
+    let mut results = RESULTS.lock().await;
+    results.retain(|_, (at, _)| at.elapsed() < CACHED);
+    if !results.contains_key(bridge) {
+        let blocked = pollux_net::firewall_blocks(bridge).await.unwrap_or_else(|error| {
+            tracing::debug!(bridge, %error, "cannot test the firewall on a bridge");
+            false
+        });
+        results.insert(bridge.to_owned(), (Instant::now(), blocked));
+    }
+    results.get(bridge)?.1.then(|| CutOff::Firewall { bridge: bridge.to_owned() })
 }
 
 /// Cached answers of QEMU, by the modification time of its file, machine type and CPU model.

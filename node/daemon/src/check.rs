@@ -44,6 +44,15 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
         found: pollux_wire::fault::in_words(&error),
         todo: "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`".into(),
     }));
+    for bridge in &facts.bridges {
+        all.extend(pollux_agent::firewall(bridge).await.map(|why| CheckView {
+            what: "firewall".into(),
+            // Guests may use other bridges.
+            state: CheckState::Optional,
+            found: why.to_string(),
+            todo: String::new(),
+        }));
+    }
     Ok(all)
 }
 

@@ -1,111 +1,87 @@
-//! The kernel's own gate on a TAP (safety rule 5), which works even while the daemon sleeps.
+//! The kernel's own gate on a TAP (safety rule 5), which works even while the daemon is stopped.
 //!
 //! A process can be suspended between checking its gate and writing to the TAP, for a minute or a day, and writes when
-//! it wakes. So the process must not have the last word. Frames written to the TAP pass a chain at its ingress that
-//! drops everything unless the set `right` contains the interface, and the entries of that set expire.
+//! it wakes. So the kernel compares each frame's time with a deadline, and drops late ones.
 //!
 //! ```text
-//!   table netdev pollux-px12n0
-//!     set asked   questions put to the log lately, each for as long as its answer may take
-//!     set right   the interface itself, for `time`, or nothing
-//!     chain       ingress of px12n0: in `right` -> accept, else drop
-//!
-//!   note(q)     asked += q              before the question leaves
-//!   unlock(q)   asked -= q, right += 1  refused when q is not there any more: its answer is too old
-//!   renew()     right -= 1, right += 1  refused when right is not there any more: whoever asks has slept
-//!   lock()      right -= 1
+//!   note(q)     remembers the time of question q, before it is sent to the log
+//!   unlock(q)   deadline = now + time, unless q is too old
+//!   renew()     deadline = now + time, unless the deadline has passed
+//!   lock()      deadline = 0
 //! ```
-//! Each operation is a single transaction of the kernel. So there is no gap between a check and the change that depends
-//! on it in which a process could sleep. The clock is the kernel's as well.
-//!
-//! The kernel's timers stop while the whole host is suspended. Therefore questions and permissions are stored together
-//! with the total time of suspensions at that moment ([`suspended`]), and end with the next suspension.
-//!
-//! There is one [`Fence`] for each TAP, made and dropped right after it. Its table belongs to its socket, so the kernel
-//! removes the table when the daemon ends in any way.
+//! Each operation reads the clock once, for both its check and its new deadline. A process that is stopped after that reading
+//! stores the same deadline later, and gains nothing. The clock is `CLOCK_BOOTTIME`: nobody can set it, and it includes the time
+//! in which the host is suspended.
+
+mod filter;
+mod permit;
 
 use std::{
     io,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use rustix::io::Errno;
-
-use crate::{
-    awake::{slept, suspended},
-    netlink,
-    nftables::{Keys, Nftables, Transaction},
-    rtnl, sys,
-    tap::Tap,
+use rustix::{
+    io::Errno,
+    time::{ClockId, clock_gettime},
 };
+
+use self::{
+    filter::{Deadline, Filter},
+    permit::Permit,
+};
+use crate::{netlink, rtnl, sys, tap::Tap};
 
 /// Maximum age of an answer of the log, counted from the question.
 pub const ANSWER: Duration = Duration::from_millis(1_250);
 
-const TABLE_PREFIX: &str = "pollux-";
-const RIGHT: &str = "right";
-const ASKED: &str = "asked";
-const CHAIN: &str = "ingress";
-/// Numbers of the sets within the transaction that makes them.
-const RIGHT_ID: u32 = 1;
-const ASKED_ID: u32 = 2;
-/// A table of the same name exists for a moment after its daemon was killed: number of attempts,
-const TRIES_MAX: u32 = 50;
-/// and the delay between them.
-const TRY_AGAIN: Duration = Duration::from_millis(10);
+/// The fence of one NIC. It is locked when made, and when its last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct Fence(Arc<Inner>);
 
-/// The kernel's gate on one TAP. Locked when made.
 #[derive(Debug)]
-pub struct Fence {
-    kernel: Nftables,
-    table: String,
-    interface: u32,
-    time: Mutex<Duration>,
-    clock: fn() -> Duration,
-    /// The time of the last question to the log, by that clock.
-    /// Lock order: this, then the socket lock in `kernel`.
-    asked: Mutex<Duration>,
+struct Inner {
+    permit: Mutex<Permit>,
+    deadline: Deadline,
+    /// Held while waiting for the RTNL lock.
+    attached: Mutex<Option<Filter>>,
 }
 
-/// The fence did not carry out an operation, and is unchanged.
+/// The permission to send has expired: the daemon was stalled, or the log's answer took too long.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the permission to send has expired; the log has to be asked again")]
+pub struct Expired;
+
+/// A TAP has no fence, and nothing should be written to it.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
-    /// The permission has expired: the process slept, or the log's answer took too long.
-    #[error("the time in which '{tap}' may send has run out; the log has to be asked again")]
-    Expired {
-        /// The TAP.
-        tap: String,
-    },
-    /// The kernel has no nf_tables, or not at a device's ingress.
+    /// The kernel lacks BPF or tcx.
     #[error(
-        "this kernel cannot fence the TAP '{tap}': nf_tables at a device's ingress is missing (CONFIG_NF_TABLES_NETDEV, Linux \
-         6.3 or newer); `modprobe nf_tables`, or boot a kernel that has it"
+        "the network fence needs Linux 6.6 or newer with CONFIG_BPF_SYSCALL and CONFIG_NET_XGRESS; boot such a kernel"
     )]
-    NotSupported {
-        /// The TAP.
-        tap: String,
-        /// The error from the kernel.
-        #[source]
-        source: io::Error,
-    },
+    NotSupported(#[source] io::Error),
     /// The process lacks the privilege.
-    #[error("fencing the TAP '{tap}' needs CAP_NET_ADMIN in this network namespace; run as root")]
-    NotPermitted {
-        /// The TAP.
-        tap: String,
-    },
+    #[error(
+        "the network fence needs CAP_BPF, CAP_NET_ADMIN and the bpf system call; run as root, outside user namespaces"
+    )]
+    NotPermitted,
+    /// The process reads another time than the kernel.
+    #[error("the network fence needs the kernel's own boot clock; run outside time namespaces")]
+    OtherClock,
     /// Anything else the kernel refused.
-    #[error("{what} failed for the fence of '{tap}'")]
-    Kernel {
-        /// The TAP.
-        tap: String,
-        /// The step that failed.
-        what: &'static str,
-        /// The error from the kernel.
-        #[source]
-        source: io::Error,
-    },
+    #[error("cannot install the network fence")]
+    Kernel(#[source] io::Error),
+}
+
+impl From<io::Error> for FenceError {
+    fn from(source: io::Error) -> Self {
+        match Errno::from_io_error(&source) {
+            Some(Errno::PERM | Errno::ACCESS) => Self::NotPermitted,
+            Some(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Self::NotSupported(source),
+            _ => Self::Kernel(source),
+        }
+    }
 }
 
 impl Fence {
@@ -113,172 +89,107 @@ impl Fence {
     /// permissions are valid for `time`.
     ///
     /// # Errors
-    /// See [`FenceError`]. There is no fence then, and nothing should be written to the TAP.
+    /// See [`FenceError`].
     pub async fn raise(tap: &Tap, time: Duration) -> Result<Self, FenceError> {
-        Self::raise_by(tap, time, suspended).await
+        let interface = tap.index();
+        rtnl::run(move || Self::on(interface, time)).await
     }
 
-    /// Like [`Fence::raise`], with another clock than [`suspended`].
-    ///
-    /// # Errors
-    /// As [`Fence::raise`].
-    pub async fn raise_by(tap: &Tap, time: Duration, clock: fn() -> Duration) -> Result<Self, FenceError> {
-        Self::on(tap.name(), tap.index(), time, clock).await
-    }
-
-    /// The duration of its permissions, and its clock, for a fence that replaces it.
-    pub(crate) fn terms(&self) -> (Duration, fn() -> Duration) {
-        (self.time(), self.clock)
-    }
-
-    fn time(&self) -> Duration {
-        *self.time.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Sets the duration of later permissions; current ones keep theirs.
-    pub(crate) fn set_time(&self, time: Duration) {
-        *self.time.lock().unwrap_or_else(PoisonError::into_inner) = time;
-    }
-
-    async fn on(name: &str, interface: u32, time: Duration, clock: fn() -> Duration) -> Result<Self, FenceError> {
-        let kernel = Nftables::open().map_err(|source| refine(name, source))?;
-        let table = format!("{TABLE_PREFIX}{name}");
-        let mut tries = 0;
-        loop {
-            let made = kernel.commit(
-                Transaction::about(&table)
-                    .table()
-                    .set(RIGHT, RIGHT_ID, Keys::Interfaces)
-                    .set(ASKED, ASKED_ID, Keys::Marks)
-                    .ingress(CHAIN, name)
-                    .accept_from(CHAIN, RIGHT, RIGHT_ID)
-                    .count(CHAIN),
-            );
-            tries += 1;
-            match made {
-                Ok(()) => {
-                    let asked = Mutex::new(clock());
-                    return Ok(Self { kernel, table, interface, time: Mutex::new(time), clock, asked });
-                }
-                Err(error) if is_taken(&error) && tries < TRIES_MAX => tokio::time::sleep(TRY_AGAIN).await,
-                Err(error) => return Err(refine(name, error)),
-            }
-        }
+    fn on(interface: u32, time: Duration) -> Result<Self, FenceError> {
+        check_clock()?;
+        let permit = Mutex::new(Permit::new(time));
+        let fence = Self(Arc::new(Inner { permit, deadline: Deadline::new()?, attached: Mutex::default() }));
+        fence.guard(interface).map(|_| fence)
     }
 
     /// Tests on a TAP of its own whether this host supports fences.
     ///
     /// # Errors
-    /// See [`FenceError`]: no VM with a network card can run here.
+    /// See [`FenceError`]: no VM with a NIC can run here.
     pub async fn preflight() -> Result<(), FenceError> {
-        let name = format!("pxf{}", std::process::id());
-        let tap = name.clone();
-        let made = rtnl::run(move || {
-            io::Result::Ok((sys::make_tap(&tap, false)?, netlink::link(&tap)?.ok_or(io::ErrorKind::NotFound)?))
-        });
-        let (tap, link) =
-            made.await.map_err(|source| FenceError::Kernel { tap: name.clone(), what: "making a TAP", source })?;
-        let fence = Self::on(&name, link.index, Duration::from_secs(1), suspended).await?;
-        fence.note(1)?;
-        fence.unlock(1)?;
-        fence.renew()?;
-        // In this order, as always.
-        rtnl::run(move || drop((tap, fence))).await;
-        Ok(())
+        rtnl::run(|| {
+            let name = format!("pxf{}", std::process::id());
+            let _tap = sys::make_tap(&name, false)?;
+            let link = netlink::link(&name)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+            Self::on(link.index, ANSWER).map(drop)
+        })
+        .await
+    }
+
+    /// Makes sure that the fence is the first program of this interface, because an earlier one could accept frames. True if
+    /// it was not. Blocks.
+    pub(crate) fn guard(&self, interface: u32) -> Result<bool, FenceError> {
+        let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        if attached.as_ref().map_or(Ok(false), |filter| filter.is_first(interface))? {
+            return Ok(false);
+        }
+        let filter = Filter::load(&self.0.deadline)?;
+        filter.attach_first(interface)?;
+        if let Some(old) = attached.replace(filter) {
+            // It fails if that program is gone already.
+            let _ = old.detach(interface);
+        }
+        Ok(true)
     }
 
     /// Call this *before* the log is asked `question`, a number that is never reused.
-    ///
-    /// # Errors
-    /// If the kernel refuses: the answer will then unlock nothing.
-    pub fn note(&self, question: u32) -> Result<(), FenceError> {
-        let now = (self.clock)();
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if slept(*asked, now) {
-            // Whatever was asked or granted before the suspension is over.
-            self.commit("locking", self.about().flush(ASKED).flush(RIGHT))?;
-            *asked = now;
-        }
-        drop(asked);
-        let time = self.time().min(ANSWER);
-        self.commit("noting a question", self.about().clear(ASKED, question).add(ASKED, question, time))
+    pub fn note(&self, question: u32) {
+        self.change(|permit, now| permit.note(question, now));
     }
 
-    /// The log has answered `question`: this TAP's guest may send. The permission is valid for the fence's time, and
-    /// has to be renewed by [`Fence::renew`].
+    /// The log has answered `question`: the guest may send for the fence's time.
     ///
     /// # Errors
-    /// [`FenceError::Expired`] if the question is older than an answer may be, or has unlocked the fence already.
-    pub fn unlock(&self, question: u32) -> Result<(), FenceError> {
-        self.was_awake()?;
-        let granted = self.about().take(ASKED, question).clear(RIGHT, self.interface);
-        self.commit("unlocking", granted.add(RIGHT, self.interface, self.time()))
+    /// The question is older than an answer may be, or has unlocked the fence already.
+    pub fn unlock(&self, question: u32) -> Result<(), Expired> {
+        self.change(|permit, now| permit.unlock(question, now)).then_some(()).ok_or(Expired)
     }
 
     /// Renews the current permission, from now on.
     ///
     /// # Errors
-    /// [`FenceError::Expired`] if there is none any more: only [`Fence::unlock`] grants it again.
-    pub fn renew(&self) -> Result<(), FenceError> {
-        self.was_awake()?;
-        let kept = self.about().take(RIGHT, self.interface).add(RIGHT, self.interface, self.time());
-        self.commit("keeping it unlocked", kept)
-    }
-
-    /// Locks the fence. No answer to an earlier question unlocks it again.
-    ///
-    /// # Errors
-    /// As [`Fence::lock`].
-    pub fn begin_anew(&self) -> Result<(), FenceError> {
-        self.commit("locking", self.about().flush(ASKED).flush(RIGHT))
+    /// There is none any more: only [`Fence::unlock`] grants it again.
+    pub fn renew(&self) -> Result<(), Expired> {
+        self.change(Permit::renew).then_some(()).ok_or(Expired)
     }
 
     /// Locks the fence.
-    ///
-    /// # Errors
-    /// If the kernel refuses: the current permission then expires by itself.
-    pub fn lock(&self) -> Result<(), FenceError> {
-        self.commit("locking", self.about().clear(RIGHT, self.interface))
+    pub fn lock(&self) {
+        self.change(|permit, _| permit.deadline = Duration::ZERO);
     }
 
-    /// Checks that the host was not suspended since the last question to the log; otherwise the permission is void.
-    fn was_awake(&self) -> Result<(), FenceError> {
-        let asked = *self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if slept(asked, (self.clock)()) {
-            self.lock()?;
-            return Err(FenceError::Expired { tap: self.tap() });
-        }
-        Ok(())
+    /// Locks the fence so that no earlier question unlocks it. Later permissions are valid for `time`.
+    pub(crate) fn reset(&self, time: Duration) {
+        self.change(|permit, _| *permit = Permit::new(time));
     }
 
-    fn about(&self) -> Transaction<'_> {
-        Transaction::about(&self.table)
+    /// Number of frames that the kernel has dropped.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.0.deadline.dropped()
     }
 
-    fn tap(&self) -> String {
-        self.table.strip_prefix(TABLE_PREFIX).unwrap_or(&self.table).to_owned()
-    }
-
-    fn commit(&self, what: &'static str, transaction: Transaction<'_>) -> Result<(), FenceError> {
-        self.kernel.commit(transaction).map_err(|source| match Errno::from_io_error(&source) {
-            Some(Errno::NOENT) => FenceError::Expired { tap: self.tap() },
-            _ => FenceError::Kernel { tap: self.tap(), what, source },
-        })
+    fn change<T>(&self, change: impl FnOnce(&mut Permit, Duration) -> T) -> T {
+        let mut permit = self.0.permit.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut permit, now());
+        self.0.deadline.set(permit.deadline);
+        result
     }
 }
 
-/// True if a table of that name exists.
-fn is_taken(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::EXIST | Errno::PERM | Errno::BUSY))
+fn now() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).expect("the time since boot is not negative")
 }
 
-fn refine(name: &str, source: io::Error) -> FenceError {
-    let tap = name.to_owned();
-    match Errno::from_io_error(&source) {
-        Some(Errno::PERM | Errno::ACCESS) => FenceError::NotPermitted { tap },
-        Some(Errno::OPNOTSUPP | Errno::PROTONOSUPPORT | Errno::INVAL | Errno::NOENT | Errno::AFNOSUPPORT) => {
-            FenceError::NotSupported { tap, source }
-        }
-        _ => FenceError::Kernel { tap, what: "making it", source },
-    }
+/// Checks that the kernel judges deadlines by this process's clock. A time namespace could shift them.
+fn check_clock() -> Result<(), FenceError> {
+    const MARGIN: Duration = Duration::from_millis(10);
+    let deadline = Deadline::new()?;
+    let filter = Filter::load(&deadline)?;
+    deadline.set(now());
+    let ahead = filter.dry_run()?;
+    let soon = now() + MARGIN;
+    deadline.set(soon);
+    let behind = !filter.dry_run()? && now() < soon;
+    if ahead || behind { Err(FenceError::OtherClock) } else { Ok(()) }
 }

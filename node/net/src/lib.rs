@@ -19,10 +19,10 @@
 //! It must never depend on the log or on QEMU: it is told generations, and gets a [`Wire`].
 
 mod announce;
-mod awake;
 mod bridge;
 mod counters;
 mod fence;
+mod firewall;
 mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -30,7 +30,6 @@ mod gate;
 mod hold;
 mod membership;
 mod netlink;
-mod nftables;
 mod outlook;
 mod plug;
 mod port;
@@ -41,10 +40,10 @@ mod tap;
 mod vlans;
 mod wire;
 
-pub use awake::suspended;
 pub use bridge::{Carried, MTU_DEFAULT, bridges, carried};
 pub use counters::Counters;
-pub use fence::{ANSWER, Fence, FenceError};
+pub use fence::{ANSWER, Expired, Fence, FenceError};
+pub use firewall::firewall_blocks;
 pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
 pub use gate::{Gate, OpenRefused, Refusal, Verdict};
 pub use hold::{HeldFrame, Hold};

@@ -26,6 +26,13 @@ const RTM_NEWQDISC: u16 = 36;
 const RTM_NEWVLAN: u16 = 112;
 const RTM_DELVLAN: u16 = 113;
 const RTM_GETVLAN: u16 = 114;
+const NFT_MSG_NEWCHAIN: u16 = 10 << 8 | 3;
+const NFT_MSG_GETCHAIN: u16 = 10 << 8 | 4;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NF_INET_FORWARD: [u8; 4] = 2_u32.to_be_bytes();
+/// Size of `struct nfgenmsg`.
+const NETFILTER_BYTES: usize = 4;
 
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
@@ -263,6 +270,13 @@ pub(crate) fn remove_queue(index: u32) -> io::Result<()> {
     request.ask().map(drop)
 }
 
+/// True if nftables has a chain at the forward hook. Unlike the other requests, this one goes to netfilter.
+pub(crate) fn has_forward_chain() -> io::Result<bool> {
+    let mut request = Request::new(NFT_MSG_GETCHAIN, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
+    request.bytes.truncate(HEADER_BYTES + NETFILTER_BYTES);
+    Ok(request.ask_by(Some(rustix::net::netlink::NETFILTER))?.has_forward_chain)
+}
+
 fn zero_terminated(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.push(0);
@@ -270,7 +284,7 @@ fn zero_terminated(name: &str) -> Vec<u8> {
 }
 
 /// One attribute: its length, its type, its value, padded to four bytes.
-pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).expect("attributes here are a few bytes long");
     let mut bytes = Vec::with_capacity(usize::from(length) + 3);
     bytes.extend_from_slice(&length.to_ne_bytes());
@@ -289,6 +303,7 @@ struct Answer {
     links: Vec<Link>,
     vlans: Vec<(u32, PortVlans)>,
     members: Vec<Member>,
+    has_forward_chain: bool,
     interrupted: bool,
 }
 
@@ -320,11 +335,15 @@ impl Request {
     }
 
     /// Sends it and reads the whole answer.
-    fn ask(mut self) -> io::Result<Answer> {
+    fn ask(self) -> io::Result<Answer> {
+        self.ask_by(None)
+    }
+
+    fn ask_by(mut self, protocol: Option<rustix::net::Protocol>) -> io::Result<Answer> {
         let length = u32::try_from(self.bytes.len()).expect("requests here are a few dozen bytes long");
         self.bytes[..4].copy_from_slice(&length.to_ne_bytes());
         crate::rtnl::assert_may_block();
-        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
         send(&socket, &self.bytes, SendFlags::empty())?;
         read_answer(&socket)
@@ -361,6 +380,11 @@ fn understand(mut bytes: &[u8], answer: &mut Answer) -> io::Result<bool> {
                 answer.vlans.push((u32_at(body, 4), parse_vlans(body)));
             }
             RTM_NEWLINK if body.len() >= LINK_BYTES => answer.links.extend(parse_link(body)),
+            NFT_MSG_NEWCHAIN if body.len() >= NETFILTER_BYTES => {
+                let hooks = attributes(&body[NETFILTER_BYTES..]).filter(|(kind, _)| *kind == NFTA_CHAIN_HOOK);
+                let mut fields = hooks.flat_map(|(_, hook)| attributes(hook));
+                answer.has_forward_chain |= fields.any(|field| field == (NFTA_HOOK_HOOKNUM, &NF_INET_FORWARD[..]));
+            }
             RTM_NEWVLAN if body.len() >= VLAN_MESSAGE_BYTES => {
                 let entries = attributes(&body[VLAN_MESSAGE_BYTES..]).filter(|(kind, _)| *kind == BRIDGE_VLANDB_ENTRY);
                 answer.members.extend(entries.filter_map(|(_, entry)| parse_member(entry)));

@@ -30,6 +30,15 @@ pub enum CutOff {
         /// Those ports.
         ports: String,
     },
+    /// See [`crate::firewall_blocks`].
+    #[error(
+        "its firewall drops traffic on bridge {bridge} (br_netfilter and the FORWARD chain, as with Docker); allow it with \
+         `iptables -I FORWARD -i {bridge} -o {bridge} -j ACCEPT`, or the same in nftables"
+    )]
+    Firewall {
+        /// The bridge.
+        bridge: String,
+    },
     /// New ports are in no VLAN.
     #[error("its bridge {bridge} filters VLANs, and new ports are in none (`vlan_default_pvid 0`)")]
     NoVlan {

@@ -4,11 +4,7 @@
 //! its ports. The guest's network card would then be cut off without a sign. So the port's task checks every second,
 //! restores what is missing, and reports what it cannot restore. The check runs on another thread, and frames flow meanwhile.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -25,55 +21,9 @@ use crate::{
 /// Interval between checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The fence of a port, which stands and falls with its TAP. Dropped after it.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SharedFence(Arc<Mutex<Slot>>);
-
-/// Lock order: this, then the fence's own locks.
-#[derive(Debug, Default)]
-struct Slot {
-    fence: Option<Fence>,
-    /// The duration of permissions, if it was changed: also applies to the next fence.
-    time: Option<Duration>,
-}
-
-impl SharedFence {
-    pub(crate) fn new(fence: Option<Fence>) -> Self {
-        Self(Arc::new(Mutex::new(Slot { fence, time: None })))
-    }
-
-    fn slot(&self) -> MutexGuard<'_, Slot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn set_time(&self, time: Duration) {
-        let mut slot = self.slot();
-        slot.time = Some(time);
-        if let Some(fence) = &slot.fence {
-            fence.set_time(time);
-        }
-    }
-
-    /// Installs the fence of a new TAP. In lockstep it keeps the shorter timeout (safety rule 11).
-    fn install(&self, fence: Fence) {
-        let mut slot = self.slot();
-        if let Some(time) = slot.time {
-            fence.set_time(time);
-        }
-        slot.fence = Some(fence);
-    }
-
-    /// Applies an operation to the fence, if there is one.
-    pub(crate) fn with(&self, done: impl FnOnce(&Fence) -> Result<(), FenceError>) -> Result<(), FenceError> {
-        self.slot().fence.as_ref().map_or(Ok(()), done)
-    }
-}
-
 /// The TAP's place on its bridge, as the port's task looks after it.
 pub(crate) struct Plug {
-    fence: SharedFence,
-    /// The parameters of the fence that has to exist.
-    terms: Option<(Duration, fn() -> Duration)>,
+    fence: Option<Fence>,
     due: Instant,
     running: Option<Pin<Box<dyn Future<Output = Check> + Send>>>,
     trouble: watch::Sender<Option<String>>,
@@ -81,17 +31,31 @@ pub(crate) struct Plug {
 
 /// The result of one check.
 pub(crate) struct Check {
-    place: Result<Place, TapError>,
-    /// The attempt to replace a TAP that is gone. The new one has no fence yet.
-    replacement: Option<Result<Tap, TapError>>,
+    place: Result<Place, CutOff>,
+    /// The attempt to replace a TAP that is gone.
+    replacement: Option<Result<Tap, CutOff>>,
     status: Status,
 }
 
 impl Check {
     /// Blocks.
-    fn of(tap: &Tap, is_gone: bool) -> Self {
-        let place = if is_gone { Ok(Place::Gone) } else { tap.reattach() };
-        let replacement = matches!(place, Ok(Place::Gone)).then(|| tap.again());
+    fn of(tap: &Tap, is_gone: bool, fence: Option<&Fence>) -> Self {
+        let guard = |tap: &Tap| fence.map_or(Ok(false), |fence| fence.guard(tap.index()));
+        let mut place = if is_gone { Ok(Place::Gone) } else { tap.reattach().map_err(CutOff::from) };
+        let replacement = matches!(place, Ok(Place::Gone)).then(|| {
+            let new = tap.again()?;
+            guard(&new)?;
+            Ok(new)
+        });
+        if replacement.is_none() {
+            match guard(tap) {
+                Ok(false) => {}
+                Ok(true) => {
+                    tracing::warn!(tap = tap.name(), "other software displaced the network fence; it has been restored")
+                }
+                Err(error) => place = Err(error.into()),
+            }
+        }
         Self { place, replacement, status: Tap::status(tap.name()) }
     }
 }
@@ -107,10 +71,9 @@ enum CutOff {
 
 impl Plug {
     /// Also returns a receiver for the reason why the port is cut off, if it is.
-    pub(crate) fn new(fence: SharedFence) -> (Self, watch::Receiver<Option<String>>) {
-        let terms = fence.slot().fence.as_ref().map(Fence::terms);
+    pub(crate) fn new(fence: Option<Fence>) -> (Self, watch::Receiver<Option<String>>) {
         let (trouble, told) = watch::channel(None);
-        (Self { fence, terms, due: Instant::now() + LOOK_EVERY, running: None, trouble }, told)
+        (Self { fence, due: Instant::now() + LOOK_EVERY, running: None, trouble }, told)
     }
 
     /// Waits for the result of the next check. Cancel safe.
@@ -119,8 +82,8 @@ impl Plug {
             sleep_until(self.due).await;
         }
         let running = self.running.get_or_insert_with(|| {
-            let (tap, is_gone) = (pump.tap.clone(), pump.tap_is_gone);
-            Box::pin(rtnl::run(move || Check::of(&tap, is_gone)))
+            let (tap, is_gone, fence) = (pump.tap.clone(), pump.tap_is_gone, self.fence.clone());
+            Box::pin(rtnl::run(move || Check::of(&tap, is_gone, fence.as_ref())))
         });
         let check = running.await;
         (self.running, self.due) = (None, Instant::now() + LOOK_EVERY);
@@ -141,7 +104,7 @@ impl Plug {
     pub(crate) async fn apply(&mut self, check: Check, pump: &mut Pump) {
         let tap = pump.tap.name().to_owned();
         pump.update(check.status);
-        let trouble = match self.repair(check, pump).await {
+        let trouble = match Self::repair(check, pump).await {
             Ok(Place::OnBridge) => None,
             Ok(place @ (Place::BackOnBridge | Place::Gone)) => {
                 tracing::warn!(tap, ?place, "the TAP was removed from its bridge or its VLANs; it has been restored");
@@ -159,18 +122,11 @@ impl Plug {
         });
     }
 
-    async fn repair(&mut self, check: Check, pump: &mut Pump) -> Result<Place, CutOff> {
-        let Some(replacement) = check.replacement else { return Ok(check.place?) };
+    async fn repair(check: Check, pump: &mut Pump) -> Result<Place, CutOff> {
+        let Some(replacement) = check.replacement else { return check.place };
         pump.tap_is_gone = true;
-        let tap = Arc::new(replacement?);
-        let mut fenced = Ok(());
-        if let Some((time, clock)) = self.terms {
-            // The old one goes first, for they share a name. The new one is locked: the log is asked again.
-            drop(self.fence.slot().fence.take());
-            fenced = Fence::raise_by(&tap, time, clock).await.map(|fence| self.fence.install(fence));
-        }
-        let unused = if fenced.is_ok() { pump.plug(tap) } else { tap };
+        let unused = pump.plug(Arc::new(replacement?));
         rtnl::run(move || drop(unused)).await;
-        Ok(fenced.map(|()| Place::Gone)?)
+        Ok(Place::Gone)
     }
 }

@@ -31,9 +31,9 @@ use tracing::Instrument as _;
 
 use crate::{
     counters::Counters,
-    fence::{Fence, FenceError},
+    fence::{Expired, Fence},
     gate::{OpenRefused, Refusal},
-    plug::{Check, Plug, SharedFence},
+    plug::{Check, Plug},
     pump::Pump,
     rtnl,
     tap::Tap,
@@ -131,7 +131,7 @@ pub struct Port {
     held: watch::Sender<u64>,
 }
 
-/// Controls a port, for the VM's actor. Dropping it ends the port; the fence is removed after the TAP.
+/// Controls a port, for the VM's actor. Dropping it ends the port.
 #[derive(Debug)]
 pub struct PortHandle {
     commands: mpsc::Sender<Command>,
@@ -140,7 +140,7 @@ pub struct PortHandle {
     held: watch::Receiver<u64>,
     /// The TAP's name.
     tap: String,
-    fence: SharedFence,
+    fence: Option<Fence>,
     trouble: watch::Receiver<Option<String>>,
     end: watch::Receiver<Option<PortEnd>>,
 }
@@ -157,7 +157,6 @@ impl Port {
         let (holds, held) = watch::channel(0);
         let name = tap.name().to_owned();
         let pump = Pump::new(wire, tap, config.runs_under);
-        let fence = SharedFence::new(fence);
         let (plug, trouble) = Plug::new(fence.clone());
         let port = Self { pump, plug, commands, published: Arc::clone(&published), heard: first_heard, held: holds };
         tasks.spawn(
@@ -333,20 +332,17 @@ impl PortHandle {
     }
 
     /// The log is about to be asked `question`; see [`Fence::note`].
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn note(&self, question: u32) -> Result<(), FenceError> {
-        self.fence.with(|fence| fence.note(question))
+    pub fn note(&self, question: u32) {
+        self.fence.iter().for_each(|fence| fence.note(question));
     }
 
     /// The log has answered `question`: the kernel may let this port's frames pass, as far as its gate does; see
     /// [`Fence::unlock`].
     ///
     /// # Errors
-    /// The answer came too late, or the kernel refuses.
-    pub fn unlock(&self, question: u32) -> Result<(), FenceError> {
-        self.fence.with(|fence| fence.unlock(question))
+    /// The answer came too late.
+    pub fn unlock(&self, question: u32) -> Result<(), Expired> {
+        self.fence.iter().try_for_each(|fence| fence.unlock(question))
     }
 
     /// To be called more often than the fence's time is long, as long as the gate has a right to be open; see
@@ -354,8 +350,8 @@ impl PortHandle {
     ///
     /// # Errors
     /// The time has run out: nothing leaves until [`PortHandle::unlock`].
-    pub fn renew(&self) -> Result<(), FenceError> {
-        self.fence.with(Fence::renew)
+    pub fn renew(&self) -> Result<(), Expired> {
+        self.fence.iter().try_for_each(Fence::renew)
     }
 
     /// Tells whether the bridge still blocks all traffic of this port.
@@ -365,9 +361,7 @@ impl PortHandle {
     }
 
     fn lock(&self) {
-        if let Err(error) = self.fence.with(Fence::lock) {
-            tracing::warn!(%error, "what the kernel lets pass ends by itself, not now");
-        }
+        self.fence.iter().for_each(Fence::lock);
     }
 
     /// Says that QEMU runs under `generation` from here on: before it is continued, after the entry was committed. What it
@@ -442,10 +436,7 @@ impl PortHandle {
 
     /// From here on the kernel grants what it grants for `time`. What it grants now ends.
     pub fn fence_for(&self, time: Duration) {
-        self.fence.set_time(time);
-        if let Err(error) = self.fence.with(Fence::begin_anew) {
-            tracing::warn!(%error, "what the kernel lets pass ends by itself, not now");
-        }
+        self.fence.iter().for_each(|fence| fence.reset(time));
     }
 
     /// The counters as of the last frames moved. Drops in the kernel are added once a second.
@@ -489,8 +480,7 @@ impl PortHandle {
         // A port that no longer takes commands has ended already.
         drop(self.commands.send(Command::Stop).await);
         self.ended().await;
-        // This drops the fence, whose removal waits for an RCU grace period.
-        rtnl::run(move || self.counters()).await
+        self.counters()
     }
 
     async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, PortEnd> {

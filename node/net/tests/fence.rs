@@ -5,7 +5,6 @@ use std::{
     io::Write as _,
     os::fd::AsRawFd as _,
     process::{Child, Command, Stdio},
-    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
@@ -14,7 +13,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_net::{Fence, FenceError, Tap, tap_name};
+use pollux_net::{Expired, Fence, Tap, tap_name};
 use pollux_wire::id::{Generation, VmId};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::{
@@ -28,11 +27,6 @@ const TIME: Duration = Duration::from_millis(600);
 /// Environment variables that tell the sleeper its parent's socket, and whether it has a fence.
 const SOCKET: &str = "POLLUX_TEST_SLEEPER";
 const UNFENCED: &str = "POLLUX_TEST_UNFENCED";
-
-fn tables() -> String {
-    let done = Command::new("nft").args(["list", "ruleset"]).output().expect("nftables is installed");
-    String::from_utf8(done.stdout).unwrap()
-}
 
 /// A port in a process of its own, which keeps its fence unlocked as long as it is awake.
 struct Sleeper {
@@ -125,10 +119,10 @@ fn sleeper() {
             Ok(_) => None,
             Err(_) => Some(Fence::raise(&tap, TIME).await.unwrap()),
         };
-        let Guest { port, qemu, .. } = Guest::behind(tap, fence, G1).await;
+        let Guest { port, qemu, .. } = Guest::behind(tap, fence.clone(), G1).await;
         port.open_gate(G1).await.unwrap();
         let mut questions = 1;
-        port.note(questions).unwrap();
+        port.note(questions);
         port.unlock(questions).unwrap();
         let (hears, mut says) = UnixStream::connect(path).await.unwrap().into_split();
         says.write_all(format!("{}\n", qemu.as_raw_fd()).as_bytes()).await.unwrap();
@@ -147,10 +141,11 @@ fn sleeper() {
             };
             let answer = match word.as_deref() {
                 Some("written") => port.counters().frames_out.to_string(),
+                Some("dropped") => fence.as_ref().unwrap().dropped().to_string(),
                 Some("kept") => kept.is_ok().to_string(),
                 Some("ask the log") => {
                     questions += 1;
-                    port.note(questions).unwrap();
+                    port.note(questions);
                     kept = port.unlock(questions);
                     kept.is_ok().to_string()
                 }
@@ -170,7 +165,7 @@ fn a_daemon_that_slept_too_long_emits_nothing_until_it_has_asked_again() {
         assert_eq!(world.sees_number().await, 1);
 
         sleeper.sleeps_over_a_frame(TIME * 2).await;
-        until("its fence ran out", || tables().contains("counter packets 1 ")).await;
+        assert_eq!(sleeper.ask("dropped").await, "1");
         assert_eq!(sleeper.ask("kept").await, "false", "nothing but a question opens the fence again");
         assert_eq!(sleeper.ask("ask the log").await, "true");
         sleeper.emits(3);
@@ -209,78 +204,52 @@ fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
     });
 }
 
-#[test]
-fn nothing_of_a_killed_daemons_fence_stays() {
-    in_a_namespace(|| async {
-        let sleeper = Sleeper::start(true).await;
-        assert!(tables().contains("table netdev pollux-px1n0"));
-
-        drop(sleeper);
-
-        assert!(!tables().contains("pollux"), "{}", tables());
-        let again = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        Fence::raise(&again, TIME).await.expect("the name is free again");
-    });
-}
-
-/// Negative control: a table that belongs to no socket outlives the process that made it.
-#[test]
-fn a_table_without_an_owner_outlives_its_process() {
-    in_a_namespace(|| async {
-        let made = Command::new("nft").args(["add", "table", "netdev", "pollux-px1n0"]).status().unwrap();
-
-        assert!(made.success() && tables().contains("table netdev pollux-px1n0"), "the control itself is broken");
-    });
-}
-
-/// Somebody deletes the TAP, and with it what the kernel had granted.
-#[test]
-fn a_tap_that_is_made_again_lets_nothing_out_before_the_log_was_asked_again() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let name = tap_name(VmId(1), 0).unwrap();
-        let tap = Tap::open(&name, BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, PATIENCE).await.unwrap();
-        let guest = Guest::behind(tap, Some(fence), G1).await;
-        let port = &guest.port;
-        port.open_gate(G1).await.unwrap();
-        port.note(1).unwrap();
-        port.unlock(1).unwrap();
-        port.renew().unwrap();
-
-        ip(&["link", "delete", &name]);
-        guest.repeats_until_written(1).await;
-        until("its fence has refused a frame", || tables().contains("counter packets 1 ")).await;
-        assert!(matches!(port.renew(), Err(FenceError::Expired { .. })));
-
-        port.note(2).unwrap();
-        port.unlock(2).unwrap();
-        guest.says(2);
-        assert_eq!(world.sees_number().await, 2);
-    });
-}
-
 /// Lockstep shortens the fence's timeout (safety rule 11).
 #[test]
-fn a_recreated_tap_keeps_the_shorter_timeout() {
+fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
     in_a_namespace(|| async {
-        let name = tap_name(VmId(1), 0).unwrap();
-        let tap = Tap::open(&name, BRIDGE, MTU).unwrap();
+        let world = World::join();
+        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, Duration::from_secs(3600)).await.unwrap();
-        let guest = Guest::behind(tap, Some(fence), G1).await;
-        let port = &guest.port;
-        port.open_gate(G1).await.unwrap();
-        port.fence_for(TIME);
+        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
+        guest.port.open_gate(G1).await.unwrap();
+        guest.port.fence_for(TIME);
 
-        ip(&["link", "delete", &name]);
+        ip(&["link", "delete", "px1n0"]);
         guest.repeats_until_written(1).await;
-        until("it has a fence, and that is unlocked", || {
-            port.note(1).and_then(|()| port.unlock(1)).is_ok() && tables().contains("expires")
+        guest.port.drained().await.unwrap();
+        let dropped = fence.dropped();
+        assert!(dropped > 0);
+
+        fence.note(1);
+        fence.unlock(1).unwrap();
+        guest.says(2);
+        assert_eq!(world.sees_number().await, 2);
+        until("the permission has expired", || {
+            guest.says(3);
+            fence.dropped() > dropped
         })
         .await;
+    });
+}
 
-        until("the permission has expired", || !tables().contains("expires")).await;
-        assert!(matches!(port.renew(), Err(FenceError::Expired { .. })));
+/// A second fence stands in for the BPF program of other software. Only the first program sees a frame that both would drop.
+#[test]
+fn a_fence_moves_back_in_front_of_another_bpf_program() {
+    in_a_namespace(|| async {
+        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
+        let fence = Fence::raise(&tap, TIME).await.unwrap();
+        let other = Fence::raise(&tap, TIME).await.unwrap();
+        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap();
+        assert_eq!((other.dropped(), fence.dropped()), (1, 0));
+
+        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
+        guest.port.open_gate(G1).await.unwrap();
+        until("the fence is first again", || {
+            guest.says(2);
+            fence.dropped() > 0
+        })
+        .await;
     });
 }
 
@@ -290,12 +259,12 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
         let world = World::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, PATIENCE).await.unwrap();
-        let guest = Guest::behind(tap, Some(fence), G1).await;
+        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
         guest.hands_over(&stream(WORLD, GUEST, &[], 65_000));
-        until("its fence has refused it", || tables().contains("counter packets 1 ")).await;
-        guest.port.note(1).unwrap();
+        until("its fence has refused it", || fence.dropped() == 1).await;
+        guest.port.note(1);
         guest.port.unlock(1).unwrap();
         guest.hands_over(&stream(WORLD, GUEST, &[], 64_000));
 
@@ -306,10 +275,22 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
 #[test]
 fn whether_a_host_can_do_it_is_tried_without_a_trace() {
     in_a_namespace(|| async {
+        let before = interfaces();
         Fence::preflight().await.expect("this host can");
 
-        assert!(!tables().contains("pollux"));
+        assert_eq!(interfaces(), before);
     });
+}
+
+#[test]
+fn a_shifted_boot_clock_is_refused() {
+    for shift in ["--boottime=1", "--boottime=-1"] {
+        let mut preflight = Command::new("unshare");
+        preflight.args(["--time", shift, "--fork"]).arg(std::env::current_exe().unwrap());
+        let output =
+            preflight.args(["--exact", "fence::whether_a_host_can_do_it_is_tried_without_a_trace"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("OtherClock"), "{shift}: {output:?}");
+    }
 }
 
 #[test]
@@ -318,50 +299,21 @@ fn an_answer_unlocks_once_and_only_while_it_is_young() {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, TIME).await.unwrap();
 
-        assert!(matches!(fence.unlock(1), Err(FenceError::Expired { .. })), "nobody asked that");
-        fence.note(1).unwrap();
-        fence.note(1).expect("asking again under the same number is asking later");
+        assert!(matches!(fence.unlock(1), Err(Expired)), "nobody asked that");
+        fence.note(1);
+        fence.note(1);
         tokio::time::sleep(TIME + TIME / 4).await;
-        assert!(matches!(fence.unlock(1), Err(FenceError::Expired { .. })), "that was asked too long ago");
+        assert!(matches!(fence.unlock(1), Err(Expired)), "that was asked too long ago");
 
-        fence.note(2).unwrap();
-        fence.note(3).unwrap();
+        fence.note(2);
+        fence.note(3);
         fence.unlock(2).unwrap();
-        assert!(matches!(fence.unlock(2), Err(FenceError::Expired { .. })), "that answer was used");
+        assert!(matches!(fence.unlock(2), Err(Expired)), "that answer was used");
         fence.renew().unwrap();
-        fence.lock().unwrap();
-        fence.lock().unwrap();
-        assert!(matches!(fence.renew(), Err(FenceError::Expired { .. })), "what is locked cannot be renewed");
+        fence.lock();
+        fence.lock();
+        assert!(matches!(fence.renew(), Err(Expired)), "what is locked cannot be renewed");
         fence.unlock(3).unwrap();
-    });
-}
-
-/// Time for which the host of the next test was suspended, in seconds. A test cannot make the kernel suspend its host.
-static SUSPENDED_S: AtomicU64 = AtomicU64::new(0);
-
-#[test]
-fn a_suspended_host_has_to_ask_again_though_no_timer_ran() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let clock = || Duration::from_secs(SUSPENDED_S.load(Ordering::Relaxed));
-        let fence = Fence::raise_by(&tap, TIME * 100, clock).await.unwrap();
-        fence.note(1).unwrap();
-        fence.note(2).unwrap();
-        fence.unlock(1).unwrap();
-        fence.renew().unwrap();
-
-        SUSPENDED_S.store(60, Ordering::Relaxed);
-
-        assert!(matches!(fence.renew(), Err(FenceError::Expired { .. })), "what was granted is over");
-        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap();
-        assert!(matches!(fence.unlock(2), Err(FenceError::Expired { .. })), "that answer is from before");
-        fence.note(3).unwrap();
-        assert!(matches!(fence.unlock(2), Err(FenceError::Expired { .. })), "and stays so");
-        fence.unlock(3).unwrap();
-        fence.renew().unwrap();
-        tap.send(&frame(WORLD, GUEST, 2, 60)).await.unwrap();
-        assert_eq!(world.sees_number().await, 2);
     });
 }
 
@@ -372,7 +324,7 @@ fn what_is_kept_lasts_longer_than_its_time_and_what_is_not_ends() {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, TIME).await.unwrap();
         tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap(); // locked
-        fence.note(1).unwrap();
+        fence.note(1);
         fence.unlock(1).unwrap();
         for _ in 0..8 {
             tokio::time::sleep(TIME / 4).await;
@@ -381,7 +333,7 @@ fn what_is_kept_lasts_longer_than_its_time_and_what_is_not_ends() {
         tap.send(&frame(WORLD, GUEST, 2, 60)).await.unwrap();
         tokio::time::sleep(TIME + TIME / 4).await;
         tap.send(&frame(WORLD, GUEST, 3, 60)).await.unwrap();
-        fence.note(2).unwrap();
+        fence.note(2);
         fence.unlock(2).unwrap();
         tap.send(&frame(WORLD, GUEST, 4, 60)).await.unwrap();
 
@@ -389,40 +341,16 @@ fn what_is_kept_lasts_longer_than_its_time_and_what_is_not_ends() {
     });
 }
 
-/// A firewall that is loaded anew begins with this.
 #[test]
-fn who_flushes_every_rule_of_the_host_leaves_the_fence_standing() {
+fn the_fence_and_the_hosts_firewall_do_not_see_each_other() {
     in_a_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         let fence = Fence::raise(&tap, TIME).await.unwrap();
+        assert_eq!(nft("list ruleset"), "");
 
-        let flushed = Command::new("nft").args(["flush", "ruleset"]).status().unwrap();
+        nft("flush ruleset");
 
-        assert!(flushed.success());
-        assert!(tables().contains("table netdev pollux-px1n0"));
-        fence.note(1).expect("it works as before");
-        drop(fence);
-        assert!(!tables().contains("pollux"));
-    });
-}
-
-/// Not a limit of anything, but of what a second of a busy node may cost: hundreds of cards are renewed once a second.
-#[test]
-fn renewing_a_fence_takes_well_under_a_millisecond() {
-    const TIMES: u32 = 200;
-    in_a_namespace(|| async {
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, TIME * 10).await.unwrap();
-        fence.note(1).unwrap();
-        fence.unlock(1).unwrap();
-
-        let began = Instant::now();
-        for _ in 0..TIMES {
-            fence.renew().unwrap();
-        }
-        let each = began.elapsed() / TIMES;
-
-        println!("one renewal: {each:?}");
-        assert!(each < Duration::from_millis(5), "one renewal took {each:?}");
+        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap();
+        assert_eq!(fence.dropped(), 1);
     });
 }

@@ -7,7 +7,7 @@ use std::{sync::Mutex as StdMutex, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use pollux_hooks::protections::{self, Protection};
-use pollux_net::{Counters, Fence, FenceError, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name};
+use pollux_net::{Counters, Expired, Fence, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name};
 use pollux_qemu::NicFd;
 use pollux_replication::GuestError;
 use pollux_state::{
@@ -50,27 +50,29 @@ impl Cards {
         Self { vm: vm.to_owned(), ports: RwLock::new(ports), told: StdMutex::default() }
     }
 
-    /// Applies an operation to the fence of every network card; `false`: one has expired, or its kernel refuses. While
+    /// Tells the fence of every NIC that `question` is about to be asked.
+    pub(super) fn note(&self, question: u32) {
+        let Ok(ports) = self.ports.try_read() else { return };
+        ports.iter().for_each(|(_, port)| port.note(question));
+    }
+
+    /// Applies an operation to the fence of every network card; `false`: one has expired. While
     /// the guest is being ended there are none.
-    pub(super) fn each_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
+    pub(super) fn each_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), Expired>) -> bool {
         self.ports.try_read().map_or(true, |ports| self.fences(&ports, what, done))
     }
 
     /// The same, after a card that comes or goes now.
-    pub(super) async fn every_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
+    pub(super) async fn every_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), Expired>) -> bool {
         self.fences(&self.ports.read().await, what, done)
     }
 
-    fn fences(&self, ports: &[NicPort], what: &str, done: impl Fn(&PortHandle) -> Result<(), FenceError>) -> bool {
+    fn fences(&self, ports: &[NicPort], what: &str, done: impl Fn(&PortHandle) -> Result<(), Expired>) -> bool {
         let mut all = true;
         for (mac, port) in ports {
             let Err(error) = done(port) else { continue };
             all = false;
-            if matches!(error, FenceError::Expired { .. }) {
-                tracing::debug!(vm = self.vm, %mac, %error, "cannot {what}");
-            } else {
-                tracing::error!(vm = self.vm, %mac, %error, "cannot {what}");
-            }
+            tracing::debug!(vm = self.vm, %mac, %error, "cannot {what}");
         }
         all
     }

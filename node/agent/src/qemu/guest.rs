@@ -328,7 +328,7 @@ impl Guest for QemuGuest {
     }
 
     fn note(&self, question: Ticket) {
-        self.cards.each_fence("note a question", |port| port.note(key(question)));
+        self.cards.note(key(question));
     }
 
     fn unlock(&self, question: Ticket) -> bool {

@@ -47,6 +47,13 @@ pub(crate) fn ip(arguments: &[&str]) {
     assert!(done.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
+/// Runs `nft` in the namespace of the calling thread, and returns its output.
+pub(crate) fn nft(script: &str) -> String {
+    let done = Command::new("nft").arg(script).output().expect("nftables is installed");
+    assert!(done.status.success(), "nft {script}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8(done.stdout).unwrap()
+}
+
 /// Number of interfaces in the calling thread's namespace.
 pub(crate) fn interfaces() -> usize {
     std::fs::read_to_string("/proc/thread-self/net/dev").unwrap().matches(':').count()

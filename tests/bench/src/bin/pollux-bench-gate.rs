@@ -242,7 +242,7 @@ impl Machine {
                 inherited = Some(theirs);
                 let tap = Tap::open(TAP, BRIDGE, mtu)?;
                 let fence = runtime.block_on(Fence::raise(&tap, FENCE))?;
-                fence.note(1)?;
+                fence.note(1);
                 fence.unlock(1)?;
                 let config = PortConfig { vm: VmId(1), nic: 0, runs_under: Generation(1) };
                 let port = Port::start(config, ours, tap, Some(fence), &TaskTracker::new());

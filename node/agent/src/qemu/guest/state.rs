@@ -232,7 +232,7 @@ impl GuestState for QemuGuest {
     }
 
     fn note_epoch(&self, epoch: u64) {
-        self.cards.each_fence("note an epoch", |port| port.note(epoch_key(epoch)));
+        self.cards.note(epoch_key(epoch));
     }
 
     async fn release(&self, epoch: u64) -> bool {

@@ -5,17 +5,13 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Two readings of [`suspended`] that differ by less are the same one: the clocks are read one after the other.
-const SAME: Duration = Duration::from_millis(50);
-
 /// Readings of the two clocks that are further apart say nothing: the process was not scheduled between them.
 const APART_MAX: Duration = Duration::from_millis(10);
 /// So often they are read again.
 const TRIES_MAX: u32 = 100;
 
 /// The time for which this host was suspended since it booted.
-#[must_use]
-pub fn suspended() -> Duration {
+pub(crate) fn suspended() -> Duration {
     suspended_by(|clock| {
         let time = clock_gettime(clock);
         Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
@@ -36,11 +32,6 @@ fn suspended_by(read: impl Fn(ClockId) -> Duration) -> Duration {
     }
 }
 
-/// True if the host was suspended between two readings of [`suspended`].
-pub(crate) fn slept(before: Duration, after: Duration) -> bool {
-    after.abs_diff(before) > SAME
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::{Cell, RefCell};
@@ -48,6 +39,13 @@ mod tests {
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
+    /// Two readings of [`suspended`] that differ by less are the same one: the clocks are read one after the other.
+    const SAME: Duration = Duration::from_millis(50);
+
+    /// True if the host was suspended between two readings of [`suspended`].
+    fn slept(before: Duration, after: Duration) -> bool {
+        after.abs_diff(before) > SAME
+    }
 
     /// A host whose every look at a clock takes a moment, or what is said before.
     #[derive(Default)]
