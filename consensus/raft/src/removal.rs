@@ -95,6 +95,8 @@ impl Consensus {
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
             | Command::SetHealing { .. }
+            | Command::RewindVolumes { .. }
+            | Command::Observed { .. }
             | Command::LabelNode { .. }
             | Command::DrainNode { .. } => None,
         }

@@ -6,6 +6,7 @@
 
 mod access;
 mod along;
+mod availability;
 mod changes;
 mod chaos;
 mod disks;
@@ -22,6 +23,8 @@ mod queue;
 pub(crate) mod recovery;
 mod removal;
 mod restarts;
+mod rewinds;
+mod serials;
 mod sets;
 mod snapshots;
 mod successors;
@@ -44,6 +47,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::Access,
+    availability::Availability,
     chaos::Chaos,
     command::{Applied, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
     event::Event,
@@ -114,6 +118,9 @@ pub struct ClusterState {
     /// The users from afar.
     #[serde(default, skip_serializing_if = "Access::is_unused")]
     pub access: Access,
+    /// Failed hosts and lost quorums that events have recorded.
+    #[serde(default, skip_serializing_if = "Availability::is_empty")]
+    pub availability: Availability,
 }
 
 /// A cluster that was recovered ([`crate::Recovery`]).
@@ -360,6 +367,8 @@ impl Step<'_> {
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),
             Command::RollBack { volumes } => self.roll_back(volumes),
+            Command::RewindVolumes { replicas } => self.rewind_volumes(replicas),
+            Command::Observed { what } => self.observed(*what),
             Command::SetHealing { healing } => self.set_healing(*healing),
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
@@ -416,6 +425,7 @@ impl Step<'_> {
         match command {
             VolumeCommand::DeleteVolume { volume, expect } => self.delete_volume(*volume, *expect),
             VolumeCommand::GrowVolume { volume, size } => self.grow_volume(*volume, *size),
+            VolumeCommand::SetSerial { volume, serial } => self.set_serial(*volume, serial),
             VolumeCommand::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             VolumeCommand::Snapshot { volume, expect, label, sources, moment } => {
                 self.snapshot(*volume, *expect, label, *moment, sources)

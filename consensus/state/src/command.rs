@@ -21,6 +21,7 @@ pub use crate::refusal::{Refusal, TokenRefusal};
 
 use crate::{
     UnixMs,
+    availability::Observation,
     healing::Healing,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     node::{DrainWish, Facts},
@@ -171,6 +172,17 @@ pub enum Command {
     RollBack {
         /// Each volume, with its snapshot.
         volumes: Vec<Return>,
+    },
+    /// After a takeover: `by` has stored what it needs to return these replicas to the VM's last epoch. From here on only their
+    /// content counts, and whoever opens one of them finishes that (safety rule 13).
+    RewindVolumes {
+        /// One replica of each volume, with the generation under which `by` writes to it.
+        replicas: Vec<(VolumeId, Generation, ReplicaId)>,
+    },
+    /// Records an event about the availability of a host, or of the quorum.
+    Observed {
+        /// The observation of `by`.
+        what: Observation,
     },
     /// A user pauses, forces or resumes automatic restarts on other nodes.
     SetHealing {

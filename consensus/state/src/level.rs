@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The highest level that this build understands. 0 stands for all versions from before there were levels.
-pub const LEVEL: u32 = 6;
+pub const LEVEL: u32 = 7;
 /// The level from which owners keep to leases.
 pub const LEASES_SINCE: u32 = 3;
 /// The level from which an owner can commit to a lease while its VM moves away.
@@ -78,6 +78,17 @@ pub const VLANS_SINCE: u32 = 6;
 /// The level from which VMs have a TPM, Secure Boot, and a machine for Windows.
 pub const WINDOWS_SINCE: u32 = 6;
 
+/// The level from which a snapshot's replicas are cloned while the guest runs.
+pub const BACKGROUND_CLONES_SINCE: u32 = 7;
+/// The level from which users set the serial numbers of volumes.
+pub const SERIALS_SINCE: u32 = 7;
+/// The level from which all volumes of a VM return to its last epoch together.
+pub const REWINDS_SINCE: u32 = 7;
+/// The level from which events record failed hosts and a lost quorum.
+pub const AVAILABILITY_SINCE: u32 = 7;
+/// The level from which a VM's time without protection includes that in which its volumes prevent a restart.
+pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
+
 impl Command {
     /// The cluster level that this entry needs.
     #[must_use]
@@ -86,6 +97,9 @@ impl Command {
             Self::Vm(command) => command.level(),
             Self::Chaos(_) => CHAOS_SINCE,
             Self::Access(_) => USERS_SINCE,
+            Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
+            Self::RewindVolumes { .. } => REWINDS_SINCE,
+            Self::Observed { .. } => AVAILABILITY_SINCE,
             // Below level 4, sizes are whole blocks.
             Self::CreateVolume { size, .. } | Self::Volume(VolumeCommand::GrowVolume { size, .. })
                 if size.is_multiple_of(SECTOR_BYTES) && !size.is_multiple_of(VOLUME_BLOCK_BYTES) =>

@@ -32,6 +32,7 @@ extern crate std;
 
 pub mod access;
 pub mod apply;
+pub mod availability;
 pub mod chaos;
 pub mod command;
 pub mod detector;

@@ -246,12 +246,16 @@ impl<'a> Scheduler<'a> {
     #[must_use]
     pub fn ranked(&self, guest: Guest<'_>, but: Option<NodeId>) -> Vec<NodeId> {
         let others = self.state.hosts().filter(|node| Some(node.id) != but);
+        // Keys in a TPM are sealed to the firmware that the guest last booted with.
+        let firmware = |node: &'a Node| node.facts.firmware(guest.spec.secure_boot);
+        let last = guest.spec.tpm().and(guest.id).and_then(|vm| self.state.nodes.get(self.places.get(&vm)?));
+        let unseals = |node| last.is_none_or(|last| firmware(last) == firmware(node));
         let mut fit: Vec<_> = others
             .filter(|node| self.misfits(guest, node).is_empty())
             .map(|node| {
                 let full = self.promised_percent(node).max(self.busy_percent(node));
                 let order = (!self.changes_places(guest, node.id), self.volumes_elsewhere(guest.spec, node.id), full);
-                (doubts(guest.spec, node), order, node.id)
+                (doubts(guest.spec, node), !unseals(node), order, node.id)
             })
             .collect();
         fit.sort_unstable();
@@ -394,7 +398,8 @@ impl<'a> Scheduler<'a> {
     fn out_of_reach(&self, volume: crate::id::VolumeId) -> Option<&str> {
         let volume = self.state.volumes.get(&volume)?;
         let there = |id| self.state.node_of_replica(volume, id).is_some_and(|node| !self.away.contains(&node));
-        (!volume.set.iter().any(|id| there(*id))).then_some(volume.name.as_str())
+        let usable = volume.rewound_replica().map_or_else(|| volume.set.iter().any(|id| there(*id)), there);
+        (!usable).then_some(volume.name.as_str())
     }
 
     /// True if the node's VMs are leaving it one after the other: those that are still there do not bind others to it.

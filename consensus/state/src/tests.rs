@@ -2,6 +2,7 @@
 
 mod access;
 mod along;
+mod availability;
 mod bounds;
 mod changes;
 mod chaos;
@@ -26,6 +27,8 @@ mod queue;
 mod recovery;
 mod removal;
 mod restarts;
+mod rewinds;
+mod serials;
 mod sets;
 mod snapshots;
 mod successors;

@@ -80,6 +80,23 @@ pub struct Volume {
     /// Present if it holds another volume's content at one moment. Nobody writes to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,
+    /// The serial number that a user has set: see [`Volume::serial`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
+    /// The last time that it returned to an epoch together with other volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<Rewind>,
+}
+
+/// The decision to return a replica to the last epoch of its VM (safety rule 13).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rewind {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The generation of its undo journal. Other journals are discarded.
+    pub generation: Generation,
+    /// Members of the in-sync set that still have the later writes. Nobody starts from them.
+    pub ahead: BTreeSet<ReplicaId>,
 }
 
 /// A moment of a volume, kept as a volume of its own. In each pool the two share what has not changed since.
@@ -216,6 +233,18 @@ impl Replica {
 }
 
 impl Volume {
+    /// The serial number that guests see.
+    #[must_use]
+    pub fn serial(&self) -> String {
+        self.serial.clone().unwrap_or_else(|| alloc::format!("{}", self.id))
+    }
+
+    /// The only replica from which the volume may start, while others in the set have writes that were undone there.
+    #[must_use]
+    pub fn rewound_replica(&self) -> Option<ReplicaId> {
+        self.rewind.as_ref().filter(|rewind| !rewind.ahead.is_empty()).map(|rewind| rewind.replica)
+    }
+
     /// Size of each replica, in bytes: whole blocks, so the guest may see less of the last one.
     #[must_use]
     pub const fn stored_bytes(&self) -> u64 {
@@ -259,6 +288,10 @@ impl Volume {
         self.version = self.version.saturating_add(1);
         if let Some(first) = self.set.first().filter(|_| !self.set.contains(&self.authority)) {
             self.authority = *first;
+        }
+        self.rewind.take_if(|rewind| !self.set.contains(&rewind.replica));
+        if let Some(rewind) = &mut self.rewind {
+            rewind.ahead.retain(|replica| self.set.contains(replica));
         }
         if let Some(moving) = self.moving.as_mut().filter(|moving| !self.set.contains(&moving.to)) {
             moving.kept = None;

@@ -55,7 +55,8 @@ impl ConsolePort {
     #[must_use]
     pub fn shown_guest(&self) -> Option<Arc<dyn Guest>> {
         let doing = self.handle.status.borrow().doing;
-        let has_run = [Activity::Running, Activity::Fenced, Activity::WaitingForLease, Activity::Suspended];
+        let has_run =
+            [Activity::Running, Activity::Fenced, Activity::OutputHeld, Activity::WaitingForLease, Activity::Suspended];
         self.guest().filter(|_| has_run.contains(&doing))
     }
 

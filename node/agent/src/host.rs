@@ -142,6 +142,13 @@ pub trait Disks: Send + Sync + 'static {
     /// best first.
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId>;
 
+    /// The serial number of a volume in its guest.
+    fn serial(&self, volume: VolumeId) -> String;
+
+    /// Call this before the volumes of a live guest are opened. If it goes on from an epoch, a later failure then leaves all of
+    /// them at that epoch, or none (safety rule 13).
+    async fn rewind(&self, vm: VmId, generation: Generation, volumes: &[(VolumeId, Handover)]);
+
     /// Brings a volume into use, by this node's right to run `vm` under `generation`. `handover`: the guest is live,
     /// and this comes from the previous user of its volume; `None`: it is being started.
     async fn open(

@@ -87,6 +87,14 @@ pub struct RestartVm {
     pub force: bool,
 }
 
+/// Change a volume. No VM may be running with it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetVolume {
+    /// Serial number in the guest: 1 to 20 letters, digits, `-`, `_` and `.`.
+    pub serial: String,
+}
+
 /// Rename a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,6 +1,6 @@
 //! Definition of a VM in a TOML file.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -35,6 +35,9 @@ pub struct VmFile {
     /// Volumes, by name; without a kernel the firmware boots from the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Serial numbers that these volumes get, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub serials: BTreeMap<String, String>,
     /// Give it a screen, a pointer, and two drives for discs.
     pub screen: Option<bool>,
     /// Volumes as the discs in those drives, by name.

@@ -51,7 +51,7 @@ pub use access::{
     AccessView, AddUser, BeginUpload, KeyView, PortView, SetUser, UPLOAD_PREFIX, UploadView, UserRole, UserView,
     WEB_PORT,
 };
-pub use change::{AcceptReplica, RenameVolume, RestartVm, SetVm};
+pub use change::{AcceptReplica, RenameVolume, RestartVm, SetVm, SetVolume};
 pub use chaos::{
     AbortFaults, AllowFaults, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay, FaultyStorage, InjectFault,
     PermissionView, VmFate, VmForecast,
@@ -103,6 +103,8 @@ pub const BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A request that has no answer after this many milliseconds gets one that says so.
 pub const REQUEST_MS_MAX: u64 = 15_000;
+/// Additional time for a request that clones volumes, in milliseconds. Cloning takes longer the more fragmented they are.
+pub const CLONE_MS_MAX: u64 = 9 * 60_000;
 /// Longest wait of a long poll in milliseconds; longer ones are shortened to it.
 pub const WAIT_MS_MAX: u64 = 30_000;
 /// Consoles and screens that may be attached through one daemon at the same time.

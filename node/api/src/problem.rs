@@ -73,6 +73,8 @@ pub enum ProblemCode {
     NoRestartTarget,
     /// A VM's host is down.
     VmHostDown,
+    /// Lockstep keeps a VM silent, now or repeatedly.
+    VmStalled,
     /// A VM does not start.
     VmStartFailed,
     /// The target of a migration has not confirmed that the VM runs.

@@ -95,6 +95,9 @@ pub struct VolumeView {
     pub name: String,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// Serial number in the guest: Linux calls the disk `/dev/disk/by-id/virtio-SERIAL`.
+    #[serde(default)]
+    pub serial: String,
     /// Health.
     pub health: VolumeHealth,
     /// True if an import into it has not ended: its content is incomplete, and no VM can use it.

@@ -10,10 +10,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use pollux_api::BeginUpload;
 use pollux_http::{
-    client::Client,
+    client::{Client, update_revocations},
     remote::{Address, Remote},
 };
-use pollux_trust::Key;
+use pollux_trust::{Key, Revocations};
 
 use super::{
     exit::{Exit, Failure},
@@ -41,7 +41,7 @@ impl Afar {
         !self.cluster.is_empty()
     }
 
-    pub(super) fn remote(self) -> Result<Remote, Failure> {
+    pub(super) async fn remote(self) -> Result<Remote, Failure> {
         let how = "put the key that `pollux user add` printed into ~/.config/pollux/key, or into POLLUX_KEY";
         let wrong = |place: &str, why: String| Failure::usage(format!("{place}: {why}")).todo(how);
         let (place, text) = match env::var("POLLUX_KEY") {
@@ -59,8 +59,30 @@ impl Afar {
             }
         };
         let key = text.parse::<Key>().map_err(|error| wrong(&place, error.to_string()))?;
-        Ok(Remote::new(self.cluster, key)?)
+        let state =
+            env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".local/state")));
+        let file = state.unwrap_or_default().join(format!("pollux/revoked-{}.json", key.cluster()));
+        let known: Revocations =
+            fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        let mut remote = Remote::new(self.cluster, key, known.clone())?;
+        let now = Box::pin(update_revocations(&mut remote)).await;
+        if *now != known
+            && let Err(error) = save(&file, now)
+        {
+            note(&format!(
+                "warning: cannot remember the removed nodes in {}: {error}; set XDG_STATE_HOME",
+                file.display()
+            ));
+        }
+        Ok(remote)
     }
+}
+
+fn save(file: &Path, list: &Revocations) -> std::io::Result<()> {
+    file.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let new = file.with_extension(std::process::id().to_string());
+    fs::write(&new, serde_json::to_vec(list)?)?;
+    fs::rename(new, file)
 }
 
 /// The name by which the daemon finds a file of this machine, whose `path` is absolute. From afar the file is sent there first.

@@ -250,7 +250,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn Daemon) -> Result<(), Failure> 
     }
     let mut client = Client::new(&cli.socket).advising(nobody::todo);
     if cli.afar.is_wanted() && cli.noun.asks_from_afar()? {
-        client = client.from_afar(cli.afar.remote()?);
+        client = client.from_afar(Box::pin(cli.afar.remote()).await?);
     }
     let context = Context { client: if cli.stale { client.stale() } else { client }, format, daemon };
     match cli.noun {

@@ -31,6 +31,8 @@ const ADDRESSES_MAX: usize = 16;
 /// The answer of a daemon that has no VMs yet.
 const STARTING: &str = "the daemon is starting";
 
+const OUTPUT_HELD: &str = "it has lost its secondary, and its output is held until a quorum lets it run alone";
+
 /// Answers another daemon, whose certificate says `role`.
 pub(super) async fn answer(daemon: &Daemon, role: Role, method: u16, body: &[u8]) -> Result<Bytes, Fault> {
     let read = match method {
@@ -83,6 +85,10 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
             json::<ask::Plug>(&plugs::change_here(daemon, vm, device, way).await)
         }
         Question::Eject(vm, disc) => json::<ask::Eject>(&plugs::change_here(daemon, vm, disc, Way::IsTaken).await),
+        Question::Pin(volume, replica, moment) => {
+            let pinned = daemon.volumes().ok_or(STARTING)?.pin(volume, replica, moment).await;
+            json::<ask::Pin>(&pinned.map_err(|error| error.to_string()))
+        }
         Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
         Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(remnants::here(daemon, vm)).await),
         Question::Inject(order) => json::<ask::Inject>(&chaos::begin_here(daemon, order).await),
@@ -102,10 +108,12 @@ fn doing_here(daemon: &Daemon, vm: VmId) -> Doing {
     let progress = status.as_ref().and_then(|status| status.progress);
     let trouble = trouble_here(daemon, vm);
     let addresses = daemon.vms().and_then(|vms| vms.addresses(vm));
+    let output_held = is_output_held(daemon, vm);
     Doing {
+        output_held,
         runtime: Some(views::runtime(status.as_ref(), trouble.is_some())),
         progress: progress.map(|(progress, since)| views::progress_view(&progress, since)),
-        trouble,
+        trouble: trouble.or_else(|| output_held.then(|| OUTPUT_HELD.to_owned())),
         unsaved: unsaved_here(daemon, vm),
         cut_off: cut_off_here(daemon, vm),
         more_addresses: addresses.as_ref().map_or(0, |all| all.len().saturating_sub(ADDRESSES_MAX) as u64),
@@ -125,8 +133,22 @@ fn troubles_here(daemon: &Daemon) -> Troubles {
         waits: each(trouble_here),
         unsaved: each(unsaved_here),
         cut_off: each(cut_off_here),
+        stalled: each(stalled_here),
         clock: Some(daemon.wall.now()),
     }
+}
+
+fn is_output_held(daemon: &Daemon, vm: VmId) -> bool {
+    daemon.vms().and_then(|vms| vms.status(vm)).is_some_and(|status| status.doing == pollux_vm::Activity::OutputHeld)
+}
+
+/// The way in which lockstep keeps a guest of this node silent, if it does.
+fn stalled_here(daemon: &Daemon, vm: VmId) -> Option<String> {
+    if is_output_held(daemon, vm) {
+        return Some(OUTPUT_HELD.to_owned());
+    }
+    let cost = daemon.vms()?.cost(vm).filter(|cost| cost.stalls_repeatedly)?;
+    Some(format!("it falls silent repeatedly, for up to {} ms", cost.stall_ms_max))
 }
 
 /// The reasons why network cards of a guest of this node are cut off, if any are.

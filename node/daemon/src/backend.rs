@@ -30,7 +30,7 @@ use super::{care, forward, storage, views::Sight, why};
 use crate::{
     api::{Api, Down, PROPOSE_MS_MAX, READ_MS_MAX, down_in, refused},
     lookup::{host_named, node_named, takes_vms, vm_named},
-    problems::{at_risk, lost_host, on_faulty_host},
+    problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
     question::{Doing, ask},
 };
 
@@ -162,6 +162,10 @@ impl Backend for Api {
         content: futures::stream::BoxStream<'static, Result<bytes::Bytes, String>>,
     ) -> Result<pollux_api::UploadView, ApiError> {
         self.0.uploads.fill(id, content).await
+    }
+
+    fn revocations(&self) -> pollux_trust::Revocations {
+        super::web_authority::revocations(&self.0)
     }
 
     fn user_with(&self, key: &[u8; 32]) -> Option<pollux_api::UserView> {
@@ -398,7 +402,7 @@ impl Cluster for Api {
             disks.filter_map(|volume| storage::problem_of(&state, volume, &down, &room)).collect();
         match lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)) {
             Some(of_host) => troubles.push(of_host),
-            None => troubles.extend(at_risk(&state, &[vm])),
+            None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),
         }
         if let Some(owner) = vm.phase.owner().filter(|_| !vm.spec.disks.is_empty()) {
             let said = forward::log(&self.0, owner.node, vm.id, 0).await;

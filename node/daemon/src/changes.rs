@@ -2,7 +2,7 @@
 
 use pollux_api::{
     AcceptReplica, ApiError, CreateNic, EjectDisc, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm, SetVm,
-    VmView, VolumeView,
+    SetVolume, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
@@ -111,6 +111,12 @@ impl Changes for Api {
         self.can_start(vm, vm.next.as_deref().unwrap_or(&vm.spec)).await?;
         self.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
         self.named_vm(name).await
+    }
+
+    async fn set_volume(&self, name: &str, request: SetVolume) -> Result<VolumeView, ApiError> {
+        let volume = volume_named(&*self.state().await, name)?.id;
+        self.propose(VolumeCommand::SetSerial { volume, serial: request.serial }.into()).await?;
+        self.volume(name).await
     }
 
     async fn rename_volume(&self, name: &str, request: RenameVolume) -> Result<VolumeView, ApiError> {

@@ -2,11 +2,12 @@
 
 use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, PlaceVm, ProtectVm, VmView};
 use pollux_http::Cluster as _;
+use pollux_leader::Daemon as _;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::NodeId,
     level::PORTS_SINCE,
-    placement::Guest,
+    placement::{Guest, Scheduler},
     vm::{Desired, Disk, Placement, VmSpec},
 };
 
@@ -20,6 +21,7 @@ use super::{
 use crate::{
     api::{Api, Down, down_in, may_name_files, refused, try_out},
     lookup::{takes_vms, vm_named},
+    preflight::TARGETS_MAX,
     question::ask,
 };
 
@@ -146,7 +148,14 @@ impl Api {
         guest: Guest<'_>,
         asked: NodeId,
     ) -> Result<NodeId, ApiError> {
-        let home = hosts::home_of_new(state, down, guest, asked)?;
+        let home = hosts::home_of_new(state, down.clone(), guest, asked)?;
+        if self.is_cut_off(home, guest.spec).await {
+            for other in Scheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
+                if !self.is_cut_off(other, guest.spec).await && self.against_start(other, guest.spec).await.is_none() {
+                    return Ok(other);
+                }
+            }
+        }
         if home == asked || *guest.placement != Placement::default() {
             return Ok(home);
         }

@@ -59,6 +59,10 @@ impl Daemon for Api {
         }
     }
 
+    async fn is_cut_off(&self, on: NodeId, spec: &VmSpec) -> bool {
+        !forward::reach(&self.0, on, spec).await.cut_off.is_empty()
+    }
+
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String> {
         let obstacles = beside::obstacles(self.checker(state, health), vm, on).await;
         obstacles.into_iter().next().map(|first| first.what)

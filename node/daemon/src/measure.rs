@@ -94,7 +94,7 @@ async fn look(daemon: &Daemon) -> Sample {
     for vm in state.vms.values() {
         *sample.phases.entry(phase(vm)).or_default() += 1;
         let start_failed = matches!(vm.phase, Phase::Stopped { cause: StopCause::StartFailed(_) });
-        sample.at_risk += u64::from(vm.is_at_risk());
+        sample.at_risk += u64::from(state.is_unprotected(vm));
         match vm.protection {
             Protection::None => {}
             Protection::Lockstep => *sample.protected.entry("lockstep").or_default() += 1,

@@ -1,7 +1,7 @@
 //! Keeps this node's port for users open while the cluster has any, and its certificate fresh.
 
 use std::{
-    fs, io,
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::{Arc, PoisonError},
@@ -111,18 +111,23 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, String> {
 
 async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfig>, String> {
     if let Some((chain, key)) = &settings.certificate {
-        let read = |path: &PathBuf| fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
-        let config = pollux_trust::server_config_of_pem(&read(chain)?, &read(key)?);
+        let read = async |path: &PathBuf| {
+            tokio::fs::read(path).await.map_err(|error| format!("cannot read {}: {error}", path.display()))
+        };
+        let config = pollux_trust::server_config_of_pem(&read(chain).await?, &read(key).await?);
         return config.map_err(|error| format!("{} and {} cannot be used: {error}", chain.display(), key.display()));
     }
     let authority = web_authority::certificate(daemon).await.map_err(|error| error.message)?;
     let (path, names, now) = (daemon.dir.credential(), names(daemon).await, Duration::from_millis(daemon.wall.now()));
-    let kept = dir::read_json::<Credential>(&path).ok();
+    let kept = tokio::fs::read(&path).await.ok().and_then(|bytes| serde_json::from_slice::<Credential>(&bytes).ok());
     let credential = match kept {
-        Some(kept) if !kept.is_due(&names, &authority, now) => kept,
+        Some(kept) if !kept.is_due(&names, &authority, now) && !web_authority::revocations(daemon).include(&kept) => {
+            kept
+        }
         kept => match Credential::new(names, authority, now, |request| web_authority::sign(daemon, request)).await {
             Ok(new) => {
-                if let Err(error) = dir::write_json(&path, &new) {
+                let (path, saved) = (path.clone(), new.clone());
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir::write_json(&path, &saved)).await {
                     tracing::warn!(%error, "the certificate of the port for users is not kept");
                 }
                 new
@@ -139,8 +144,8 @@ async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfi
 /// The names and addresses by which people reach this host.
 async fn names(daemon: &Daemon) -> Vec<String> {
     let node = daemon.identity.name();
-    let listed =
-        ["/proc/sys/kernel/hostname", "/etc/hosts"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
+    let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
+    let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");
     let is_long_name = |word: &&str| {
         let rest = word.strip_prefix(node).and_then(|rest| rest.strip_prefix('.'));
         rest.is_some_and(|rest| {

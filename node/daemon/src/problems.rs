@@ -195,6 +195,15 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     told.collect()
 }
 
+/// The problem of a VM whose restart protection lacks a second copy of a volume.
+pub(super) fn cannot_restart(state: &ClusterState, vm: &Vm) -> Option<Problem> {
+    let (name, volume) = (&vm.spec.name, &state.prevents_restart(vm)?.name);
+    let what = format!("VM {name} is not protected: volume {volume} is in sync on one node only");
+    let todo =
+        format!("wait for a replica that is catching up, or add one: `pollux volume replica add {volume} NODE:POOL`");
+    Some(Problem::new(ProblemCode::VmUnprotected, what, todo).vms([name]))
+}
+
 fn of_ca_key(state: &ClusterState) -> Option<Problem> {
     let todo =
         "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")";
@@ -363,7 +372,13 @@ pub(super) fn of_guests(state: &ClusterState, told: Troubles) -> Vec<Problem> {
     };
     let waiting = told.waits.into_iter().filter_map(named).map(waits);
     let not_saved = told.unsaved.into_iter().filter_map(named).map(unsaved);
-    waiting.chain(not_saved).chain(told.cut_off.into_iter().filter_map(named).map(cut_off)).collect()
+    let stalled = told.stalled.into_iter().filter_map(named).map(|(name, why)| {
+        let todo = format!(
+            "check the quorum, the link to its secondary, and the load of both hosts; see `pollux vm show {name}`"
+        );
+        Problem::new(ProblemCode::VmStalled, format!("VM {name} is stalled: {why}"), todo).vms([name])
+    });
+    waiting.chain(stalled).chain(not_saved).chain(told.cut_off.into_iter().filter_map(named).map(cut_off)).collect()
 }
 
 /// Number of voters whose loss still leaves a majority. `None`: there is no majority already, or the health of the

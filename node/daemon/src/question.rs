@@ -12,7 +12,7 @@ use pollux_pools::{Compared, PoolUsage};
 use pollux_replication::forecast::Epochs;
 use pollux_state::{
     chaos::FaultKind,
-    id::{NodeId, OpId, PoolId, VmId, VolumeId},
+    id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{Device, VmSpec},
 };
 use pollux_vm::convergence::Sample;
@@ -27,7 +27,11 @@ const SAMPLE_MS_MAX: u64 = 12_000;
 /// Longest time for a node to make a directory or a device a pool, in milliseconds: it looks at it, and the log has to agree.
 const ADD_POOL_MS_MAX: u64 = 30_000;
 /// Time for a snapshot, in milliseconds: it freezes the guest's file systems, and other nodes copy their replicas.
-const SNAPSHOT_MS_MAX: u64 = 9_000;
+const SNAPSHOT_MS_MAX: u64 = 9_000 + pollux_api::CLONE_MS_MAX;
+/// Time for a guest's disk to grow, in milliseconds.
+const GROW_MS_MAX: u64 = 9_000;
+/// Time for a node to pin a replica, in milliseconds. The guest is paused meanwhile.
+const PIN_MS_MAX: u64 = 2_000;
 /// Time for a device to come or go, in milliseconds: the guest has to let go of it, its last writes to be on stable storage, and its
 /// second node to follow.
 const PLUG_MS_MAX: u64 = 25_000;
@@ -133,7 +137,9 @@ questions! {
     /// Take a snapshot of the disks of this VM, which you run.
     Snapshot(taking: Taking) -> Result<Taken, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// This volume of a VM that you run has grown: tell the guest.
-    Grow(vm: VmId, volume: VolumeId) -> Result<(), String>, SNAPSHOT_MS_MAX, Again;
+    Grow(vm: VmId, volume: VolumeId) -> Result<(), String>, GROW_MS_MAX, Again;
+    /// Preserve the current content of this replica for the snapshot of that moment.
+    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), String>, PIN_MS_MAX, Again;
     /// Give this VM, which you run, another device; or, if `false`, take it away. Answered with the place in the log from which on it is so.
     Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Take this disc from the VM, also if its guest has locked the tray. Answered in the same way.
@@ -179,6 +185,9 @@ pub(super) struct Doing {
     /// The progress of comparing its second node's copy.
     #[serde(default)]
     pub(super) comparison: Option<pollux_api::ComparisonView>,
+    /// It has lost its secondary, and the log does not know that yet.
+    #[serde(default)]
+    pub(super) output_held: bool,
     /// Its cost of lockstep.
     #[serde(default)]
     pub(super) cost: Option<pollux_api::LockstepCost>,
@@ -194,6 +203,9 @@ pub(super) struct Troubles {
     /// Their network cards are cut off.
     #[serde(default)]
     pub(super) cut_off: BTreeMap<VmId, String>,
+    /// Lockstep keeps them silent, now or repeatedly.
+    #[serde(default)]
+    pub(super) stalled: BTreeMap<VmId, String>,
     /// The node's clock, in milliseconds since 1970.
     #[serde(default)]
     pub(super) clock: Option<u64>,

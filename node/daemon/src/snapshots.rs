@@ -10,7 +10,7 @@ use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     command::Return,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
-    level::SNAPSHOTS_SINCE,
+    level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
     ports::Ports,
     vm::{Desired, Disk, DiskRole, Nic, Phase, Vm, VmSpec},
     volume::{Snapshot, Volume},
@@ -19,7 +19,7 @@ use pollux_state::{
 use super::{
     forward,
     identity::{self, Identity},
-    storage::{forget, until_made, usage_on, volume_named},
+    storage::{forget, usage_on, volume_named},
 };
 use crate::{
     api::{Api, reaches_hosts},
@@ -27,12 +27,9 @@ use crate::{
     question::Taking,
 };
 
-use taking::starting;
+use taking::{starting, until_cloned};
 
 pub(super) use taking::take;
-
-/// Time for the nodes of a new volume to make it, in milliseconds.
-const MADE_MS_MAX: u64 = 5_000;
 
 impl Snapshots for Api {
     async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
@@ -129,6 +126,10 @@ impl Snapshots for Api {
                     return Err(ApiError::internal("unexpected answer to a new volume"));
                 };
                 made.insert(of.id, id);
+                if vm.is_some() && state.level >= SERIALS_SINCE {
+                    // The guest's fstab may name its disks by these.
+                    self.propose(VolumeCommand::SetSerial { volume: id, serial: of.serial() }.into()).await?;
+                }
                 view.volumes.push(name);
             }
             self.are_made(&made.values().copied().collect::<Vec<_>>()).await?;
@@ -179,7 +180,7 @@ impl Api {
 
     /// Waits until the nodes have made these volumes.
     async fn are_made(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
-        let state = until_made(&self.0, volumes, MADE_MS_MAX).await;
+        let state = until_cloned(&self.0, volumes).await;
         let Some(why) = volumes.iter().find_map(|id| state.why_not_ready(*id)) else { return Ok(()) };
         Err(ApiError::unavailable(format!("the volumes are not made yet: {why}")).todo("see `pollux volume list`"))
     }

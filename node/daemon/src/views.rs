@@ -211,7 +211,7 @@ impl Sight<'_> {
             waits_for: None,
             operation: operation.map(|op| op.to_string()),
             protection: care::shown_protection(vm.protection),
-            at_risk: vm.is_at_risk(),
+            at_risk: self.state.is_unprotected(vm) || doing.output_held,
             unprotected: unprotected([vm], host_ms()),
             placement: self.placement(&vm.placement),
             max_latency_ms: vm.terms.max_latency_ms,
@@ -257,7 +257,7 @@ impl Sight<'_> {
             volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
             boot: at == 0 && spec.kernel.is_empty(),
-            serial: disk.volume.to_string(),
+            serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
         }
     }
 
@@ -379,7 +379,7 @@ pub(super) fn runtime(status: Option<&Status>, waits: bool) -> pollux_api::Runti
         Activity::Running if status.progress.is_some() => pollux_api::Runtime::Sending,
         Activity::Running if waits => pollux_api::Runtime::Paused,
         Activity::Running => pollux_api::Runtime::Running,
-        Activity::Fenced => pollux_api::Runtime::Fenced,
+        Activity::Fenced | Activity::OutputHeld => pollux_api::Runtime::Fenced,
         Activity::WaitingForLease => pollux_api::Runtime::Waiting,
         Activity::HandingOver => pollux_api::Runtime::Saving,
         Activity::Suspended | Activity::HandedOver | Activity::Resuming | Activity::WaitingForDaemon => {

@@ -4,7 +4,7 @@ use std::{net::IpAddr, time::Duration};
 
 use pollux_api::ApiError;
 use pollux_state::AccessCommand;
-use pollux_trust::{Authority, Request};
+use pollux_trust::{Authority, Request, Revocations};
 
 use super::forward;
 use crate::{
@@ -30,6 +30,13 @@ pub(super) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
     let certificate = Some(daemon.applied().access.authority.clone()).filter(|it| !it.is_empty());
     certificate
         .ok_or_else(|| ApiError::unavailable("this node is behind the cluster's log").todo("try again in a moment"))
+}
+
+/// The certificates of removed nodes.
+pub(super) fn revocations(daemon: &Daemon) -> Revocations {
+    let mut list = Revocations::default();
+    daemon.applied().removed.values().for_each(|node| list.add(node.name.clone(), node.at / 1_000));
+    list
 }
 
 /// Has it sign a certificate.

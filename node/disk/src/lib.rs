@@ -32,6 +32,6 @@ pub use disk::{
 pub use engine::EngineKind;
 pub use faults::{Faults, Harm};
 pub use replica::{
-    Beside, CreateError, DeleteError, Found, GrowError, MEMORY_KINDS, OpenError, Pool, PoolError, Replica, Usage,
-    VOLUME_BYTES_MAX, is_full,
+    Beside, CreateError, DeleteError, Found, GrowError, MEMORY_KINDS, OpenError, PointInTime, Pool, PoolError, Replica,
+    Usage, VOLUME_BYTES_MAX, is_full,
 };

@@ -81,6 +81,8 @@ pub enum Place {
     VolumeCompare,
     /// The old replica has left the set and is about to be forgotten.
     VolumeEnd,
+    /// After a takeover the undo journals are committed, and none is replayed yet.
+    Rewind,
 }
 
 #[cfg(feature = "for-tests")]
@@ -136,6 +138,7 @@ mod held {
                 Self::Leave => "leave",
                 Self::Left => "left",
                 Self::TakeUp => "take-up",
+                Self::Rewind => "rewind",
                 Self::VolumeReach => "volume-reach",
                 Self::VolumeJoin => "volume-join",
                 Self::VolumeCompare => "volume-compare",

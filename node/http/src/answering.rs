@@ -17,7 +17,7 @@ use axum::{
 };
 use futures::future::BoxFuture;
 use pollux_api::{
-    AGE_HEADER, AGE_UNKNOWN, ApiError, REQUEST_MS_MAX, WAIT_MS_MAX,
+    AGE_HEADER, AGE_UNKNOWN, ApiError, CLONE_MS_MAX, REQUEST_MS_MAX, WAIT_MS_MAX,
     request::{self, ReadQuery},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -48,9 +48,18 @@ pub(crate) enum Role {
     Creates,
     /// The same, and the effect comes after the answer.
     Begins,
+    /// Like [`Self::Creates`], with time to clone volumes.
+    Clones,
+    /// Like [`Self::Does`], with time to clone volumes.
+    Restores,
 }
 
 impl Role {
+    /// The time that it may take beyond [`REQUEST_MS_MAX`].
+    pub(crate) const fn extra_time(self) -> Duration {
+        Duration::from_millis(if matches!(self, Self::Clones | Self::Restores) { CLONE_MS_MAX } else { 0 })
+    }
+
     /// True if it takes a [`ReadQuery`].
     pub(crate) const fn reads(self) -> bool {
         matches!(self, Self::Shows | Self::Waits | Self::Tells | Self::Follows)
@@ -118,9 +127,9 @@ impl Asked {
             }
             Role::Follows => self.unless_same(self.query()?, call).await,
             Role::Asks => in_json(StatusCode::OK, read(call()).await?),
-            Role::Does => in_json(StatusCode::OK, write(call()).await?),
-            Role::Creates => in_json(StatusCode::CREATED, write(call()).await?),
-            Role::Begins => in_json(StatusCode::ACCEPTED, write(call()).await?),
+            Role::Does | Role::Restores => in_json(StatusCode::OK, write(role, call()).await?),
+            Role::Creates | Role::Clones => in_json(StatusCode::CREATED, write(role, call()).await?),
+            Role::Begins => in_json(StatusCode::ACCEPTED, write(role, call()).await?),
         }
     }
 
@@ -198,11 +207,12 @@ pub(crate) async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> 
 }
 
 /// A change that ends in time. One that does not has an unknown outcome: it may be committed later.
-pub(crate) async fn write<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-    time::timeout(Duration::from_millis(REQUEST_MS_MAX), work).await.unwrap_or_else(|_| {
+pub(crate) async fn write<T>(role: Role, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    let limit = Duration::from_millis(REQUEST_MS_MAX) + role.extra_time();
+    time::timeout(limit, work).await.unwrap_or_else(|_| {
         Err(ApiError::unknown(format!(
             "no answer within {} s: the change may or may not have happened",
-            REQUEST_MS_MAX / 1000
+            limit.as_secs()
         ))
         .todo("check the state (`pollux vm show`, `pollux volume show`, `pollux op list`) before you try again"))
     })
@@ -265,7 +275,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_change_without_an_answer_has_an_unknown_outcome_and_a_read_none() {
         let silent = std::future::pending::<Result<(), ApiError>>;
-        let change = write(silent()).await.unwrap_err();
+        let change = write(Role::Does, silent()).await.unwrap_err();
         assert_eq!(change.kind, ErrorKind::Unknown);
         assert!(change.todo.contains("before you try again"), "{change:?}");
         assert_eq!(read(silent()).await.unwrap_err().kind, ErrorKind::Unavailable);

@@ -88,6 +88,9 @@ pub trait Backend: Verbs {
     /// The user whose key has this hash, as far as this node knows.
     fn user_with(&self, key: &[u8; 32]) -> Option<UserView>;
 
+    /// The revoked certificates, as far as this node knows.
+    fn revocations(&self) -> pollux_trust::Revocations;
+
     /// The metrics of this node, in the text form of Prometheus.
     async fn metrics(&self) -> Result<String, ApiError>;
 }

@@ -136,6 +136,7 @@ macro_rules! calls {
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
                 let ask = Ask::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let ask = Ask { wait: crate::answering::Role::$role.extra_time(), ..ask };
                 parse(&self.ask(ask$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
@@ -406,6 +407,15 @@ impl Client {
             ApiError::unavailable(message).todo("check that the daemon runs, and read its log; then try again")
         }
     }
+}
+
+/// Asks all nodes of `remote` which nodes were removed, so that none of those gets the key. Returns all that it knows of then.
+pub async fn update_revocations(remote: &mut Remote) -> &pollux_trust::Revocations {
+    let fetch = |stream, request: Builder| async {
+        let reply = exchange(stream, request.body(Body::empty()).ok()?).await.ok();
+        parse(&reply.filter(|reply| reply.status.is_success())?).ok()
+    };
+    remote.merge_revocations(fetch).await
 }
 
 /// Makes a read that needs a quorum. A refusal of the key counts as a pass: the request itself will report it.

@@ -10,13 +10,14 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use hyper::{
     Uri,
     header::{AUTHORIZATION, HOST, HeaderValue},
     http::request::Builder,
 };
 use pollux_api::{ApiError, ErrorKind, WEB_PORT};
-use pollux_trust::Key;
+use pollux_trust::{Key, Revocations};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
     TlsConnector,
@@ -29,6 +30,10 @@ use super::console::Duplex;
 const CONNECT_MAX: Duration = Duration::from_secs(4);
 /// Time for one node to confirm that it has a quorum.
 const PROBE_MAX: Duration = Duration::from_millis(1_500);
+/// Time for the other nodes to send their revocation lists, once one has answered.
+const OTHERS_MAX: Duration = Duration::from_millis(300);
+/// The route of a node's revocation list, which needs no key.
+pub(crate) const REVOKED: &str = "/v1/revoked";
 
 /// The port of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +83,8 @@ pub struct Remote {
     /// The nodes are to be probed for a quorum before the next request.
     needs_probe: AtomicBool,
     tls: Arc<ClientConfig>,
+    key: Key,
+    revoked: Revocations,
     authorization: HeaderValue,
 }
 
@@ -86,15 +93,46 @@ impl Remote {
     ///
     /// # Errors
     /// There is no address.
-    pub fn new(addresses: Vec<Address>, key: Key) -> Result<Self, ApiError> {
+    pub fn new(addresses: Vec<Address>, key: Key, revoked: Revocations) -> Result<Self, ApiError> {
         if addresses.is_empty() {
             return Err(ApiError::invalid("give the address of a node"));
         }
         let mut authorization =
             HeaderValue::try_from(format!("Bearer {key}")).map_err(|error| ApiError::internal(error.to_string()))?;
         authorization.set_sensitive(true);
-        let tls = pollux_trust::client_config(key).map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(Self { addresses, last: AtomicUsize::new(0), needs_probe: AtomicBool::new(true), tls, authorization })
+        let tls = pollux_trust::client_config(key.clone()).map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(Self {
+            addresses,
+            last: AtomicUsize::new(0),
+            needs_probe: AtomicBool::new(true),
+            tls,
+            key,
+            revoked,
+            authorization,
+        })
+    }
+
+    /// Adds the revocation lists that `fetch` gets from all nodes, without the key. Returns the sum.
+    pub(crate) async fn merge_revocations<F: Future<Output = Option<Revocations>>>(
+        &mut self,
+        fetch: impl Fn(Box<dyn Duplex>, Builder) -> F,
+    ) -> &Revocations {
+        let ask = async |address: &Address| {
+            let request = Builder::new().uri(REVOKED).header(HOST, format!("{}:{}", address.host, address.port));
+            // Older versions have no list.
+            Some(fetch(self.connect_to(address).await.ok()?, request).await.unwrap_or_default())
+        };
+        let mut answers: FuturesUnordered<_> = self.addresses.iter().map(&ask).collect();
+        let (mut all, mut patience) = (self.revoked.clone(), CONNECT_MAX);
+        while let Ok(Some(answer)) = timeout(patience, answers.next()).await {
+            if let Some(list) = answer {
+                all.merge(list);
+                patience = OTHERS_MAX;
+            }
+        }
+        drop(answers);
+        self.revoked = all;
+        &self.revoked
     }
 
     pub(crate) fn address(&self) -> &Address {
@@ -152,7 +190,12 @@ impl Remote {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TcpStream::connect((host, *port)).await?;
         stream.set_nodelay(true)?;
-        Ok(Box::new(TlsConnector::from(self.tls.clone()).connect(name, stream).await?))
+        let stream = TlsConnector::from(self.tls.clone()).connect(name, stream).await?;
+        // Not in the verifier, which a resumed session skips.
+        if self.revoked.refuse(&self.key, stream.get_ref().1.peer_certificates().unwrap_or_default()) {
+            return Err(io::Error::other(rustls::Error::from(CertificateError::Revoked)));
+        }
+        Ok(Box::new(stream))
     }
 }
 
@@ -179,6 +222,9 @@ fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
         Some(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "check the address. After `cluster recover` each user needs a new key; for your own certificate, name it or its CA in \
              SSL_CERT_FILE"
+        }
+        Some(CertificateError::Revoked) => {
+            "that node was removed from the cluster; use another (docs/users.md, \"Removed nodes\")"
         }
         Some(_) => "check this machine's clock, and the certificate (`openssl s_client -connect HOST:PORT`)",
     };

@@ -245,7 +245,7 @@ async fn delete_vm(
     query: Result<Query<DeleteVm>, QueryRejection>,
 ) -> Answer {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    json(StatusCode::OK, &write(context.backend.delete_vm(&name, request)).await?)
+    json(StatusCode::OK, &write(Role::Does, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
@@ -256,7 +256,7 @@ async fn delete_volume(
 ) -> Answer {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
     let request = SeenGeneration::request(query, body)?;
-    json(StatusCode::OK, &write(context.backend.delete_volume(&name, request)).await?)
+    json(StatusCode::OK, &write(Role::Does, context.backend.delete_volume(&name, request)).await?)
 }
 
 async fn fill_upload(State(context): State<Context>, Path(id): Path<String>, request: Request) -> Answer {

@@ -52,6 +52,7 @@ macro_rules! verbs {
                 Operator Does POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Put a disc into a drive of a VM, also while it runs";
                 Operator Does POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Take a disc out of a VM, also while it runs";
                 Operator Does POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
+                Operator Does POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
                 Admin Does POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptReplica -> VolumeView, "Override: continue with an older replica";
                 Admin Does POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
             }
@@ -95,10 +96,10 @@ macro_rules! verbs {
             "Snapshots."
             Snapshots {
                 Viewer Tells GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
-                Operator Creates POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
+                Operator Clones POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
                 Admin Does POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
-                Admin Does POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Return a stopped VM's volumes to a snapshot";
-                Operator Creates POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Make a new VM or volume of a snapshot";
+                Admin Restores POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Return a stopped VM's volumes to a snapshot";
+                Operator Clones POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Make a new VM or volume of a snapshot";
             }
 
             "The use of processors, memory, disks and network."
@@ -140,8 +141,8 @@ pub(crate) mod types {
         DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView,
         ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm,
         MoveVolume, NodeView, OperationView, PlaceVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm,
-        RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SnapshotRef, SnapshotView,
-        StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView, UserView,
-        VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
+        RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SetVolume, SnapshotRef,
+        SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView,
+        UserView, VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
     };
 }

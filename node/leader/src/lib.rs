@@ -4,6 +4,7 @@
 //!   restarting   VMs of silent hosts start on other nodes
 //!   pairing      VMs in lockstep get a second node
 //!   draining     VMs leave the nodes that are to be empty
+//!   observing    events about failed hosts and, on any voter, a lost quorum
 //! ```
 //! Every daemon runs these tasks from its start to its end ([`lead`]), and they act only while its node leads. All that they
 //! know is in the log or can be found out again, so a new leader goes on where the last one was.
@@ -16,6 +17,7 @@
 mod dismissing;
 pub mod draining;
 mod formers;
+mod observing;
 mod pairing;
 pub mod restarting;
 mod silence;
@@ -63,6 +65,11 @@ pub trait Daemon: Send + Sync {
     /// The reason why a node cannot start such a VM now, as its own daemon says. `None`: it can.
     async fn against_start(&self, on: NodeId, spec: &VmSpec) -> Option<String>;
 
+    /// True if such a VM would start on a node, but nobody outside that host could reach it.
+    async fn is_cut_off(&self, _on: NodeId, _: &VmSpec) -> bool {
+        false
+    }
+
     /// The reason why a node cannot hold the copy of a VM in lockstep now. `None`: it can.
     async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String>;
 
@@ -92,5 +99,11 @@ pub trait Daemon: Send + Sync {
 
 /// Does the leader's work whenever `daemon`'s node leads. Never returns.
 pub async fn lead(daemon: &dyn Daemon) {
-    tokio::join!(pairing::run(daemon), restarting::run(daemon), draining::run(daemon));
+    tokio::join!(
+        pairing::run(daemon),
+        restarting::run(daemon),
+        draining::run(daemon),
+        observing::hosts(daemon),
+        observing::quorum(daemon)
+    );
 }

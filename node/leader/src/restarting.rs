@@ -237,11 +237,18 @@ async fn restart_one(
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
 async fn first_fit(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, places: Vec<NodeId>) -> Option<NodeId> {
+    // Its network may be isolated on purpose.
+    let mut last_resort = None;
     for to in places {
-        let Some(why) = daemon.against_start(to, &vm.spec).await else { return Some(to) };
-        tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
+        if let Some(why) = daemon.against_start(to, &vm.spec).await {
+            tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
+        } else if daemon.is_cut_off(to, &vm.spec).await {
+            last_resort.get_or_insert(to);
+        } else {
+            return Some(to);
+        }
     }
-    None
+    last_resort
 }
 
 /// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.

@@ -146,6 +146,22 @@ impl<D> Tail<D> {
         })
     }
 
+    /// All data that [`Tail::undo`] would write back for epoch `to`, in the same order.
+    ///
+    /// # Errors
+    /// [`TailError::Forgotten`].
+    pub fn since(&self, to: u64) -> Result<impl Iterator<Item = (&Range<u64>, &D)>, TailError> {
+        let last = self.epoch.filter(|last| last.ended >= to);
+        if last.is_some_and(|last| last.safe > to) {
+            return Err(TailError::Forgotten(to));
+        }
+        let is_later = move |step: &&Step<D>| last.is_some() && !matches!(step, Step::Ended(ended) if *ended <= to);
+        Ok(self.steps.iter().rev().take_while(is_later).filter_map(|step| match step {
+            Step::Was { range, held, .. } => Some((range, held)),
+            Step::Ended(_) | Step::Stable => None,
+        }))
+    }
+
     /// The last step has been done.
     pub fn undone(&mut self) {
         if let Some(Step::Was { bytes, .. }) = self.steps.pop_back() {

@@ -99,6 +99,11 @@ impl Volumes {
         let state = self.state();
         let node = state.volumes.get(&claim.volume).and_then(|it| state.node_of_replica(it, claim.replica));
         let node = node.ok_or_else(|| format!("{} is gone", claim.replica))?;
+        let rewind = state.volumes.get(&claim.volume).and_then(|it| it.rewind.as_ref());
+        // With an epoch, a replica of this node can still be rewound from memory.
+        if rewind.is_some_and(|it| it.ahead.contains(&claim.replica)) && epoch.is_none() {
+            return Err("it has writes that a failover has undone on another replica".to_owned());
+        }
         if state.volumes.get(&claim.volume).is_some_and(|it| !it.set.contains(&claim.replica)) {
             fault_points::at(fault_points::Place::VolumeReach).await;
         }
@@ -114,9 +119,14 @@ impl Volumes {
 
     /// Proposes a command until the log has answered.
     pub(super) async fn propose(&self, command: Command) -> Outcome {
+        self.commit(command).await.outcome
+    }
+
+    /// The same, with the position in the log.
+    pub(super) async fn commit(&self, command: Command) -> pollux_state::command::Applied {
         let proposal =
             Proposal { user: None, id: self.0.minter.mint(), by: self.0.me.node, at: self.0.wall.now(), command };
-        self.0.consensus.insist(proposal).await.outcome
+        self.0.consensus.insist(proposal).await
     }
 }
 

@@ -76,6 +76,7 @@ impl Volumes {
         {
             return Err(why);
         }
-        Ok(Place { pool, name: name_of(id, replica), engine: EngineKind::default() })
+        let rewind = volume.rewind.as_ref().filter(|it| it.replica == replica).map(|it| it.generation);
+        Ok(Place { pool, name: name_of(id, replica), engine: EngineKind::default(), rewind })
     }
 }

@@ -17,6 +17,7 @@
 //! It must never depend on the daemon, the API's server or the command line: those ask it, and it does not know who asks.
 
 mod claim;
+mod clones;
 mod connector;
 mod device;
 mod door;
@@ -25,6 +26,7 @@ mod lives;
 mod origin;
 mod places;
 mod pools;
+mod rewind;
 mod scrub;
 mod steward;
 mod tend;
@@ -56,6 +58,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{connector::VolumeConnector, pools::Pools, scrub::Scrubs, turns::Turns, usage::Shared};
 
+pub use clones::CloneError;
 pub use device::DeviceFault;
 pub use hold::Held;
 pub use pools::PoolFault;
@@ -98,6 +101,7 @@ struct Inner {
     bulk: Arc<Budget>,
     /// Space that replicas share with each other, by pool.
     shared: Mutex<HashMap<PoolId, Shared>>,
+    pins: Mutex<clones::Pins>,
     /// Turns for comparing the replicas of a volume.
     turns: Turns,
     /// The results of comparisons, and the slow comparison in the background.
@@ -159,6 +163,7 @@ impl Volumes {
             cared: Mutex::default(),
             bulk,
             shared: Mutex::default(),
+            pins: Mutex::default(),
             turns: Turns::default(),
             scrubs: Scrubs::new(scrub, wall),
             tasks: TaskTracker::new(),
@@ -196,9 +201,11 @@ impl Volumes {
         self.0.tasks.close();
         self.0.tasks.wait().await;
         self.0.registry.close().await;
+        let pins = std::mem::take(&mut *self.0.pins.lock().unwrap_or_else(PoisonError::into_inner));
         let (pools, (closed, over)) = (Arc::clone(&self.0.pools), tokio::sync::oneshot::channel());
         // Hanging storage must not keep the daemon from ending, and the runtime does not wait for such a thread.
         let closing = std::thread::Builder::new().name("pools".into()).spawn(move || {
+            drop(pins);
             pools.close();
             // The caller may have stopped waiting.
             let _ = closed.send(());
@@ -364,6 +371,17 @@ impl Disks for Volumes {
         let (state, now) = (self.state(), self.0.wall.now());
         let volume = state.volumes.get(&volume);
         volume.map(|volume| steward::for_secondary(&state, volume, node, now)).unwrap_or_default()
+    }
+
+    fn serial(&self, volume: VolumeId) -> String {
+        self.state().volumes.get(&volume).map_or_else(|| volume.to_string(), |volume| volume.serial())
+    }
+
+    async fn rewind(&self, vm: VmId, generation: Generation, volumes: &[(VolumeId, Handover)]) {
+        let state = self.caught_up(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
+        if state.vms.get(&vm).is_some_and(|vm| vm.generation == generation) {
+            self.commit_rewind(&state, volumes).await;
+        }
     }
 
     async fn open(

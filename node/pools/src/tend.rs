@@ -23,8 +23,8 @@ struct Wanted {
     volume: VolumeId,
     replica: ReplicaId,
     size: u64,
-    /// The name of the replica of which it begins as a copy.
-    copies: Option<String>,
+    /// The replica of which it is yet to be cloned.
+    copies: Option<ReplicaId>,
     made: bool,
     /// It could not be used at this node's last attempt.
     failed: bool,
@@ -39,6 +39,8 @@ impl Volumes {
         // The reported failures, so that the log gets each of them once.
         let mut told: BTreeSet<(ReplicaId, String)> = BTreeSet::new();
         let mut seen = None;
+        // Cloning may take minutes, so each clone has a task of its own.
+        let (mut cloning, mut clones) = (BTreeSet::new(), tokio::task::JoinSet::new());
         loop {
             opened.mark_unchanged();
             let state = applied.borrow_and_update().state.clone();
@@ -49,10 +51,15 @@ impl Volumes {
             // Most decisions are about something else.
             let mut whole = true;
             if seen.as_ref() != Some(&now) {
-                // New replicas first: a guest may stand still until a copy is made.
+                // New replicas first: somebody waits for them.
                 let (new, old): (Vec<_>, Vec<_>) = wanted.iter().partition(|it| !it.made);
+                cloning.retain(|replica| new.iter().any(|it| it.replica == *replica));
                 for it in &new {
-                    whole &= self.tend_one(it, &mut told).await;
+                    if it.copies.is_none() || it.place.is_none() {
+                        whole &= self.tend_one(it, &mut told).await;
+                    } else if cloning.insert(it.replica) {
+                        clones.spawn(self.clone().tend_clone(it.replica));
+                    }
                 }
                 if !new.is_empty() && applied.has_changed().unwrap_or(false) {
                     continue;
@@ -68,7 +75,20 @@ impl Volumes {
                 goes_on = news(&mut applied, (!whole).then_some(Duration::from_millis(AGAIN_MS))) => if !goes_on { return },
                 // The sender is part of `self`, so it exists as long as this loop.
                 _ = opened.changed(), if !whole => {}
+                // Its volume may have been deleted meanwhile.
+                Some(_) = clones.join_next() => seen = None,
             }
+        }
+    }
+
+    /// Tries to make a clone until it exists, or is not wanted any more.
+    async fn tend_clone(self, replica: ReplicaId) {
+        let mut told = BTreeSet::new();
+        while let Some(it) = self.wanted(&self.state()).into_iter().find(|it| it.replica == replica && !it.made) {
+            if self.tend_one(&it, &mut told).await {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(AGAIN_MS)).await;
         }
     }
 
@@ -80,16 +100,12 @@ impl Volumes {
                 let Some(pool) = pool else { continue };
                 let name = name_of(volume.id, *id);
                 let place = match self.0.pools.try_get(pool) {
-                    Ok(pool) => Some(Ok(Place { pool, name, engine: EngineKind::default() })),
+                    Ok(pool) => Some(Ok(Place { pool, name, engine: EngineKind::default(), rewind: None })),
                     Err(fault) if fault.is_new(Duration::from_millis(OPENING_MS_MAX)) => None,
                     Err(fault) => Some(Err(fault.to_string())),
                 };
                 let (size, made, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
-                let copies = replica.copies.filter(|_| !made).map(|of| {
-                    let source = state.volumes.values().find(|it| it.replicas.contains_key(&of));
-                    // A replica that is gone is not found under any name.
-                    name_of(source.map_or(volume.id, |it| it.id), of)
-                });
+                let copies = replica.copies.filter(|_| !made);
                 wanted.push(Wanted { volume: volume.id, replica: *id, size, copies, made, failed, place });
             }
         }
@@ -102,7 +118,15 @@ impl Volumes {
         let Some(place) = place else { return false };
         let done = match place {
             Ok(place) => {
-                blocking(move || if made { grow(&place, size) } else { make(&place, copies.as_deref(), size) }).await
+                let volumes = self.clone();
+                blocking(move || match copies {
+                    Some(source) => {
+                        volumes.clone_replica(volume, replica, source, &place).map_err(|error| error.to_string())
+                    }
+                    None if made => grow(&place, size),
+                    None => make(&place, size),
+                })
+                .await
             }
             Err(why) => Err(why),
         };
@@ -192,12 +216,8 @@ impl Volumes {
 
 /// Makes a replica. One that exists already was made by an earlier incarnation, which ended before it could report
 /// that.
-fn make(place: &Place, copies: Option<&str>, size: u64) -> Result<(), String> {
-    let made = match copies {
-        Some(of) => place.copy(of, size),
-        None => place.make(size),
-    };
-    match made {
+fn make(place: &Place, size: u64) -> Result<(), String> {
+    match place.make(size) {
         Ok(()) => Ok(()),
         Err(CreateError::Exists { .. }) => grow(place, size),
         Err(CreateError::NoSpace { .. }) => Err(Failure::NoSpace.to_string()),

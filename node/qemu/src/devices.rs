@@ -59,7 +59,7 @@ pub struct NicFd {
 pub struct DiskFd {
     /// Its place among the disks, below [`DISKS_MAX`]. Must be equal on both sides of a move.
     pub at: usize,
-    /// Its serial number in the guest: 1 to 20 letters, digits and `-`. Must be equal on both sides of a move.
+    /// Its serial number in the guest: 1 to 20 letters, digits and `-_.`. Must be equal on both sides of a move.
     pub serial: String,
     /// QEMU's end of the connection.
     pub socket: OwnedFd,

@@ -201,7 +201,7 @@ impl Launch {
             return Err(format!("{} disks are more than {DISKS_MAX}", self.disks.len()));
         }
         for disk in &self.disks {
-            plain("the serial number", &disk.serial, "-")?;
+            plain("the serial number", &disk.serial, "-_.")?;
             if disk.serial.len() > SERIAL_MAX {
                 return Err(format!("the serial number `{}` is longer than {SERIAL_MAX} bytes", disk.serial));
             }

@@ -12,6 +12,9 @@ const SPAN: Duration = Duration::from_secs(10);
 const EPOCHS_MAX: usize = 1_000;
 /// The longest stall is reported for this long. A single one disappears in the percentiles.
 const STALL_SPAN: Duration = Duration::from_mins(10);
+/// Three stalls of this length within [`REPEAT_SPAN`] are a problem of the cluster.
+const LONG_STALL: Duration = Duration::from_secs(1);
+const REPEAT_SPAN: Duration = Duration::from_secs(40);
 
 /// Durations and size of one epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,6 +42,8 @@ pub struct Costs {
     lately: VecDeque<(Instant, Took)>,
     /// Stalls within [`STALL_SPAN`] that are longer than all later ones, in milliseconds: the first is the maximum.
     stalls: VecDeque<(Instant, u64)>,
+    /// The times of the last long stalls, the oldest first.
+    long_stalls: [Option<Instant>; 3],
     halted: Duration,
 }
 
@@ -57,6 +62,8 @@ pub struct Cost {
     pub waited_us_p99: u32,
     /// Longest pause or output delay of the last ten minutes, in milliseconds.
     pub stall_ms_max: u64,
+    /// True if it has had several long stalls lately.
+    pub stalls_repeatedly: bool,
     /// Part of the time in which the guest runs, in percent.
     pub runs_percent: u32,
     /// Part of the time in which the guest is paused because it writes or sends more than the link carries, in percent.
@@ -81,6 +88,10 @@ impl Costs {
         let stall_ms = millis(took.stall());
         self.stalls.retain(|(at, ms)| *ms > stall_ms && now.saturating_duration_since(*at) <= STALL_SPAN);
         self.stalls.push_back((now, stall_ms));
+        if took.stall() >= LONG_STALL {
+            self.long_stalls = [self.long_stalls[1], self.long_stalls[2], Some(now)];
+        }
+        self.long_stalls[0].take_if(|at| now.saturating_duration_since(*at) > REPEAT_SPAN);
     }
 
     /// True if the last epoch was recent.
@@ -93,6 +104,7 @@ impl Costs {
     pub fn over(&mut self) {
         self.lately.clear();
         self.stalls.clear();
+        self.long_stalls = [None; 3];
     }
 
     /// The guest's clock has been corrected.
@@ -120,6 +132,7 @@ impl Costs {
             halted_us_p99,
             waited_us_p50,
             waited_us_p99,
+            stalls_repeatedly: self.long_stalls[0].is_some(),
             stall_ms_max: self.stalls.front().map_or(0, |(_, ms)| *ms),
             held_back_percent: whole(share(took().map(|took| took.held_back).sum(), 100.0)),
             runs_percent: 100_u32.saturating_sub(whole(share(halted, 100.0))),
@@ -157,6 +170,7 @@ mod tests {
             costs.add(began + Duration::from_millis(20 * epoch), took);
         }
         let expected = Cost {
+            stalls_repeatedly: false,
             epochs_per_10_s: 500,
             halted_us_p50: 5_000,
             halted_us_p99: 5_000,

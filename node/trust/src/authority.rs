@@ -14,7 +14,7 @@ use crate::key::sha256;
 /// Time for which a node's certificate counts: less than the 398 days that browsers accept.
 pub(crate) const VALID_FOR: Duration = Duration::from_secs(365 * 86_400);
 /// It counts so long before it was made, for clocks that differ.
-const BACKDATED: Duration = Duration::from_secs(86_400);
+pub(crate) const BACKDATED: Duration = Duration::from_secs(86_400);
 /// A PKCS #8 document up to the private number of a key on P-256 (RFC 5915).
 const BEFORE_NUMBER: &[u8] = b"\x30\x41\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
     \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x27\x30\x25\x02\x01\x01\x04\x20";

@@ -90,6 +90,12 @@ impl Key {
         Self { secret, pin: pin(authority) }
     }
 
+    /// Identifies the key's cluster, in hexadecimal digits. It is no secret.
+    #[must_use]
+    pub fn cluster(&self) -> String {
+        self.pin.map(|byte| format!("{byte:02x}")).concat()
+    }
+
     pub(crate) fn names(&self, certificate: &[u8]) -> bool {
         self.pin == pin(certificate)
     }

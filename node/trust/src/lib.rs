@@ -11,9 +11,11 @@
 mod authority;
 mod credential;
 mod key;
+mod revocations;
 mod tls;
 
 pub use authority::{Authority, Request, TrustError, fingerprint, pem};
 pub use credential::Credential;
 pub use key::{BadKey, Key, Secret};
+pub use revocations::Revocations;
 pub use tls::{client_config, server_config, server_config_of_pem};

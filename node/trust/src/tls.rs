@@ -175,6 +175,19 @@ mod tests {
     }
 
     #[test]
+    fn a_removal_revokes_the_earlier_certificates_of_that_name() {
+        let credential = credential(1, b"");
+        let is_revoked = |node: &str, at: Duration| {
+            let mut list = crate::Revocations::default();
+            list.add(node.to_owned(), at.as_secs());
+            list.add(node.to_owned(), 0);
+            list.include(&credential)
+        };
+        assert!(is_revoked("n1", NOW) && !is_revoked("n2", NOW));
+        assert!(!is_revoked("n1", NOW - Duration::from_secs(1)), "a new node has the old name");
+    }
+
+    #[test]
     fn a_self_signed_ca_certificate_serves_if_it_is_trusted_valid_and_has_the_name() {
         let [own, other] = [(); 2].map(|()| {
             let mut params = rcgen::CertificateParams::new(["n1".to_owned()]).unwrap();

@@ -24,6 +24,8 @@ pub enum Activity {
     HandingOver,
     /// The target has everything; the log decides which of the two copies runs.
     HandedOver,
+    /// The guest has lost its secondary, and is silent until the log lets it go on alone.
+    OutputHeld,
     /// A copy is being received.
     Receiving,
     /// The device state of a complete copy is being loaded.
@@ -53,6 +55,7 @@ impl Activity {
             Self::Starting => "starting",
             Self::Running => "running",
             Self::Fenced => "fenced",
+            Self::OutputHeld => "holding output",
             Self::Resuming => "resuming",
             Self::WaitingForLease => "waiting for its lease",
             Self::Suspended => "suspended",

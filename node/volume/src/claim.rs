@@ -48,6 +48,8 @@ pub struct Place {
     pub name: String,
     /// The way in which its data is written to the file.
     pub engine: EngineKind,
+    /// The generation of the undo journal that the log has committed for it, if any. Other journals are discarded.
+    pub rewind: Option<Generation>,
 }
 
 /// A new session with a replica.

@@ -26,6 +26,7 @@ mod log;
 mod refusal;
 mod registry;
 mod session;
+mod undo;
 mod volume;
 
 pub use claim::{Claim, Door, Opened, Place, SessionId};

@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{CreateError, OpenError, Pool};
-use pollux_mirror::{Failure, Tag};
+use pollux_disk::{CreateError, OpenError, PointInTime, Pool};
+use pollux_mirror::{Failure, Part, Tag};
 use pollux_wire::{
     fault::in_words,
     id::{Generation, ReplicaId},
@@ -29,7 +29,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     claim::{Claim, Opened, Place},
-    client::Done,
+    client::{Ask, Done},
     local::{
         LocalReplica,
         memory::Memory,
@@ -42,6 +42,7 @@ use crate::{
         ledger::Ledger,
     },
     refusal::Refusal,
+    undo::Journal,
 };
 
 /// Maximum time to close a replica that a session has left.
@@ -115,12 +116,12 @@ impl Place {
         self.pool.create_with(&self.name, size, &[(file::NAME, &file::of_a_new_replica())])
     }
 
-    /// Like [`Self::make`], as a copy of the replica called `of` in the same pool, to which nobody writes meanwhile.
+    /// Like [`Self::make`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn copy(&self, of: &str, size: u64) -> Result<(), CreateError> {
-        self.pool.copy_with(&self.name, of, size, &[(file::NAME, &file::of_a_new_replica())])
+    pub fn copy(&self, of: &PointInTime, size: u64, is_wanted: &dyn Fn() -> bool) -> Result<(), CreateError> {
+        self.pool.create_from(&self.name, (of, size), &[(file::NAME, &file::of_a_new_replica())], is_wanted)
     }
 }
 
@@ -166,30 +167,9 @@ impl ReplicaRegistry {
         if let Some(opened) = self.wrongly(&mut entry, claim) {
             return Ok(opened);
         }
-        entry.judge(claim)?;
-        let why = why_for(claim, entry.fence);
-        // Set before anything is awaited: the generation counts even if the caller gives up waiting.
-        entry.fence = claim.generation;
-        entry.empty(&why).await;
-        if entry.between.as_ref().is_none_or(|server| server.failed().is_some() || server.size() != claim.size) {
-            // The file must be closed first.
-            entry.between = None;
-            entry.between = Some(Box::new(open_server(claim, place, entry.memory.clone()).await?));
-        }
-        let seen = entry.between.as_ref().map_or(Generation(0), |server| server.fence());
-        if seen > claim.generation {
-            entry.fence = seen;
-            entry.between = None;
-            return Err(fenced(claim, seen));
-        }
-        if !std::mem::replace(&mut entry.known, true) {
-            // All that an earlier incarnation of this daemon might have been told to write.
-            entry.memory.writes(seen);
-        }
+        entry.admit(claim, place).await?;
+        entry.finish_rewind(claim, place).await?;
         let written = Some(entry.memory.written());
-        if seen < claim.generation {
-            entry.raise(claim).await?;
-        }
         if entry.tail_of < claim.generation {
             if let Some(epoch) = epoch {
                 entry.go_back(claim, epoch).await?;
@@ -203,6 +183,35 @@ impl ReplicaRegistry {
         let slot = SessionSlot::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         Ok(Opened { client: LocalReplica::new(slot), report, boot: self.inner.boot.clone(), written })
+    }
+
+    /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at
+    /// the next open, if [`Place::rewind`] says so. False if there are none.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub async fn prepare_rewind(&self, claim: &Claim, place: &Place, epoch: u64) -> Result<bool, Refusal> {
+        let entry = self.entry(claim.replica)?;
+        let mut entry = entry.lock().await;
+        if entry.tail_of >= claim.generation {
+            return Ok(false);
+        }
+        entry.admit(claim, place).await?;
+        let mut writes = Vec::new();
+        {
+            let tail = entry.memory.tail.lock();
+            for (range, pieces) in tail.since(epoch).map_err(|error| unavailable(claim, &error.to_string()))? {
+                let mut offset = range.start;
+                for piece in pieces {
+                    writes.push((offset, piece.clone()));
+                    offset += u64::from(piece.bytes());
+                }
+            }
+        }
+        let beside = entry.between.as_ref().map(|server| server.beside());
+        let Some(beside) = beside.filter(|_| !writes.is_empty()) else { return Ok(false) };
+        let stored = Journal { generation: claim.generation, writes }.store(beside).await;
+        stored.map(|()| true).map_err(|error| journal_failed(claim, &error))
     }
 
     /// The reason why a replica outside the in-sync set has to wait: it found no room in `pool`, and there is none yet.
@@ -259,6 +268,57 @@ impl ReplicaRegistry {
 }
 
 impl Entry {
+    /// Fences older sessions, and leaves the replica open and idle in `between`.
+    async fn admit(&mut self, claim: &Claim, place: &Place) -> Result<(), Refusal> {
+        self.judge(claim)?;
+        let why = why_for(claim, self.fence);
+        // Set before anything is awaited: the generation counts even if the caller gives up waiting.
+        self.fence = claim.generation;
+        self.empty(&why).await;
+        if self.between.as_ref().is_none_or(|server| server.failed().is_some() || server.size() != claim.size) {
+            // The file must be closed first.
+            self.between = None;
+            self.between = Some(Box::new(open_server(claim, place, self.memory.clone()).await?));
+        }
+        let seen = self.between.as_ref().map_or(Generation(0), |server| server.fence());
+        if seen > claim.generation {
+            self.fence = seen;
+            self.between = None;
+            return Err(fenced(claim, seen));
+        }
+        if !std::mem::replace(&mut self.known, true) {
+            // All that an earlier incarnation of this daemon might have been told to write.
+            self.memory.writes(seen);
+        }
+        if seen < claim.generation {
+            self.raise(claim).await?;
+        }
+        Ok(())
+    }
+
+    /// Replays the undo journal if the log has committed it, and removes it in any case.
+    async fn finish_rewind(&mut self, claim: &Claim, place: &Place) -> Result<(), Refusal> {
+        let Some(server) = &mut self.between else { return Ok(()) };
+        let failed = |error| journal_failed(claim, &error);
+        let Some(Journal { generation, writes }) = Journal::load(server.beside()).await.map_err(failed)? else {
+            return Ok(());
+        };
+        if place.rewind == Some(generation) {
+            tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
+            let writes = writes.into_iter().map(|(offset, piece)| {
+                let range = offset..offset.saturating_add(piece.bytes().into());
+                Ask { tag: ONLY, part: Part::Copy { read: ONLY }, range, data: vec![piece] }
+            });
+            for ask in writes.chain([Ask { tag: ONLY, part: Part::Flush, range: 0..0, data: Vec::new() }]) {
+                let mut done = Vec::new();
+                server.begin(ask, &mut done);
+                finish(server, done, claim).await?;
+            }
+            self.memory.tail.lock().ended(None);
+        }
+        Journal::remove(server.beside()).await.map_err(failed)
+    }
+
     /// Checks that the claim is newer than everything that was admitted before.
     fn judge(&self, claim: &Claim) -> Result<(), Refusal> {
         let replica = claim.replica;
@@ -389,6 +449,10 @@ fn not_opened(claim: &Claim, error: &OpenError) -> Refusal {
         | OpenError::Failed { .. } => Refusal::OutOfUse { replica, why },
         OpenError::Busy { .. } | OpenError::Kernel { .. } => Refusal::Unavailable { replica, why },
     }
+}
+
+fn journal_failed(claim: &Claim, error: &io::Error) -> Refusal {
+    unavailable(claim, &format!("its undo journal cannot be used: {error}"))
 }
 
 fn fenced(claim: &Claim, seen: Generation) -> Refusal {

@@ -76,7 +76,7 @@ impl World {
     fn new(fault: Option<Fault>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let place = Place { pool, name: "v".to_owned(), engine: EngineKind::Threads };
+        let place = Place { pool, name: "v".to_owned(), engine: EngineKind::Threads, rewind: None };
         place.make(SIZE).unwrap();
         let (tasks, entries) = (TaskTracker::new(), Mutex::default());
         let registry = ReplicaRegistry { inner: Arc::new(Inner { boot: "a boot".to_owned(), tasks, entries, fault }) };
@@ -403,6 +403,10 @@ async fn first_of(replica: &mut LocalReplica, block: u64) -> u8 {
 
 /// The blocks of a guest in lockstep whose owner dies in the second epoch, when the guest continues.
 async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
+    blocks_of(&with_half_an_epoch().await, &claim(2, 6), as_of).await
+}
+
+async fn with_half_an_epoch() -> World {
     let world = World::new(None);
     let mut owner = world.open(&claim(1, 5)).await.unwrap();
     let write = Part::Change { change: Change::Write, durable: false };
@@ -415,8 +419,11 @@ async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
     ask(&mut owner, Part::Change { change: Change::Trim, durable: false }, 4096..8192, 0).await;
     ask(&mut owner, write, 8192..12288, 4).await;
     drop(owner);
+    world
+}
 
-    let opened = world.registry.open_as_of(&claim(2, 6), &world.place, as_of).await.unwrap();
+async fn blocks_of(world: &World, claim: &Claim, as_of: Option<u64>) -> [u8; 4] {
+    let opened = world.registry.open_as_of(claim, &world.place, as_of).await.unwrap();
     assert_eq!(opened.report.active(), &Extents::touching(&(0..1)), "it may differ from others");
     let mut next = opened.client;
     let mut blocks = [0; 4];
@@ -436,4 +443,23 @@ async fn a_replica_goes_back_to_the_epoch_with_which_its_guest_goes_on() {
     );
     // The control: without going back, the guest finds data that its memory does not know.
     assert_eq!(blocks_after_a_takeover(None).await, [3, 0, 4, 0]);
+}
+
+#[tokio::test]
+async fn the_next_daemon_finishes_a_rewind_only_if_the_log_has_committed_it() {
+    // Without the entry the other volumes of the VM keep their later writes, so this one has to as well.
+    for (committed, expected) in [(Some(6), [1, 1, 0, 0]), (None, [3, 0, 4, 0]), (Some(3), [3, 0, 4, 0])] {
+        let mut world = with_half_an_epoch().await;
+        assert!(
+            !world.registry.prepare_rewind(&claim(2, 6), &world.place, 2).await.unwrap(),
+            "nothing came after that"
+        );
+        assert!(world.registry.prepare_rewind(&claim(2, 6), &world.place, 1).await.unwrap());
+        world.registry.close().await;
+
+        world.registry = ReplicaRegistry::new("another boot".to_owned());
+        world.place.rewind = committed.map(Generation);
+        assert_eq!(blocks_of(&world, &claim(3, 7), None).await, expected, "{committed:?}");
+        assert!(!world.directory.path().join("v/undo").exists(), "it would undo later writes");
+    }
 }

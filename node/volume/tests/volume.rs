@@ -163,7 +163,7 @@ impl World {
             let path = dir.path().join(id.to_string());
             std::fs::create_dir(&path).unwrap();
             let pool = Pool::open(&path).unwrap();
-            let place = Place { pool, name: format!("volume-1-{id}"), engine: EngineKind::default() };
+            let place = Place { pool, name: format!("volume-1-{id}"), engine: EngineKind::default(), rewind: None };
             place.make(SIZE).unwrap();
             places.insert(id, place);
         }

@@ -87,10 +87,16 @@ pub fn why(vm: &VmView) -> String {
 #[must_use]
 pub fn protection(vm: &VmView, now: u64) -> String {
     if vm.protection == Protection::Restart {
-        let how = "restart: when its host dies, it boots on another node";
-        return if vm.at_risk { format!("{how}; NOT YET, its node has not confirmed it") } else { how.to_owned() };
+        return if vm.at_risk {
+            format!("restart: NOT NOW; see `pollux vm why {}`", vm.name)
+        } else {
+            "restart: when its host dies, it boots on another node".to_owned()
+        };
     }
     match &vm.secondary {
+        Some(SecondaryView { node, protects: true, .. }) if vm.at_risk => {
+            format!("lockstep: NOT NOW, it has lost contact with {node}")
+        }
         Some(SecondaryView { node, protects: true, since, successor, .. }) => {
             let next = successor.as_ref().map(|next| format!("; {next} is getting a copy, to replace it"));
             format!("lockstep: {node} has been ready to take over for {}{}", age(now, *since), next.unwrap_or_default())

@@ -24,6 +24,8 @@ pub fn volume(pools: &[u64], set: &[u64]) -> Volume {
         created: 0,
         moving: None,
         incomplete: false,
+        serial: None,
+        rewind: None,
         snapshot: None,
     }
 }

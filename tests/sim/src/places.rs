@@ -146,6 +146,8 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         created: 0,
         moving: None,
         incomplete: false,
+        serial: None,
+        rewind: None,
         snapshot: None,
     }
 }

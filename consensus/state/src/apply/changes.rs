@@ -31,6 +31,7 @@ impl Step<'_> {
             return Err(Refusal::invalid("tpm", why));
         }
         self.is_unlike_others(&next, Some(id))?;
+        self.serials_differ(&next)?;
         if let Some(disks) = change.disks.as_ref().filter(|disks| **disks != vm.spec.disks) {
             self.exchangeable(id, disks)?;
         }

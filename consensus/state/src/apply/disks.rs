@@ -25,6 +25,7 @@ impl Step<'_> {
         let volume = self.volume_at(id, expect)?;
         let vm = self.stopped(vm_id)?;
         self.attachable_to(vm_id, volume)?;
+        self.serial_is_free(&vm.spec, volume, &volume.serial())?;
         if vm.spec.disks.len() >= DISKS_MAX {
             return Err(Refusal::wrong_phase(vm, format!("it has {DISKS_MAX} volumes, and no VM has more")));
         }

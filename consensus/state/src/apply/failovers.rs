@@ -13,11 +13,30 @@ use crate::{
     command::{Outcome, Refusal},
     failover::{Failover, FailoverKind, Outage, OutageParts},
     id::VmId,
-    level::{EXPOSURE_SINCE, FAILOVERS_SINCE},
-    vm::{Desired, Phase, StopCause},
+    level::{EXPOSURE_SINCE, FAILOVERS_SINCE, STORAGE_EXPOSURE_SINCE},
+    vm::{Desired, Phase, Protection, StopCause, Vm},
+    volume::Volume,
 };
 
 impl ClusterState {
+    /// True if the VM runs without the protection that its user wants.
+    #[must_use]
+    pub fn is_unprotected(&self, vm: &Vm) -> bool {
+        vm.is_at_risk() || self.prevents_restart(vm).is_some()
+    }
+
+    /// A volume of a running VM with restart protection that is on one node only, or in sync only on the VM's own.
+    #[must_use]
+    pub fn prevents_restart(&self, vm: &Vm) -> Option<&Volume> {
+        let host =
+            vm.phase.owner().filter(|_| vm.protection == Protection::Restart && vm.desired == Desired::Running)?;
+        vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)).find(|volume| {
+            let node = |replica: &_| self.node_of_replica(volume, *replica);
+            volume.replicas.keys().all(|replica| node(replica) == node(&volume.authority))
+                || volume.set.iter().all(|replica| node(replica) == Some(host.node))
+        })
+    }
+
     /// True while the outage may still end as it was meant to.
     fn is_out(&self, id: VmId, outage: &Outage) -> bool {
         let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == Desired::Running) else { return false };
@@ -71,8 +90,13 @@ impl Step<'_> {
     /// Begins and ends the gaps in the protection of VMs.
     pub(super) fn count_exposure(&mut self) {
         if self.state.level >= EXPOSURE_SINCE {
-            for vm in self.state.vms.values_mut() {
-                vm.exposure.follow(vm.is_at_risk(), self.proposal.at);
+            let state = &*self.state;
+            let judge = |vm: &Vm| {
+                if state.level >= STORAGE_EXPOSURE_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() }
+            };
+            let at_risk: Vec<bool> = state.vms.values().map(judge).collect();
+            for (vm, at_risk) in self.state.vms.values_mut().zip(at_risk) {
+                vm.exposure.follow(at_risk, self.proposal.at);
             }
         }
     }

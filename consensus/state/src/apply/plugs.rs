@@ -62,6 +62,7 @@ impl Step<'_> {
         let next = vm.next.as_deref().map(|next| also_with(next, device, &with));
         next.as_ref().map_or(Ok(()), VmSpec::validate)?;
         self.is_unlike_others(&with, Some(id))?;
+        self.serials_differ(&with)?;
         let text = format!("VM {name} has {} now", self.called(device));
         self.exchange_devices(id, device, with, next, text)
     }

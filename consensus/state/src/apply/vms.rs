@@ -16,6 +16,7 @@ impl Step<'_> {
         spec.validate()?;
         let home_name = self.host(home)?.name.clone();
         self.is_unlike_others(spec, None)?;
+        self.serials_differ(spec)?;
         for disk in &spec.disks {
             self.attachable(self.volume(disk.volume)?)?;
         }

@@ -81,6 +81,8 @@ impl Step<'_> {
             created: self.proposal.at,
             moving: None,
             incomplete: false,
+            serial: None,
+            rewind: None,
             snapshot,
         };
         self.state.volumes.insert(id, volume);

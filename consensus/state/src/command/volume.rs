@@ -61,6 +61,13 @@ pub enum VolumeCommand {
         /// The new size in bytes, larger than the current one.
         size: u64,
     },
+    /// Set the serial number that guests see. No VM may run with the volume.
+    SetSerial {
+        /// The volume.
+        volume: VolumeId,
+        /// The new serial number.
+        serial: String,
+    },
     /// Rename a volume.
     RenameVolume {
         /// The volume.
@@ -251,6 +258,7 @@ impl VolumeCommand {
             | Self::DropVolume { volume, expect, .. } => Some((*volume, *expect)),
             Self::GrowVolume { .. }
             | Self::RenameVolume { .. }
+            | Self::SetSerial { .. }
             | Self::KeepSnapshot { .. }
             | Self::CloneVolume { .. }
             | Self::ReplicaMade { .. }

@@ -73,11 +73,13 @@ fn same_but_memory(before: &ClusterState, after: &ClusterState) -> bool {
         failovers,
         chaos,
         access,
+        availability,
     } = before;
     (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
         && (level, healing) == (&after.level, &after.healing)
         && (removed, former) == (&after.removed, &after.former)
         && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
+        && *availability == after.availability
         && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
         && (events, last_event) == (&after.events, &after.last_event)
         && (pools, last_pool) == (&after.pools, &after.last_pool)

@@ -17,6 +17,7 @@ use super::world::*;
 use crate::{
     AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
     access::{Access, Role, User},
+    availability::Observation,
     chaos::{Chaos, FAULTS_MAX, Fault, FaultKind, Permission},
     command::Return,
     event::Event,
@@ -149,6 +150,11 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
         AccessCommand::RemoveUser { name: "backup".into() }.into(),
         AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
+        VolumeCommand::SetSerial { volume: DATA, serial: "volume-7".into() }.into(),
+        Command::RewindVolumes { replicas: vec![(DATA, Generation(4), R2)] },
+        Command::Observed { what: Observation::Down(N2) },
+        Command::Observed { what: Observation::Up(N2) },
+        Command::Observed { what: Observation::QuorumRestored { lost_ms: 9_000, applied: 7 } },
     ];
     for command in &commands {
         match command {
@@ -224,6 +230,9 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
             | Command::Access(AccessCommand::RemoveUser { .. })
             | Command::Access(AccessCommand::OfferAuthority { .. })
             | Command::SetHealing { .. }
+            | Command::RewindVolumes { .. }
+            | Command::Observed { .. }
+            | Command::Volume(VolumeCommand::SetSerial { .. })
             | Command::LabelNode { .. }
             | Command::DrainNode { .. } => {}
         }
@@ -612,6 +621,12 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         created: u64::MAX,
         moving: Some(VolumeMove { op: op_id(1), from, to, kept: Some(Kept { since: u64::MAX, report }) }),
         incomplete: true,
+        serial: Some("s".repeat(20)),
+        rewind: Some(crate::volume::Rewind {
+            replica: ReplicaId(u64::MAX),
+            generation: Generation(u64::MAX),
+            ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),
+        }),
         snapshot: Some(Snapshot {
             of: DATA,
             label: "s".repeat(NAME_MAX),

@@ -217,3 +217,15 @@ fn the_next_life_of_an_owner_goes_on_with_the_guest_that_it_left() {
     let refusal = world.refuse(N1, go_on(3, Incarnation(4)));
     assert!(refusal.to_string().contains("its guest had ended"), "{refusal}");
 }
+
+#[test]
+fn a_vm_is_unprotected_while_only_its_own_host_has_its_volume_in_sync() {
+    let mut world = upgraded(World::with_web_writing());
+    world.accept(N1, VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: Default::default() }.into());
+    world.accept(N1, VmCommand::Leased { vm: WEB, expect: world.web().generation, incarnation: FIRST_LIFE }.into());
+    let unprotected = |world: &World| (world.state.is_unprotected(world.web()), world.web().exposure.since.is_some());
+    assert_eq!(unprotected(&world), (false, false));
+
+    world.accept(N1, leave(R2, world.data().generation.0, world.data().version));
+    assert_eq!(unprotected(&world), (true, true));
+}

@@ -165,7 +165,7 @@ impl Drives {
                 DiskRole::Data => {
                     let at = places.get(&disk.volume).copied().unwrap_or_default();
                     made.served.spawn(served.disk(drive));
-                    theirs.disks.push(DiskFd { at, serial: disk.volume.to_string(), socket });
+                    theirs.disks.push(DiskFd { at, serial: made.serial(disk.volume), socket });
                     made.state().drives.push(Attached { at: Some(at), ..attached });
                 }
                 DiskRole::Disc(number) => {
@@ -259,6 +259,10 @@ impl Drives {
         failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
+    pub(super) fn serial(&self, volume: VolumeId) -> String {
+        self.disks.as_ref().map_or_else(|| volume.to_string(), |disks| disks.serial(volume))
+    }
+
     fn name_of(&self, volume: VolumeId) -> String {
         let named = self.disks.as_ref().and_then(|disks| disks.name(volume));
         named.map_or_else(|| volume.to_string(), |name| format!("volume {name}"))
@@ -307,6 +311,12 @@ impl Drives {
         *under = None;
         let mut drives = self.all();
         let handovers = self.state().handovers.clone();
+        if let (Some(all), Some(disks)) = (&handovers, &self.disks) {
+            let writable = drives.iter().enumerate().filter(|(_, it)| !matches!(it.role, DiskRole::Disc(_)));
+            let told: Vec<_> =
+                writable.filter_map(|(number, it)| Some((it.volume, told_of(it.volume, number, all)?))).collect();
+            disks.rewind(self.vm, generation, &told).await;
+        }
         let opening = drives.iter().enumerate().map(|(number, attached)| {
             let mut handover = handovers.as_ref().and_then(|all| told_of(attached.volume, number, all));
             // What this very guest has written here since is in its memory.
@@ -722,6 +732,12 @@ mod tests {
 
     #[async_trait::async_trait]
     impl Disks for Node {
+        fn serial(&self, volume: VolumeId) -> String {
+            volume.to_string()
+        }
+
+        async fn rewind(&self, _: VmId, _: Generation, _: &[(VolumeId, Handover)]) {}
+
         fn name(&self, _: VolumeId) -> Option<String> {
             None
         }
@@ -760,7 +776,7 @@ mod tests {
     fn one_disk() -> (Drives, Arc<Node>, (tempfile::TempDir, OwnedFd)) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let place = Place { pool, name: "v".into(), engine: EngineKind::Threads };
+        let place = Place { pool, name: "v".into(), engine: EngineKind::Threads, rewind: None };
         place.make(SIZE).unwrap();
         let to = Arc::new(ToReplica { registry: ReplicaRegistry::new("a boot".into()), place });
         let set = Set { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), going: [].into() };

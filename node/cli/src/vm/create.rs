@@ -234,7 +234,7 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
     }
     let First { isos, disk_size, pools, .. } = &verb.first;
     let installer = Installer { discs: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
-    let mut request = request(verb, file, &here)?;
+    let mut request = request(verb, file.clone(), &here)?;
     // The images would be sent first.
     if context.client.is_afar() && context.client.vm(&request.name).await.is_ok() {
         return Err(Failure::new(Exit::Conflict, format!("VM {} already exists", request.name))
@@ -246,7 +246,7 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
     } else if !installer.discs.is_empty() {
         installer.carry_out(context, request.clone()).await?
     } else {
-        match context.client.create_vm(&request).await {
+        match super::serials::create(&context.client, &file, &request).await {
             Ok(vm) => vm,
             Err(error) => {
                 return Err(match &request.node {

@@ -48,6 +48,7 @@ fn file(vm: VmView) -> VmFile {
         initrd: some(next.initrd.unwrap_or(vm.initrd)),
         append: some(next.append.unwrap_or(vm.append)),
         nic: next.nics.unwrap_or_else(|| now.collect()),
+        serials: vm.disks.iter().map(|disk| (disk.volume.clone(), disk.serial.clone())).collect(),
         volumes: vm.disks.into_iter().map(|disk| disk.volume).collect(),
         screen: next.screen.unwrap_or(vm.screen).then_some(true),
         discs: vm.discs.into_iter().map(|disc| disc.volume).collect(),

@@ -20,6 +20,7 @@ mod release;
 mod replicas;
 mod screen;
 mod seed;
+mod serials;
 mod set;
 mod spec;
 mod takeback;

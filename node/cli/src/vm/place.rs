@@ -53,10 +53,19 @@ pub(crate) struct Place {
 
 pub(crate) async fn run(context: &Context, verb: Place) -> Result<(), Failure> {
     let rules = PlaceVm::from(verb.wishes);
+    let nodes = context.client.nodes().await.unwrap_or_default();
+    let is_allowed = |node: &&NodeView| {
+        let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
+        !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))
+    };
+    if nodes.iter().filter(is_allowed).count() < 2
+        && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != pollux_api::Protection::None)
+    {
+        note(&format!("warning: these rules allow VM {} fewer than two nodes, which its protection needs", verb.name));
+    }
     match context.client.place_vm(&verb.name, &rules).await {
         Ok(vm) => {
             // The rules hold all the same: a node may get the label later.
-            let nodes = context.client.nodes().await.unwrap_or_default();
             if let Some(label) = unknown(&rules.labels, &nodes) {
                 note(&format!("no node has the label {label}; `pollux node set NODE --label {label}` gives it to one"));
             }

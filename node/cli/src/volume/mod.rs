@@ -3,6 +3,7 @@
 mod accept;
 mod following;
 mod moving;
+pub(crate) mod redundancy;
 mod second_node;
 mod transfer;
 mod verify;
@@ -13,12 +14,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use pollux_api::{
-    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorKind, GrowVolume, RenameVolume, VolumeHealth,
-    VolumeView, size::size,
+    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorKind, GrowVolume, RenameVolume, SetVolume,
+    VolumeHealth, VolumeView, size::size,
 };
 use pollux_state::limits::REPLICAS_AT_FIRST_MAX;
 
 pub(crate) use transfer::{absolute, follow, image_format};
+pub(crate) use view::serial;
 
 use super::{
     Context, choosing,
@@ -72,6 +74,14 @@ pub(crate) enum Volume {
         name: String,
         /// New name.
         new: String,
+    },
+    /// Set the serial number of a volume. No VM may be running with it.
+    Set {
+        /// Name of the volume.
+        name: String,
+        /// Serial number in the guest, as in /dev/disk/by-id/virtio-SERIAL: 1 to 20 letters, digits, `-`, `_` and `.`.
+        #[arg(long, value_name = "SERIAL")]
+        serial: String,
     },
     /// Enlarge a volume. Its VM may be running.
     #[command(after_help = GROWN)]
@@ -188,8 +198,13 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
             let renamed = client.rename_volume(&name, &RenameVolume { name: new }).await;
             told(context, &name, renamed, |volume| format!("volume {name} is renamed to {}\n", volume.name)).await
         }
+        Volume::Set { name, serial } => {
+            let set = client.set_volume(&name, &SetVolume { serial }).await;
+            told(context, &name, set, |volume| format!("volume {name} has the serial number {}\n", volume.serial)).await
+        }
         Volume::Delete { name, yes } => delete(context, &name, yes).await,
         Volume::Attach(Attach { name, vm, boot }) => {
+            redundancy::warn(client, &name, redundancy::Change::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
             match client.attach_volume(&name, &request).await {
                 // Either name may be the one that does not exist.
@@ -199,8 +214,10 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
                 attached => {
                     told(context, &name, attached, |volume| {
                         format!(
-                            "volume {} is attached to VM {}; in the guest it is /dev/disk/by-id/virtio-volume-{}\n",
-                            volume.name, request.vm, volume.id
+                            "volume {} is attached to VM {}; in the guest it is /dev/disk/by-id/virtio-{}\n",
+                            volume.name,
+                            request.vm,
+                            view::serial(volume)
                         )
                     })
                     .await
@@ -225,6 +242,7 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
             .await
         }
         Volume::Replica(Replica::Remove(Place { name, pool })) => {
+            redundancy::warn(client, &name, redundancy::Change::Remove(&pool)).await;
             let paired = Paired::now(context).await;
             second_node::relieve(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;

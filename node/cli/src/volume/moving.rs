@@ -6,7 +6,8 @@ use clap::Args;
 use pollux_api::{ApiError, CopyView, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
 use pollux_http::client::Client;
 
-use super::super::{
+use super::redundancy::{self, Change};
+use crate::{
     Context,
     exit::{Exit, Failure},
     follow::short,
@@ -53,6 +54,9 @@ pub(crate) struct Move {
 pub(super) async fn run(context: &Context, verb: Move) -> Result<(), Failure> {
     let client = &context.client;
     let keep_ms = u64::try_from(verb.keep.as_millis()).unwrap_or(u64::MAX);
+    if let Some(from) = &verb.from {
+        redundancy::warn(client, &verb.name, Change::Move(from, &verb.to)).await;
+    }
     let request = MoveVolume { to: verb.to, from: verb.from, keep_ms, bandwidth: verb.bandwidth };
     let begun = match client.move_volume(&verb.name, &request).await {
         Ok(operation) => operation,

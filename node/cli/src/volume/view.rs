@@ -64,6 +64,7 @@ pub(super) fn single(volume: &VolumeView, now: u64) -> String {
         ("id", volume.id.to_string()),
         ("state", health(volume.health).to_owned()),
         ("size", bytes(volume.size_bytes)),
+        ("serial", serial(volume)),
         ("vm", user(volume)),
         (
             "writer",
@@ -136,6 +137,11 @@ fn state(replica: &ReplicaView) -> &'static str {
         ReplicaState::Unreachable => "unreachable",
         ReplicaState::Unknown => "unknown",
     }
+}
+
+/// Daemons up to 0.3.0 do not report it.
+pub(crate) fn serial(volume: &VolumeView) -> String {
+    if volume.serial.is_empty() { format!("volume-{}", volume.id) } else { volume.serial.clone() }
 }
 
 #[cfg(test)]

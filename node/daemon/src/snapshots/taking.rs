@@ -1,21 +1,26 @@
 //! Taking a snapshot (docs/adr/0028).
 //!
-//! Nobody writes to the volumes meanwhile: a guest that runs stands still, and volumes that no VM runs with are held. Each node copies its replicas
-//! when it sees the entry, which takes no time where files can share their data. What was made by then is kept.
+//! ```text
+//!   pause --> nodes pin their replicas --> resume --> Snapshot --> nodes clone --> KeepSnapshot
+//! ```
+//! Volumes that no VM runs with are held instead. While some nodes run an older version, there are no pins, and the pause lasts
+//! until the clones are made.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use pollux_agent::Still;
-use pollux_api::ApiError;
+use pollux_api::{ApiError, CLONE_MS_MAX};
 use pollux_disk::{Operation, perform};
 use pollux_http::caller::carry;
 use pollux_pools::{Held, Volumes};
 use pollux_state::{
     ClusterState, Outcome, VolumeCommand,
     id::{Generation, ReplicaId, VolumeId},
+    level::BACKGROUND_CLONES_SINCE,
     volume::{Purpose, Volume},
 };
 use tokio::time::Instant;
@@ -23,25 +28,23 @@ use tokio::time::Instant;
 use crate::{
     api::propose,
     daemon::Daemon,
+    forward,
     names::is_full,
-    question::{Taken, Taking},
+    question::{Taken, Taking, ask},
     storage::forget,
 };
 
 /// A guest stands still for no longer than this, in milliseconds, whatever nodes and the log do.
 const STILL_MS_MAX: u64 = 3_000;
-/// Time for nodes to make their copies, in milliseconds: less than the guest's patience, so that the log can still be told.
+/// Time for nodes to make their copies without pins, in milliseconds: less than the guest's patience, so that the log can still be told.
 const COPIES_MS_MAX: u64 = 2_000;
 /// Time for replicas of a volume that was not in use to agree on their content, in milliseconds.
 const AGREE_MS_MAX: u64 = 3_000;
 /// Time between two looks at that, in milliseconds.
 const LOOK_MS: u64 = 20;
 
-/// Keeps writers away while a snapshot is taken.
-enum Quiet {
-    Guest(Still),
-    Volumes(Vec<Held>),
-}
+/// The replicas that are cloned of each volume, and its generation. Another writer makes the snapshot void.
+type Sources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
 
 /// Takes a snapshot of volumes that this node writes to, or of volumes that nobody uses. It goes on when whoever asked is gone: volumes that are held
 /// have to be released.
@@ -57,37 +60,52 @@ pub(super) fn starting() -> ApiError {
 
 async fn take_here(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
     let (vms, volumes) = (daemon.vms().ok_or_else(starting)?, daemon.volumes().ok_or_else(starting)?);
-    let quiet = match taking.vm {
+    let (mut still, mut held) = (None, Vec::new());
+    match taking.vm {
         Some(vm) => {
-            let still = vms.hold_still(vm, Duration::from_millis(STILL_MS_MAX)).await;
-            Quiet::Guest(still.map_err(|why| ApiError::conflict(format!("the VM cannot be paused: {why}")))?)
+            let paused = vms.hold_still(vm, Duration::from_millis(STILL_MS_MAX)).await;
+            still = Some(paused.map_err(|why| ApiError::conflict(format!("the VM cannot be paused: {why}")))?);
         }
-        None => Quiet::Volumes(hold(volumes, &taking.volumes).await?),
-    };
-    let mut made = Vec::new();
-    // The right to write, as it is now that nobody does: whatever changes it makes the snapshot void.
-    let (still, rights) = match &quiet {
-        Quiet::Guest(still) => {
-            let state = daemon.applied();
-            let of = |id: &VolumeId| Some((*id, state.volumes.get(id)?.generation));
-            (Some(still), taking.volumes.iter().filter_map(of).collect())
-        }
-        Quiet::Volumes(held) => (None, taking.volumes.iter().copied().zip(held.iter().map(Held::generation)).collect()),
-    };
-    let copied = copy(daemon, volumes, &taking, still, &rights, &mut made).await;
-    let mut taken = Taken { index: *copied.as_ref().unwrap_or(&0), ..Taken::default() };
-    match quiet {
-        Quiet::Guest(still) => {
-            taken.frozen = still.is_frozen();
-            taken.pause_ms = u64::try_from(still.end().await.as_millis()).unwrap_or(u64::MAX);
-        }
-        Quiet::Volumes(held) => release(held).await,
+        None => held = hold(volumes, &taking.volumes).await?,
     }
-    if let Err(error) = copied {
+    let (mut made, mut taken) = (Vec::new(), Taken::default());
+    let steps = async {
+        let (state, moment) = (daemon.applied(), daemon.wall.now());
+        let mut sources = sources(&state, volumes, &taking, &held)?;
+        let cloned = if state.level >= BACKGROUND_CLONES_SINCE {
+            pin(daemon, &state, &mut sources, moment).await?;
+            resume(still.take(), &mut taken).await?;
+            begin(daemon, &taking, sources, moment, &mut made).await?;
+            until_cloned(daemon, &made).await
+        } else {
+            begin(daemon, &taking, sources, moment, &mut made).await?;
+            let cloned = tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), until_cloned(daemon, &made)).await;
+            // Only clones that were seen during the pause were made in time.
+            let cloned = cloned.unwrap_or_else(|_| daemon.applied());
+            resume(still.take(), &mut taken).await?;
+            cloned
+        };
+        keep(daemon, &cloned, &made).await
+    };
+    let kept = Box::pin(steps).await;
+    drop(still);
+    release(held).await;
+    if kept.is_err() {
         forget(daemon, &made).await;
-        return Err(error);
     }
-    Ok(taken)
+    Ok(Taken { index: kept?, ..taken })
+}
+
+/// Lets the guest run again. Fails if it has done so already, because its pause took too long.
+async fn resume(still: Option<Still>, taken: &mut Taken) -> Result<(), ApiError> {
+    let Some(still) = still else { return Ok(()) };
+    if !still.lasts() {
+        return Err(ApiError::unavailable("the nodes did not respond while the guest was paused")
+            .todo("nothing was kept; try again"));
+    }
+    taken.frozen = still.is_frozen();
+    taken.pause_ms = u64::try_from(still.end().await.as_millis()).unwrap_or(u64::MAX);
+    Ok(())
 }
 
 async fn hold(volumes: &Volumes, ids: &[VolumeId]) -> Result<Vec<Held>, ApiError> {
@@ -124,18 +142,10 @@ async fn release(held: Vec<Held>) {
     }
 }
 
-/// Has all copies made while nobody writes, and confirms them. `made`: the snapshots so far. Returns the position in the log.
-async fn copy(
-    daemon: &Daemon,
-    volumes: &Volumes,
-    taking: &Taking,
-    still: Option<&Still>,
-    rights: &BTreeMap<VolumeId, Generation>,
-    made: &mut Vec<VolumeId>,
-) -> Result<u64, ApiError> {
-    let moment = daemon.wall.now();
-    for (id, expect) in rights {
-        let state = daemon.applied();
+/// The replicas that have everything now, in pools that can clone them. `held`: the volumes, if no VM runs with them.
+fn sources(state: &ClusterState, volumes: &Volumes, taking: &Taking, held: &[Held]) -> Result<Sources, ApiError> {
+    let mut all = Sources::new();
+    for (number, id) in taking.volumes.iter().enumerate() {
         let volume = state.volumes.get(id).ok_or_else(|| ApiError::not_found("the volume is gone"))?;
         let status = volumes.status(*id).unwrap_or_default();
         let whole = status.replicas.iter().filter(|replica| replica.sound && replica.lacks == 0);
@@ -145,34 +155,76 @@ async fn copy(
             let why = format!("no replica of volume {} in a pool that can share data is up to date", volume.name);
             return Err(ApiError::conflict(why).todo("try again when `pollux volume show` says that it is in sync"));
         }
-        let (volume, expect, label) = (*id, *expect, taking.label.clone());
-        let command = VolumeCommand::Snapshot { volume, expect, label, sources, moment };
+        all.insert(*id, (held.get(number).map_or(volume.generation, Held::generation), sources));
+    }
+    Ok(all)
+}
+
+/// Has the nodes pin all sources. Those that fail are left out, as long as each volume keeps one.
+async fn pin(daemon: &Daemon, state: &ClusterState, sources: &mut Sources, moment: u64) -> Result<(), ApiError> {
+    let each = sources.iter().flat_map(|(id, (_, replicas))| replicas.iter().map(|replica| (*id, *replica)));
+    let each: Vec<(VolumeId, ReplicaId)> = each.collect();
+    let failures = each.into_iter().map(|(id, replica)| async move {
+        let volume = state.volumes.get(&id)?;
+        let answer = forward::ask(daemon, state.node_of_replica(volume, replica)?, ask::Pin(id, replica, moment)).await;
+        Some((volume, replica, answer.unwrap_or_else(|| Err("its node does not respond".to_owned())).err()?))
+    });
+    for (volume, replica, why) in futures::future::join_all(failures).await.into_iter().flatten() {
+        let (_, left) = sources.entry(volume.id).or_default();
+        left.remove(&replica);
+        if left.is_empty() {
+            return Err(not_made(
+                &format!("a snapshot of {}", volume.name),
+                &state.place_of_replica(volume, replica),
+                &why,
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Enters the snapshots into the log, and into `made`.
+async fn begin(
+    daemon: &Daemon,
+    taking: &Taking,
+    sources: Sources,
+    moment: u64,
+    made: &mut Vec<VolumeId>,
+) -> Result<(), ApiError> {
+    for (volume, (expect, sources)) in sources {
+        let command = VolumeCommand::Snapshot { volume, expect, label: taking.label.clone(), sources, moment };
         let (outcome, _) = propose(daemon, daemon.minter().mint(), command.into()).await?;
         let Outcome::VolumeCreated(snapshot) = outcome else {
             return Err(ApiError::internal(format!("unexpected answer to a new snapshot: {outcome:?}")));
         };
         made.push(snapshot);
     }
+    Ok(())
+}
+
+/// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down. Returns the state then.
+pub(super) async fn until_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<ClusterState> {
+    let is_settled = |state: &ClusterState| {
+        let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
+        let mut unmade = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::unmade);
+        unmade.all(|(_, replica)| replica.failed.is_some() || is_down(replica.pool))
+    };
     let mut applied = daemon.consensus.watch();
-    // One that could not be made is not waited for: the guest stands still.
-    let settled = |volume: &Volume| volume.replicas.values().all(|copy| copy.made || copy.failed.is_some());
-    let done = |state: &ClusterState| made.iter().all(|id| state.volumes.get(id).is_some_and(settled));
-    // What is not made by then is left out.
-    let _ =
-        tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), applied.wait_for(|view| done(&view.state))).await;
-    let state = applied.borrow().state.clone();
-    // Only what was seen before this look was made in time.
-    if still.is_some_and(|still| !still.lasts()) {
-        return Err(ApiError::unavailable("the nodes did not copy the volumes while the guest stood still")
-            .todo("nothing was kept; try again"));
-    }
+    // The caller judges by the state.
+    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), applied.wait_for(|view| is_settled(&view.state)))
+        .await;
+    daemon.applied()
+}
+
+/// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
+async fn keep(daemon: &Daemon, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
     let mut index = 0;
-    for id in made.iter() {
+    for id in made {
         let volume = state.volumes.get(id).ok_or_else(|| ApiError::not_found("the snapshot was deleted meanwhile"))?;
         let made = volume.replicas.iter().filter(|(_, replica)| replica.is_sound());
         let made: BTreeSet<ReplicaId> = made.map(|(id, _)| *id).collect();
         if made.is_empty()
-            && let Some(error) = not_copied(&state, volume)
+            && let Some(error) = not_copied(state, volume)
         {
             return Err(error);
         }
@@ -185,11 +237,14 @@ async fn copy(
 /// The reason why a node could not copy a volume, if one has said so.
 fn not_copied(state: &ClusterState, snapshot: &Volume) -> Option<ApiError> {
     let (place, why) = snapshot.replicas.values().find_map(|copy| Some((copy.pool, copy.failed.as_ref()?)))?;
-    let (name, place) = (&snapshot.name, state.place_of(place));
+    Some(not_made(&snapshot.name, &state.place_of(place), why))
+}
+
+fn not_made(name: &str, place: &str, why: &str) -> ApiError {
     let todo = if is_full(why) {
         "nothing was kept; make room in that pool, for example by deleting old snapshots (`pollux snapshot list`), then take the snapshot"
     } else {
         "nothing was kept; repair the cause, then take the snapshot"
     };
-    Some(ApiError::conflict(format!("{name} could not be made in {place}: {why}")).todo(todo))
+    ApiError::conflict(format!("{name} could not be made in {place}: {why}")).todo(todo)
 }

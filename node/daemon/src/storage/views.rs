@@ -69,6 +69,7 @@ pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: O
         size_bytes: volume.size,
         health: health(volume, &replicas),
         incomplete: volume.incomplete,
+        serial: volume.serial(),
         writer: state.writer(volume).map(|writer| WriterView {
             node: state.node_name(writer.node),
             doing: match (&vm, volume.holder) {

@@ -1,15 +1,16 @@
-//! Lists the extents of a file, including those that are reserved but never written, by `FS_IOC_FIEMAP`, which has no
-//! safe wrapper.
+//! Lists the extents of a file, including those that are reserved but never written, and clones them. Neither ioctl has a safe
+//! wrapper.
 #![allow(unsafe_code)]
 
 use std::{
     fs::File,
     ops::{ControlFlow, Range},
+    os::fd::AsRawFd as _,
 };
 
 use rustix::{
     io::Errno,
-    ioctl::{Opcode, Updater, ioctl, opcode},
+    ioctl::{Opcode, Setter, Updater, ioctl, opcode},
 };
 
 /// Number of extents per call.
@@ -63,16 +64,20 @@ struct Question {
 }
 const _: () = assert!(size_of::<Head>() == 32 && size_of::<Extent>() == 56, "as the kernel has them");
 
-/// Calls `each` for every extent in the first `size` bytes of `file`, in order, until it breaks off. Extents whose data is
+/// Calls `each` for every extent in this range of `file`, in order, until it breaks off. Extents whose data is
 /// only in memory may be missing.
 ///
 /// # Errors
 /// The kernel's error; [`Errno::OPNOTSUPP`] if the file system does not report extents.
-pub(super) fn each(file: &File, size: u64, mut each: impl FnMut(Mapped) -> ControlFlow<()>) -> Result<(), Errno> {
-    let mut start = 0;
-    while start < size {
+pub(super) fn each(
+    file: &File,
+    range: Range<u64>,
+    mut each: impl FnMut(Mapped) -> ControlFlow<()>,
+) -> Result<(), Errno> {
+    let Range { mut start, end } = range;
+    while start < end {
         let count = u32::try_from(EXTENTS).expect("a small number");
-        let head = Head { start, length: size - start, extent_count: count, ..Head::default() };
+        let head = Head { start, length: end - start, extent_count: count, ..Head::default() };
         let mut question = Question { head, extents: [Extent::default(); EXTENTS] };
         // SAFETY: FS_IOC_FIEMAP reads a `struct fiemap` from the address it is given, and writes it back with up to
         // `extent_count` extents behind it. `Question` has the same fields in the same places and room for so many, every bit
@@ -92,4 +97,12 @@ pub(super) fn each(file: &File, size: u64, mut each: impl FnMut(Mapped) -> Contr
         start = last.logical.saturating_add(last.length).max(start + 1);
     }
     Ok(())
+}
+
+/// Makes `target` share this range of `source`, which must not be empty.
+pub(super) fn clone_range(source: &File, target: &File, range: Range<u64>) -> Result<(), Errno> {
+    const FICLONERANGE: Opcode = opcode::write::<[u64; 4]>(0x94, 13);
+    let request = [source.as_raw_fd().cast_unsigned().into(), range.start, range.end - range.start, range.start];
+    // SAFETY: FICLONERANGE only reads a `struct file_clone_range`, which consists of these four numbers.
+    rustix::io::retry_on_intr(|| unsafe { ioctl(target, Setter::<FICLONERANGE, [u64; 4]>::new(request)) })
 }

@@ -85,6 +85,16 @@ impl Beside {
         }
     }
 
+    /// Removes the file `name` durably.
+    ///
+    /// # Errors
+    /// If the kernel refuses: the file may come back after a crash.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        check(name);
+        unlinkat(&self.file.lock, name, AtFlags::empty())?;
+        Ok(fsync(&self.file.lock)?)
+    }
+
     /// Records that the replica is out of use, with the reason: it will not be opened again.
     ///
     /// # Errors

@@ -11,6 +11,7 @@
 
 mod allocated;
 mod beside;
+mod cloning;
 mod core;
 mod home;
 mod pool;
@@ -28,10 +29,11 @@ use rustix::io::Errno;
 
 pub use self::{
     beside::Beside,
+    cloning::PointInTime,
     pool::{Found, MEMORY_KINDS, Pool, Usage, VOLUME_BYTES_MAX, is_full},
     refusals::{CreateError, DeleteError, GrowError, OpenError, PoolError},
 };
-use self::{core::Core, home::Home};
+use self::{cloning::CloneBeforeWrite, core::Core, home::Home};
 use crate::{
     buffers::Buffers,
     disk::{Completion, Disk, Operation, Tag},
@@ -48,6 +50,7 @@ const AT_ONCE_BYTES_MAX: usize = 128 << 10;
 pub struct Replica {
     core: Core,
     engine: Faulty,
+    clones: CloneBeforeWrite,
     file: Arc<DataFile>,
     home: Home,
     size: u64,
@@ -67,6 +70,7 @@ impl Replica {
         Ok(Self {
             core: Core::new(map, size, Buffers::default()),
             engine,
+            clones: CloneBeforeWrite::of(&file.data)?,
             file,
             home,
             size,
@@ -87,6 +91,7 @@ impl Replica {
     fn start_jobs(&mut self) {
         self.core.sync();
         while let Some(job) = self.core.todo.pop_front() {
+            let Some(job) = self.clones.admit(job) else { continue };
             match self.try_at_once(job) {
                 Ok(finished) => self.core.finished(finished),
                 Err(job) => self.engine.push(job),
@@ -166,6 +171,10 @@ impl Disk for Replica {
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
         loop {
             self.start_jobs();
+            if let Poll::Ready(jobs) = self.clones.poll(cx) {
+                self.core.todo.extend(jobs);
+                continue;
+            }
             let polled = self.engine.poll(cx, &mut self.finished);
             for finished in self.finished.drain(..) {
                 self.core.finished(finished);

@@ -12,18 +12,23 @@
 //! name is used again. Symbolic links are never followed. Everything here blocks on storage, except `async` functions:
 //! do not call it on a runtime's own threads.
 
-use std::{io, os::fd::OwnedFd, path::Path, sync::Arc};
+use std::{
+    io,
+    os::fd::{AsRawFd as _, OwnedFd},
+    path::Path,
+    sync::Arc,
+};
 
 use rustix::{
     fs::{
         AtFlags, FallocateFlags, FlockOperation, Mode, OFlags, RenameFlags, fallocate, flock, fstatfs, fstatvfs, fsync,
-        ftruncate, ioctl_ficlone, mkdirat, open, openat, renameat_with, unlinkat,
+        ftruncate, ioctl_ficlone, linkat, mkdirat, open, openat, renameat_with, unlinkat,
     },
     io::Errno,
 };
 
 use super::{
-    Replica,
+    PointInTime, Replica,
     beside::write_new,
     home::{DATA, Home, failure, good_name, good_size},
     refusals::{CreateError, DeleteError, GrowError, OpenError, PoolError},
@@ -64,7 +69,7 @@ pub struct Usage {
     pub file_max: u64,
     /// True if the pool, with everything in it, is only in the host's memory.
     pub in_memory: bool,
-    /// True if copies of replicas can share their data, as on XFS and btrfs: see [`Pool::copy_with`].
+    /// True if copies of replicas can share their data, as on XFS and btrfs: see [`Pool::create_from`].
     pub shares: bool,
 }
 
@@ -208,19 +213,58 @@ impl Pool {
         self.create_by_steps(name, (None, size), beside, |_| {})
     }
 
-    /// Like [`Self::create_with`], beginning with the data of the replica `of`, which may be open but must not be written to meanwhile. Takes no
-    /// space but for later differences. Only if the pool's file system can share data ([`Usage::shares`]).
+    /// Preserves the current content of the replica `of`, in constant time. It may be open in this process, without writes in
+    /// flight.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn copy_with(&self, name: &str, of: &str, size: u64, beside: &[(&str, &[u8])]) -> Result<(), CreateError> {
-        self.create_by_steps(name, (Some(of), size), beside, |_| {})
+    pub fn point_in_time(&self, of: &str) -> Result<Arc<PointInTime>, CreateError> {
+        let begin = || {
+            let flags = OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let directory = openat(&*self.directory, of, flags | OFlags::DIRECTORY, Mode::empty())?;
+            let source = openat(&directory, DATA, flags, Mode::empty())?;
+            let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+            let target = openat(&*self.directory, ".", flags, Mode::RUSR | Mode::WUSR)?;
+            let size = rustix::fs::fstat(&source)?.st_size.cast_unsigned();
+            ftruncate(&target, size)?;
+            PointInTime::begin(source.into(), target.into(), size)
+        };
+        begin().map_err(self.not_created(of, 0, "beginning a clone"))
+    }
+
+    /// Like [`Self::create_with`], with the data of `point`. It takes time for each extent, and space only for later
+    /// differences. It needs [`Usage::shares`], and gives up once `is_wanted` is false.
+    ///
+    /// # Errors
+    /// See [`CreateError`].
+    pub fn create_from(
+        &self,
+        name: &str,
+        (point, size): (&PointInTime, u64),
+        beside: &[(&str, &[u8])],
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), CreateError> {
+        point.complete(is_wanted).map_err(self.not_created(
+            name,
+            size,
+            "cloning its source, which needs XFS or btrfs,",
+        ))?;
+        self.create_by_steps(name, (Some(point), size), beside, |_| {})
+    }
+
+    fn not_created(&self, name: &str, size: u64, what: &'static str) -> impl FnOnce(Errno) -> CreateError + use<> {
+        let (pool, name) = (self.path.to_path_buf(), name.to_owned());
+        move |errno| match errno {
+            Errno::NOSPC | Errno::DQUOT => CreateError::NoSpace { pool, name, size },
+            Errno::EXIST => CreateError::Exists { pool, name },
+            source => CreateError::Kernel { pool, name, what, source },
+        }
     }
 
     pub(crate) fn create_by_steps(
         &self,
         name: &str,
-        (of, size): (Option<&str>, u64),
+        (of, size): (Option<&PointInTime>, u64),
         beside: &[(&str, &[u8])],
         mut passed: impl FnMut(Step),
     ) -> Result<(), CreateError> {
@@ -233,15 +277,7 @@ impl Pool {
         if size > self.file_max {
             return Err(CreateError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
         }
-        let failed = |what: &'static str| {
-            move |errno| match errno {
-                Errno::NOSPC | Errno::DQUOT => {
-                    CreateError::NoSpace { pool: self.path.to_path_buf(), name: name.to_owned(), size }
-                }
-                Errno::EXIST => CreateError::Exists { pool: self.path.to_path_buf(), name: name.to_owned() },
-                source => CreateError::Kernel { pool: self.path.to_path_buf(), name: name.to_owned(), what, source },
-            }
-        };
+        let failed = |what| self.not_created(name, size, what);
         let _alone = self.alone().map_err(failed("locking the pool"))?;
         let new = format!("{NEW}{name}");
         remove(&self.directory, &new).map_err(failed("removing what a crash left"))?;
@@ -263,30 +299,22 @@ impl Pool {
     fn fill_new(
         &self,
         new: &str,
-        (of, size): (Option<&str>, u64),
+        (of, size): (Option<&PointInTime>, u64),
         beside: &[(&str, &[u8])],
         passed: &mut impl FnMut(Step),
     ) -> Result<(), (&'static str, Errno)> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory =
             openat(&*self.directory, new, flags, Mode::empty()).map_err(|errno| ("opening the directory", errno))?;
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        if let Some(point) = of {
+            let unnamed = format!("/proc/self/fd/{}", point.target.as_raw_fd());
+            linkat(rustix::fs::CWD, unnamed, &directory, DATA, AtFlags::SYMLINK_FOLLOW)
+                .map_err(|errno| ("naming the clone", errno))?;
+        }
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let data =
             openat(&directory, DATA, flags, Mode::RUSR | Mode::WUSR).map_err(|errno| ("making the file", errno))?;
         passed(Step::File);
-        if let Some(of) = of {
-            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let source = openat(&*self.directory, of, flags, Mode::empty());
-            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let source = source.and_then(|directory| openat(&directory, DATA, flags, Mode::empty()));
-            let source = source.map_err(|errno| ("opening the replica that it is a copy of", errno))?;
-            ioctl_ficlone(&data, &source).map_err(|errno| match errno {
-                Errno::OPNOTSUPP | Errno::INVAL | Errno::XDEV => {
-                    ("sharing data between files, which needs XFS or btrfs,", errno)
-                }
-                errno => ("sharing its source's data", errno),
-            })?;
-        }
         ftruncate(&data, size).map_err(|errno| ("sizing the file", errno))?;
         passed(Step::Sized);
         fsync(&data).map_err(|errno| ("syncing the file", errno))?;

@@ -33,7 +33,7 @@ pub(crate) fn scan(file: &File, size: u64) -> io::Result<DataMap> {
         map.mark(data.min(size)..hole.min(size));
         at = hole;
     }
-    let extents = allocated::each(file, size, |extent| {
+    let extents = allocated::each(file, 0..size, |extent| {
         map.mark(extent.logical.start.min(size)..extent.logical.end.min(size));
         ControlFlow::Continue(())
     });

@@ -25,7 +25,7 @@ impl Pool {
             let Ok((data, stat)) = home.directory().and_then(|directory| home.data(&directory)) else { continue };
             let size = u64::try_from(stat.st_size).ok()?;
             let mut whole = true;
-            let walked = allocated::each(&File::from(data), size, |extent| {
+            let walked = allocated::each(&File::from(data), 0..size, |extent| {
                 if extent.shared {
                     shared.push(extent.physical);
                 }

@@ -112,6 +112,11 @@ impl Guard {
     }
 
     async fn answer(self: Arc<Self>, from: IpAddr, mut request: Request, next: Next) -> Response {
+        // A client needs this before it can decide to send its key.
+        if request.method() == Method::GET && request.uri().path() == crate::remote::REVOKED {
+            return ([(header::CONNECTION, "close")], json(StatusCode::OK, &self.backend.revocations()))
+                .into_response();
+        }
         let is_page = is_for_page(&request);
         let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
         // Each user gets the pages, and the answer that there is no such route.

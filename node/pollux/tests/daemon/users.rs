@@ -124,6 +124,45 @@ fn the_port_is_open_from_the_first_user_to_the_last_and_outlives_the_authority()
 }
 
 #[test]
+fn a_removed_node_does_not_get_the_key() {
+    let mut cluster = Cluster::of(4);
+    let root = cluster.user("root", "admin");
+    until("n4 to serve", || TcpStream::connect(port_of("n4")).map_err(|error| error.to_string()));
+    cluster.stop("n4");
+    let credential = serde_json::from_slice(&fs::read(cluster.state_of("n4").join("port.json")).unwrap()).unwrap();
+    until("n4 to be removed", || {
+        let said = cluster.run("node remove n4 --yes");
+        if said.code == 0 { Ok(()) } else { Err(said.err) }
+    });
+
+    // Its host goes on serving with the old certificate.
+    let (tls, listener) =
+        (pollux_trust::server_config(&credential).unwrap(), std::net::TcpListener::bind(port_of("n4")).unwrap());
+    let (heard, requests) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        for socket in listener.incoming() {
+            let mut stream = StreamOwned::new(rustls::ServerConnection::new(tls.clone()).unwrap(), socket.unwrap());
+            let mut request = [0; 1024];
+            let bytes = stream.read(&mut request).unwrap_or(0);
+            let _ = heard.send(String::from_utf8_lossy(&request[..bytes]).into_owned());
+        }
+    });
+    let list_at = |nodes: &[&str]| {
+        let nodes: Vec<String> = nodes.iter().map(|node| port_of(node).to_string()).collect();
+        let mut command = command("/nowhere".as_ref(), &["vm", "list", "--cluster", &nodes.join(",")]);
+        command.env("POLLUX_KEY", &root.0).env("XDG_STATE_HOME", cluster.dir());
+        Said::by(command)
+    };
+    let keys_received = || requests.try_iter().filter(|request| request.contains(&root.0)).count();
+
+    list_at(&["n4"]);
+    assert!(keys_received() > 0, "the control: this client cannot know of the removal");
+    list_at(&["n4", "n1"]).done();
+    list_at(&["n4"]).failed(DENIED, &["the key was not sent", "was removed"]);
+    assert_eq!(keys_received(), 0);
+}
+
+#[test]
 fn a_node_without_a_quorum_is_skipped() {
     let cluster = Cluster::of(3);
     let root = cluster.user("root", "admin");

@@ -55,9 +55,10 @@ impl Pairing {
         self.succession.as_ref().is_some_and(Succession::is_proposed)
     }
 
-    /// The activity of an owner whose guest stands for its move.
+    /// The activity of an owner whose guest stands for its move, or has lost its secondary.
     pub(super) fn activity(&self) -> Option<Activity> {
-        self.succession.as_ref().and_then(Succession::activity)
+        let is_held = self.session.as_ref().is_some_and(|session| session.protects && session.lost.is_some());
+        self.succession.as_ref().and_then(Succession::activity).or(is_held.then_some(Activity::OutputHeld))
     }
 
     pub(crate) fn take_in(&mut self, event: &Event) {

@@ -75,6 +75,10 @@ impl ReplicaServer {
         Self { replica, size, ledger, log, memory, job: None, open, completions, failed: None }
     }
 
+    pub(crate) fn beside(&self) -> pollux_disk::Beside {
+        self.log.beside.clone()
+    }
+
     pub(crate) fn size(&self) -> u64 {
         self.size
     }

@@ -19,7 +19,7 @@ pub(crate) const NAME: &str = "log";
 /// An open log. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct LogFile {
-    beside: Beside,
+    pub(crate) beside: Beside,
     file: Arc<File>,
 }
 

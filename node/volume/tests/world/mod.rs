@@ -51,7 +51,7 @@ impl TestPool {
     pub(crate) fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let place = Place { pool, name: "v".to_owned(), engine: EngineKind::Best };
+        let place = Place { pool, name: "v".to_owned(), engine: EngineKind::Best, rewind: None };
         place.make(SIZE).unwrap();
         Self { directory, place }
     }

@@ -201,6 +201,9 @@ impl World {
             | Command::Chaos(_)
             | Command::Access(_)
             | Command::SetHealing { .. }
+            | Command::RewindVolumes { .. }
+            | Command::Observed { .. }
+            | Command::Volume(VolumeCommand::SetSerial { .. })
             | Command::LabelNode { .. }
             | Command::DrainNode { .. }
             | Command::Found { .. }

@@ -41,7 +41,7 @@ impl QemuGuest {
         match device {
             Device::Disk(volume) => {
                 let at = spec.disk_places().find(|(of, _)| of == volume).ok_or_else(without)?.1;
-                let plug = |socket| self.machine.plug_disk(DiskFd { at, serial: volume.to_string(), socket });
+                let plug = |socket| self.machine.plug_disk(DiskFd { at, serial: self.drives.serial(*volume), socket });
                 self.plug_volume(generation, Disk::data(*volume), Some(at), plug).await
             }
             Device::Disc(volume, drive) => {

@@ -96,6 +96,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/volumes/{name}/import", "import-volume", "transfer"),
     ("POST /v1/volumes/{name}/move", "move-volume", "operation"),
     ("POST /v1/volumes/{name}/rename", "rename-volume", "volume"),
+    ("POST /v1/volumes/{name}/set", "set-volume", "volume"),
     ("POST /v1/volumes/{name}/replicas", "add-replica", "volume"),
     ("POST /v1/volumes/{name}/verify", "verify-volume", "verification"),
 ];

@@ -117,6 +117,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("volume list", "list of volume"),
     ("volume move", "operation"),
     ("volume rename", "volume"),
+    ("volume set", "volume"),
     ("volume replica add", "volume"),
     ("volume replica remove", "volume"),
     ("volume show", "volume"),

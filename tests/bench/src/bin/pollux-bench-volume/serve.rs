@@ -188,7 +188,7 @@ pub(crate) async fn beyond(options: Beyond) -> Result<()> {
 }
 
 fn place(pool: &Path) -> Result<Place> {
-    Ok(Place { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: EngineKind::default() })
+    Ok(Place { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: EngineKind::default(), rewind: None })
 }
 
 /// Until it is told to end.

@@ -1,0 +1,64 @@
+//! Gives restored volumes the serial numbers from their VM's file, so that the guest finds its disks under the same names.
+
+use pollux_api::{ApiError, CreateVm, SetVolume, VmView, file::VmFile};
+use pollux_http::client::Client;
+
+use crate::output::note;
+
+/// The serial number that each of `volumes` is to have. Volumes with other names take the places of those in the file, if there
+/// are as many.
+fn wanted<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
+    volumes.iter().enumerate().filter_map(|(place, name)| {
+        let replaced =
+            file.volumes.get(place).filter(|old| file.volumes.len() == volumes.len() && !volumes.contains(old));
+        Some((name, file.serials.get(name).or_else(|| file.serials.get(replaced?))?))
+    })
+}
+
+/// Creates the VM. If that fails, its volumes get their serial numbers back.
+pub(super) async fn create(client: &Client, file: &VmFile, request: &CreateVm) -> Result<VmView, ApiError> {
+    let mut changed = Vec::new();
+    let created = async {
+        for (name, serial) in wanted(file, &request.volumes) {
+            let volume = client.volume(name).await?;
+            // The daemon refuses a volume of another VM.
+            if volume.vm.is_none() && crate::volume::serial(&volume) != *serial {
+                client.set_volume(name, &SetVolume { serial: serial.clone() }).await?;
+                changed.push((name, SetVolume { serial: volume.serial }));
+            }
+        }
+        client.create_vm(request).await
+    }
+    .await;
+    if created.is_err() {
+        for (name, before) in changed {
+            // Some errors come after the VM was created.
+            let is_attached = client.volume(name).await.is_ok_and(|volume| volume.vm.is_some());
+            if !is_attached && client.set_volume(name, &before).await.is_err() {
+                note(&format!(
+                    "warning: volume {name} keeps the serial number from the file, instead of {}",
+                    before.serial
+                ));
+            }
+        }
+    }
+    created
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_gets_its_serial_number_by_its_name_or_else_by_its_place() {
+        let file = VmFile::parse("volumes = ['root', 'data']\nserials = { root = 'a', data = 'b' }").unwrap();
+        let serials = |volumes: &str| {
+            let volumes: Vec<String> = volumes.split(' ').map(str::to_owned).collect();
+            wanted(&file, &volumes).map(|(name, serial)| format!("{name}={serial}")).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(serials("data root"), "data=b root=a");
+        assert_eq!(serials("root2 data2"), "root2=a data2=b");
+        assert_eq!(serials("rescue root"), "root=a");
+        assert_eq!(serials("other"), "");
+    }
+}

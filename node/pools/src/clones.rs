@@ -1,0 +1,100 @@
+//! Replicas that begin as clones of others: those of snapshots, and of volumes that are made from snapshots (docs/adr/0028).
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pollux_disk::{CreateError, PointInTime};
+use pollux_state::{
+    UnixMs,
+    id::{ReplicaId, VolumeId},
+    level::BACKGROUND_CLONES_SINCE,
+};
+use pollux_volume::Place;
+
+use super::{PoolFault, Volumes, name_of};
+
+/// Time for which a pin waits for the entry of its snapshot.
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Preserved contents, by their replica and the moment of their snapshot.
+pub(super) type Pins = BTreeMap<(ReplicaId, UnixMs), Arc<PointInTime>>;
+
+/// A replica was not cloned.
+#[derive(Debug, thiserror::Error)]
+pub enum CloneError {
+    /// The log has no such replica on this node.
+    #[error("the replica to be cloned is gone")]
+    Gone,
+    /// The source has changed since the snapshot's moment.
+    #[error("the snapshot was interrupted; delete it, and take another")]
+    NotPinned,
+    /// The pool is full.
+    #[error("{}", pollux_mirror::Failure::NoSpace)]
+    NoSpace,
+    /// The pool cannot be used.
+    #[error(transparent)]
+    Pool(#[from] Arc<PoolFault>),
+    /// The file system has refused.
+    #[error(transparent)]
+    Create(CreateError),
+}
+
+impl From<CreateError> for CloneError {
+    fn from(error: CreateError) -> Self {
+        if matches!(error, CreateError::NoSpace { .. }) { Self::NoSpace } else { Self::Create(error) }
+    }
+}
+
+impl Volumes {
+    fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.0.pins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Preserves the current content of a replica of this node for the snapshot of `moment`. Nobody may write to it until
+    /// this has returned.
+    ///
+    /// # Errors
+    /// See [`CloneError`].
+    pub async fn pin(&self, volume: VolumeId, replica: ReplicaId, moment: UnixMs) -> Result<(), CloneError> {
+        let state = self.state();
+        let pool = state.volumes.get(&volume).and_then(|it| state.pools.get(&it.replicas.get(&replica)?.pool));
+        let pool = self.0.pools.try_get(pool.filter(|pool| pool.node == self.0.me.node).ok_or(CloneError::Gone)?)?;
+        let point = tokio::task::spawn_blocking(move || pool.point_in_time(&name_of(volume, replica)));
+        let point = point.await.map_err(|_| CloneError::NotPinned)??;
+        self.pins().entry((replica, moment)).or_insert(point);
+        let volumes = self.clone();
+        self.spawn(async move {
+            tokio::time::sleep(PIN_TIMEOUT).await;
+            let unused = volumes.pins().remove(&(replica, moment));
+            tokio::task::spawn_blocking(move || drop(unused));
+        });
+        Ok(())
+    }
+
+    /// Makes `replica` of `volume` as a clone of `source`, unless it exists. Blocks, possibly for minutes.
+    pub(super) fn clone_replica(
+        &self,
+        volume: VolumeId,
+        replica: ReplicaId,
+        source: ReplicaId,
+        place: &Place,
+    ) -> Result<(), CloneError> {
+        if place.pool.find(&place.name).is_some() {
+            return Ok(());
+        }
+        let state = self.state();
+        let it = state.volumes.get(&volume).ok_or(CloneError::Gone)?;
+        let point = if let Some(snapshot) = it.snapshot.as_ref().filter(|_| state.level >= BACKGROUND_CLONES_SINCE) {
+            self.pins().remove(&(source, snapshot.moment)).ok_or(CloneError::NotPinned)?
+        } else {
+            // The source is a snapshot, or its guest is paused until this is done.
+            let of = state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(CloneError::Gone)?;
+            place.pool.point_in_time(&name_of(of.id, source))?
+        };
+        let is_known = || self.state().volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(&replica));
+        Ok(place.copy(&point, it.stored_bytes(), &|| is_known() && !self.0.cancel.is_cancelled())?)
+    }
+}
