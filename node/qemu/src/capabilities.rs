@@ -8,7 +8,10 @@ use std::{path::Path, process::Stdio, time::Duration};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use crate::{Accelerator, VirtioOptions, devices::MIGRATE_EXTRA};
+use crate::{
+    Accelerator, VirtioOptions,
+    devices::{MIGRATE_EXTRA, TUNNEL_OFFLOADS},
+};
 
 /// Time within which QEMU must answer.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -88,7 +91,11 @@ pub async fn known_virtio_options(binary: &Path) -> Result<VirtioOptions, AskErr
 fn virtio_options(answers: &[Value]) -> VirtioOptions {
     let properties = answers.iter().find(|answer| answer["id"] == "properties").and_then(|it| it["return"].as_array());
     let knows = |name: &str| properties.is_some_and(|all| all.iter().any(|property| property["name"] == name));
-    VirtioOptions { short_states: knows(MIGRATE_EXTRA), ..VirtioOptions::default() }
+    VirtioOptions {
+        short_states: knows(MIGRATE_EXTRA),
+        without_tunnel_offloads: TUNNEL_OFFLOADS.into_iter().all(knows),
+        ..VirtioOptions::default()
+    }
 }
 
 /// Names the features of a model that the host lacks; the properties of `max` list all that it has.
@@ -178,6 +185,7 @@ mod tests {
         };
         assert!(virtio_options(&answers(&["ioeventfd", "migrate-extra"])).short_states, "QEMU 7.2 to 10.0");
         assert!(!virtio_options(&answers(&["ioeventfd"])).short_states, "10.1");
+        assert!(virtio_options(&answers(&TUNNEL_OFFLOADS)).without_tunnel_offloads, "10.2");
         assert_eq!(virtio_options(&[]), VirtioOptions::default(), "no answer");
     }
 

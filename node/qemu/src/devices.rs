@@ -83,6 +83,8 @@ pub struct VirtioOptions {
     /// A vCPU that notifies a device does the device's work itself, instead of waking QEMU's main thread by an eventfd. QEMU
     /// removes these eventfds at each stop and adds them again, which is a fifth of a pause in lockstep.
     pub without_ioeventfd: bool,
+    /// QEMU has UDP tunnel offloads (10.2 and later), which are to stay off: packet sockets do not carry them.
+    pub without_tunnel_offloads: bool,
 }
 
 /// A device as QEMU takes it.
@@ -99,7 +101,7 @@ impl Device {
     /// A virtio device with these options.
     fn virtio(
         driver: &'static str,
-        VirtioOptions { short_states, without_ioeventfd }: VirtioOptions,
+        VirtioOptions { short_states, without_ioeventfd, .. }: VirtioOptions,
         properties: impl IntoIterator<Item = (&'static str, Value)>,
     ) -> Self {
         let off = [without_ioeventfd.then_some("ioeventfd"), short_states.then_some(MIGRATE_EXTRA)];
@@ -131,6 +133,8 @@ impl Device {
 
 /// The property behind [`VirtioOptions::short_states`].
 pub(crate) const MIGRATE_EXTRA: &str = "migrate-extra";
+/// The properties behind [`VirtioOptions::without_tunnel_offloads`].
+pub(crate) const TUNNEL_OFFLOADS: [&str; 4] = ["host_tunnel", "host_tunnel_csum", "guest_tunnel", "guest_tunnel_csum"];
 
 /// The channels to programs in the guest.
 pub(crate) fn channels(virtio: VirtioOptions) -> Device {
@@ -200,6 +204,9 @@ pub(crate) fn nic(nic: &NicFd, ports: bool, virtio: VirtioOptions) -> Device {
         ("guest_ufo", json!(false)),
         ("romfile", json!("")),
     ];
+    if virtio.without_tunnel_offloads {
+        properties.extend(TUNNEL_OFFLOADS.map(|name| (name, json!(false))));
+    }
     properties.extend(mtu.map(|mtu| ("host_mtu", json!(mtu))));
     Device::virtio("virtio-net-pci", virtio, properties)
 }

@@ -545,7 +545,7 @@ mod tests {
     #[test]
     fn every_virtio_device_has_the_options_that_its_qemu_knows() {
         let with = |short_states| {
-            let virtio = VirtioOptions { short_states, without_ioeventfd: short_states };
+            let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
             let line = line(&Launch { virtio, ..launch(Role::Fresh) });
             line.into_iter().filter(|argument| argument.starts_with("virtio-")).collect::<Vec<_>>()
         };

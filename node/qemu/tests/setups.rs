@@ -114,7 +114,14 @@ async fn says(machine: &Machine, letter: char) {
 
 /// Starts the guest, or a machine that it goes on in.
 async fn start(world: &World, memory: &GuestMemory, role: Role, short_states: bool) -> (Machine, Wire) {
-    start_with(world, memory, role, VirtioOptions { short_states, without_ioeventfd: short_states }, true).await
+    start_with(
+        world,
+        memory,
+        role,
+        VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() },
+        true,
+    )
+    .await
 }
 
 async fn start_with(

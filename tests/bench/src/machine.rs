@@ -107,11 +107,14 @@ fn measure(stage: &Stage, runtime: &Handle, other: Option<Other>) -> Result<[f64
     let socket = stage.files.join("disk.socket");
     let by_vhost = other == Some(Other::VhostUserBlk);
     let _server = serve(stage, &socket, by_vhost)?;
+    let can_shorten = runtime.block_on(pollux_qemu::known_virtio_options(&stage.programs.qemu))?.short_states;
     let machine = Machine {
         disk: Some(if by_vhost { Disk::VhostUser(&socket) } else { Disk::Nbd(&socket) }),
         chipset: if other == Some(Other::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
         virtio: match other {
             Some(Other::AllQueues) => ",ioeventfd=off",
+            Some(Other::Ioeventfd) if !can_shorten => "",
+            _ if !can_shorten => ",ioeventfd=off",
             Some(Other::Ioeventfd) => ",migrate-extra=off",
             Some(Other::Slim | Other::VhostUserBlk) | None => ",migrate-extra=off,ioeventfd=off",
         },

@@ -9,6 +9,7 @@ mod busy;
 mod case;
 mod failover;
 mod figures;
+mod footprint;
 mod lockstep;
 mod machine;
 mod migrate;

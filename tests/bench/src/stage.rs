@@ -132,6 +132,8 @@ pub(crate) struct Stage {
     pub(crate) client: Host,
     pub(crate) files: PathBuf,
     pub(crate) programs: Programs,
+    /// Guests run a guest agent.
+    pub(crate) with_agent: bool,
 }
 
 impl Stage {
@@ -141,7 +143,7 @@ impl Stage {
         let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
-        Ok(Self { lab, source, target, third, client, files, programs })
+        Ok(Self { lab, source, target, third, client, files, programs, with_agent: true })
     }
 
     pub(crate) fn nodes(&self) -> [&Host; 3] {
@@ -154,8 +156,9 @@ impl Stage {
     }
 
     /// The command line of the guest's kernel. Without a check of its timer, which fails where a busy host lets it wait.
-    pub(crate) fn append() -> String {
-        format!("console=ttyS0 quiet no_timer_check pollux.ip={GUEST}/24 pollux.hostname=bench")
+    pub(crate) fn append(&self) -> String {
+        let agent = if self.with_agent { "" } else { " pollux.agent=off" };
+        format!("console=ttyS0 quiet no_timer_check pollux.ip={GUEST}/24 pollux.hostname=bench{agent}")
     }
 
     pub(crate) fn udp() -> SocketAddr {
