@@ -187,6 +187,7 @@ impl Actor {
             guest: guest_seen,
             log: log_seen,
             attached: Arc::default(),
+            viewers: Arc::default(),
             plugging: Arc::default(),
             stillness: Arc::default(),
         };

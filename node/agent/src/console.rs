@@ -14,7 +14,7 @@ use super::{
     host::Guest,
 };
 
-/// Maximum number of consoles attached to one VM at the same time, whether or not they may type.
+/// Maximum number of consoles attached to one VM at the same time, whether or not they may type; and of its viewers.
 pub const CONSOLES_MAX: u64 = 16;
 
 /// The console of one VM on this node.
@@ -63,13 +63,23 @@ impl ConsolePort {
     /// Counts one more attached console; `None` if the limit is reached.
     #[must_use]
     pub fn attach(&self) -> Option<Attached> {
-        let count = self.handle.attached.clone();
+        Self::admit(self.handle.attached.clone())
+    }
+
+    /// The same for a viewer of its screen.
+    #[must_use]
+    pub fn attach_viewer(&self) -> Option<Attached> {
+        Self::admit(self.handle.viewers.clone())
+    }
+
+    fn admit(count: Arc<watch::Sender<u64>>) -> Option<Attached> {
         let admitted = count.send_if_modified(|count| {
             let admitted = *count < CONSOLES_MAX;
             *count += u64::from(admitted);
             admitted
         });
-        admitted.then_some(Attached { count })
+        // A refused one must not be made at all: dropping it would free a place.
+        admitted.then(|| Attached { count })
     }
 
     /// The number of attached consoles.

@@ -44,6 +44,7 @@ pub struct VmFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discs: Vec<String>,
     /// Firmware that boots the first volume: `bios` or `uefi`.
+    #[serde(default, deserialize_with = "any_case")]
     pub firmware: Option<Firmware>,
     /// Volume for the variables of UEFI firmware.
     #[serde(rename = "firmware-vars")]
@@ -65,14 +66,17 @@ pub struct VmFile {
     /// Let volumes and network cards come and go while it runs.
     pub hotplug: Option<bool>,
     /// Reaction to a guest that hangs: `none` or `restart`.
+    #[serde(default, deserialize_with = "any_case")]
     pub watchdog: Option<Watchdog>,
     /// Rank among VMs that need a place: `high`, `normal` or `low`.
+    #[serde(default, deserialize_with = "any_case")]
     pub priority: Option<Priority>,
     /// Start it again automatically after its node's daemon ended.
     pub autostart: Option<bool>,
     /// Start it now.
     pub start: Option<bool>,
     /// Protection against the loss of its host: `none`, `restart` or `lockstep`.
+    #[serde(default, deserialize_with = "any_case")]
     pub protect: Option<Protection>,
     /// Node that runs it.
     pub node: Option<String>,
@@ -110,6 +114,12 @@ impl From<PlaceInFile> for PlaceVm {
         let PlaceInFile { nodes, labels, apart_from, together_with } = place;
         Self { nodes, labels, apart_from, together_with }
     }
+}
+
+/// Reads a keyword in any letter case.
+fn any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let word = Option::<String>::deserialize(deserializer)?;
+    word.map(|word| T::deserialize(de::value::StringDeserializer::new(word.to_ascii_lowercase()))).transpose()
 }
 
 /// Text that does not define a VM, with the place and the reason.
@@ -176,8 +186,8 @@ mod tests {
             initrd = "web.cpio.gz"
             append = "console=ttyS0"
             hotplug = false
-            watchdog = "restart"
-            priority = "high"
+            watchdog = "RESTART"
+            priority = "High"
             autostart = false
             volumes = ["root", "data"]
             [[nic]]

@@ -8,6 +8,9 @@ const EVERY_MS = 1_000;
 /** Silence after which the page says that it is old. A node without a quorum takes up to 3 s for an answer. */
 const OLD_MS = 6_000;
 
+// Through a tunnel, as in a lab, the addresses of the other nodes lead nowhere.
+document.documentElement.classList.toggle("tunnelled", ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname));
+
 let heardAt = Date.now();
 /** The moment from which this tab has been asking: a hidden one does not. */
 let askingSince = heardAt;

@@ -41,6 +41,13 @@ fn brand() -> Markup {
 pub(crate) fn around(scene: Scene<'_>, title: &str, main: &Markup) -> String {
     let here = &scene.cluster.answered_by;
     let others = scene.ports.iter().filter(|port| port.node != *here);
+    let own = scene.ports.iter().find(|port| port.node == *here).and_then(|port| port.url.as_deref());
+    // A node that is cut off cannot ask the others, and assumes that they use its own port.
+    let guess = |node: &str| {
+        let (host, _) = scene.node(node).filter(|_| !scene.cluster.quorum)?.address.rsplit_once(':')?;
+        Some(format!("https://{host}:{}", own?.rsplit_once(':')?.1))
+    };
+    let others = others.filter_map(|port| Some((&port.node, port.url.clone().or_else(|| guess(&port.node))?)));
     let body = html! {
         #silence.banner.bad role="alert" hidden {}
         #live data-node=(here) {
@@ -53,7 +60,7 @@ pub(crate) fn around(scene: Scene<'_>, title: &str, main: &Markup) -> String {
             footer {
                 @if !scene.may(UserRole::Operator) { p { "As a viewer you can change nothing, and see no screens or consoles." } }
                 p { "Served by " (here) ", and renewed every " (span(scene.lasts_ms)) ". "
-                    span #others { @for port in others { @if let Some(url) = &port.url { a href=(url) { "Use " (port.node) } " " } } }
+                    span #others { @for (node, url) in others { a.other-node href=(url) { "Use " (node) } " " } }
                 }
                 p { "Libraries: " @for (name, licence) in LICENCES { a href=(url(licence)) { (name) } " " } }
             }

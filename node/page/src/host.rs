@@ -87,6 +87,7 @@ pub(crate) fn page(scene: Scene<'_>, node: &NodeView, hour: &[Usage]) -> Markup 
         .into_iter()
         .chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))),
     );
+    let vms = scene.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
     html! {
         header.title {
             h1 { small { "Host " } (node.name) } (state(node))
@@ -95,7 +96,7 @@ pub(crate) fn page(scene: Scene<'_>, node: &NodeView, hour: &[Usage]) -> Markup 
         (tables::under_way(scene, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
         (charts::usage(hour, node.memory_mib))
         @if !node.witness {
-            (section("vms", "Virtual machines", &html! {}, &tables::vms(&scene, scene.vms_on(node), "None runs here.")))
+            (section("vms", "Virtual machines", &html! {}, &tables::vms(&scene, vms, "None is here.")))
             (section("pools", "Pools", &actions::host::add_pool(&[node]).button(scene), &pools(&scene, node)))
         }
         (section("about", "About", &html! {}, &about))

@@ -27,6 +27,27 @@ use super::{Volumes, news, turns::Comparer, verify::ROUNDS_MAX};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const AGAIN_MS: u64 = 2_000;
+/// Time without progress after which a copy is cancelled if a drain waits for it.
+const STALLED_AFTER: Duration = Duration::from_mins(5);
+
+/// The bytes that an operation had copied at its last progress, and the time of that.
+#[derive(Debug, Default)]
+struct Progress(Option<((OpId, u64), Instant)>);
+
+impl Progress {
+    /// True once for each [`STALLED_AFTER`] in which nothing was copied.
+    fn has_stalled(&mut self, op: OpId, copied: u64, now: Instant) -> bool {
+        let since = self.0.filter(|(last, _)| *last == (op, copied)).map_or(now, |(_, since)| since);
+        self.0 = Some(((op, copied), since)).filter(|_| now - since < STALLED_AFTER);
+        self.0.is_none()
+    }
+}
+
+/// True if a move takes a replica from a node whose drain has not ended.
+fn holds_a_drain(state: &ClusterState, volume: &Volume, moving: VolumeMove) -> bool {
+    let drain = state.node_of_replica(volume, moving.from).and_then(|node| state.nodes.get(&node)?.drain.as_ref());
+    drain.and_then(|drain| state.operations.get(&drain.op)).is_some_and(|operation| operation.ended.is_none())
+}
 
 /// The move of a volume, and the time until which its old replica is kept, if that is known. A VM's move keeps the old
 /// replica until that move has ended.
@@ -126,7 +147,7 @@ impl Volumes {
         let mut applied = self.0.consensus.watch();
         let mut compared: Option<(OpId, u64)> = None;
         let mut limited: Option<u64> = None;
-        let mut ending = Ending::default();
+        let (mut ending, mut progress) = (Ending::default(), Progress::default());
         loop {
             let state = applied.borrow_and_update().state.clone();
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
@@ -153,6 +174,20 @@ impl Volumes {
                             tracing::info!(volume = it.name, %why, "the cluster refused the end of a replica's move");
                         }
                     }
+                }
+                (Some(moving), Some(Stage::Copying)) if holds_a_drain(&state, it, moving) => {
+                    let copied = handle
+                        .status()
+                        .borrow()
+                        .replicas
+                        .iter()
+                        .find(|it| it.id == moving.to)
+                        .map_or(0, |it| it.copied);
+                    if progress.has_stalled(moving.op, copied, Instant::now()) {
+                        tracing::warn!(volume = it.name, "cancelling a stalled copy, because a drain waits for it");
+                        self.propose(Command::Cancel { op: moving.op }).await;
+                    }
+                    again = Some(Duration::from_millis(AGAIN_MS));
                 }
                 _ => {}
             }
@@ -384,6 +419,14 @@ mod tests {
         assert_eq!(as_of_epoch(&set(&[1, 2]), &here, &older), [NEW]);
         let oldest = Handover { epoch: Some(7), ..Handover::default() };
         assert_eq!(as_of_epoch(&set(&[2, 3]), &here, &oldest), [NEW, later]);
+    }
+
+    #[test]
+    fn a_slow_copy_has_not_stalled() {
+        let (mut progress, began) = (Progress::default(), Instant::now());
+        let looks = [(0, 0), (1, 1), (2, 2), (2, 3), (2, 3)];
+        let stalled = looks.map(|(copied, periods)| progress.has_stalled(OP, copied, began + STALLED_AFTER * periods));
+        assert_eq!(stalled, [false, false, false, true, false]);
     }
 
     #[test]

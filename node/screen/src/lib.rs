@@ -14,6 +14,7 @@
 
 mod input;
 mod keys;
+mod password;
 mod picture;
 mod relay;
 mod requests;
@@ -22,6 +23,7 @@ mod viewer;
 mod wire;
 
 pub use keys::{Chord, KeyError};
+pub use password::{Password, skip_security};
 pub use picture::Picture;
 pub use relay::{Relay, ToMachine};
 pub use viewer::Viewer;

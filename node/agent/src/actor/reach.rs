@@ -67,6 +67,8 @@ pub(crate) struct Handle {
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) guest: watch::Receiver<Option<Arc<dyn Guest>>>,
     pub(crate) log: watch::Receiver<ConsoleLog>,
+    /// The number of viewers of its screen.
+    pub(crate) viewers: Arc<watch::Sender<u64>>,
     /// The number of attached consoles.
     pub(crate) attached: Arc<watch::Sender<u64>>,
     /// Locked while a device of the guest comes or goes, until the log knows.

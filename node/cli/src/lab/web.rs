@@ -3,6 +3,7 @@
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -63,8 +64,9 @@ pub(super) async fn run(format: Format, Web { lab: Named { name }, port }: Web) 
     let client = client_of(&lab)?;
     let KeyView { key, .. } = make_key(&client).await?;
     add_pools(&lab, &client).await?;
+    let last = Serving::default();
     let until = Instant::now() + OPEN_MAX;
-    while reach(name.clone()).await.is_none() && Instant::now() < until {
+    while reach(name.clone(), last.clone()).await.is_none() && Instant::now() < until {
         sleep(LOOK).await;
     }
     // Before the text that mentions Ctrl-C.
@@ -78,7 +80,7 @@ pub(super) async fn run(format: Format, Web { lab: Named { name }, port }: Web) 
     let mut browsers = JoinSet::new();
     loop {
         tokio::select! {
-            browser = listener.accept() => drop(browsers.spawn(pass_on(name.clone(), browser.map_err(failed)?.0))),
+            browser = listener.accept() => drop(browsers.spawn(pass_on(name.clone(), last.clone(), browser.map_err(failed)?.0))),
             Some(_) = browsers.join_next() => {}
             _ = interrupt.recv() => return Ok(()),
         }
@@ -132,22 +134,28 @@ async fn make_key(client: &Client) -> Result<KeyView, Failure> {
     }
 }
 
-/// A connection to the last node that answers: the tour kills others.
-async fn reach(name: LabName) -> Option<TcpStream> {
+/// The name of the node that answered last. It has the browser's session, so it serves for as long as it can.
+type Serving = Arc<Mutex<String>>;
+
+/// A connection to that node, or else to the last one that answers: the tour kills others.
+async fn reach(name: LabName, serving: Serving) -> Option<TcpStream> {
     let connect = move || {
         let lab = Lab::open(&name).ok()?;
-        let running = lab.status().ok()?.nodes.into_iter().filter(is_running);
-        let stream = running.rev().find_map(|node| {
+        let mut serving = serving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running: Vec<NodeStatus> = lab.status().ok()?.nodes.into_iter().filter(is_running).collect();
+        running.sort_by_key(|node| node.name == *serving);
+        let stream = running.into_iter().rev().find_map(|node| {
             let port = SocketAddr::from((*node.address.ip(), WEB_PORT));
-            lab.host(&node.name).ok()?.within(|| std::net::TcpStream::connect_timeout(&port, OPEN_MAX)).ok()?.ok()
+            let stream = lab.host(&node.name).ok()?.within(|| std::net::TcpStream::connect_timeout(&port, OPEN_MAX));
+            stream.ok()?.ok().inspect(|_| *serving = node.name)
         })?;
         stream.set_nonblocking(true).ok().map(|()| stream)
     };
     TcpStream::from_std(spawn_blocking(connect).await.ok()??).ok()
 }
 
-async fn pass_on(name: LabName, mut browser: TcpStream) {
-    let Some(mut node) = reach(name).await else { return };
+async fn pass_on(name: LabName, last: Serving, mut browser: TcpStream) {
+    let Some(mut node) = reach(name, last).await else { return };
     if browser.set_nodelay(true).and(node.set_nodelay(true)).is_ok() {
         // Either side may end it at any time.
         let _ = tokio::io::copy_bidirectional(&mut browser, &mut node).await;

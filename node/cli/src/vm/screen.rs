@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, time::Duration};
 
 use clap::Args;
 use pollux_api::{Desired, Phase};
-use pollux_screen::{Chord, Viewer};
+use pollux_screen::{Chord, Password, Viewer};
 
 use super::super::{
     Context,
@@ -42,12 +42,21 @@ pub(crate) struct Screen {
     /// Press these keys after that, such as `enter` or `down,down,ctrl-x`.
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
     keys: Vec<Chord>,
-    /// Wait for viewers on this port of 127.0.0.1, without a password: every user of this machine can connect.
+    /// Time between two keys. A guest that reads them more slowly loses some, without any error.
+    #[arg(long, value_name = "TIME", default_value = "60ms", value_parser = humantime::parse_duration)]
+    key_delay: Duration,
+    /// Ask viewers for a random password, which is printed. macOS Screen Sharing needs one.
+    #[arg(long, conflicts_with_all = ["picture", "text", "keys"])]
+    password: bool,
+    /// Wait for viewers on this port of 127.0.0.1. Without --password, every user of this machine can connect.
     #[arg(long, value_name = "PORT", conflicts_with_all = ["picture", "text", "keys"])]
     port: Option<u16>,
 }
 
-pub(super) async fn run(context: &Context, Screen { name, picture, text, keys, port }: Screen) -> Result<(), Failure> {
+pub(super) async fn run(
+    context: &Context,
+    Screen { name, picture, text, keys, key_delay, password, port }: Screen,
+) -> Result<(), Failure> {
     let client = &context.client;
     let typed =
         Chord::of_text(text.as_deref().unwrap_or_default()).map_err(|error| Failure::usage(error.to_string()))?;
@@ -57,7 +66,7 @@ pub(super) async fn run(context: &Context, Screen { name, picture, text, keys, p
     };
     if picture.is_none() && text.is_none() && keys.is_empty() {
         drop(stream);
-        return door::open(client, &name, port).await;
+        return door::open(client, &name, port, password.then(Password::random)).await;
     }
     // The screen of a VM that is off is black, and takes no keys.
     runs(context, &name).await?;
@@ -70,14 +79,18 @@ pub(super) async fn run(context: &Context, Screen { name, picture, text, keys, p
         };
         for chord in &keys {
             viewer.press(chord).await?;
+            tokio::time::sleep(key_delay).await;
         }
         viewer.finish().await.map(|()| png)
     };
-    let most = ANSWER_MAX + KEY_MAX * u32::try_from(keys.len()).unwrap_or(u32::MAX);
+    let most = KEY_MAX
+        .saturating_add(key_delay)
+        .saturating_mul(u32::try_from(keys.len()).unwrap_or(u32::MAX))
+        .saturating_add(ANSWER_MAX);
     let png = tokio::time::timeout(most, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let png = png.map_err(|error| {
         Failure::new(Exit::Unavailable, format!("the screen of VM {name} does not answer: {error}"))
-            .todo(format!("see `pollux vm show {name}`"))
+            .todo(format!("see `pollux vm show {name}`; a VM takes at most 16 viewers"))
     })?;
     runs(context, &name).await?;
     if let Some((path, png)) = picture.zip(png) {

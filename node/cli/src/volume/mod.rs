@@ -27,7 +27,7 @@ use super::{
     confirm::confirm,
     exit::{Exit, Failure},
     exposed::Paired,
-    output::{bytes, now_ms, show},
+    output::{bytes, note, now_ms, show},
     suggest,
 };
 
@@ -188,6 +188,7 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
         },
         Volume::Grow(Grow { name, size }) => {
             let grown = client.grow_volume(&name, &GrowVolume { size_bytes: size }).await;
+            grown.iter().flat_map(|volume| &volume.trouble).for_each(|why| note(&format!("warning: {why}")));
             told(context, &name, grown, |volume| {
                 format!("volume {} has grown to {}\n", volume.name, bytes(volume.size_bytes))
             })

@@ -41,12 +41,13 @@ type Session = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
 /// The way to the VM's machine.
 enum Link {
     Off,
-    Opening(BoxFuture<'static, Session>),
+    Opening(BoxFuture<'static, Event>),
     Open(Box<Session>),
 }
 
 enum Event {
     Opened(Session),
+    Refused(String),
     Heard(Option<Heard>),
 }
 
@@ -105,7 +106,13 @@ impl Following {
                 written = shown.write_buf(&mut unsent), if !unsent.is_empty() => if written.is_err() {
                     unsent.clear();
                 },
-                event = self.link.next() => self.on(event),
+                event = self.link.next() => match event {
+                    Event::Refused(why) => {
+                        tracing::warn!(vm = self.name, why, "a viewer of its screen was refused");
+                        return Err(why);
+                    }
+                    Event::Opened(_) | Event::Heard(_) => self.on(event),
+                },
                 () = sleep_until(self.dark_at.unwrap_or_else(Instant::now)), if self.dark_at.is_some() => {
                     self.dark_at = None;
                     self.relay.darken(&format!("{} (no picture from its host)", self.name));
@@ -167,7 +174,7 @@ impl Following {
                 self.unconfirmed = None;
                 self.relay.taken();
             }
-            Event::Heard(Some(Heard::News(News::Over { .. }))) => self.reconnect(false, AGAIN),
+            Event::Refused(_) | Event::Heard(Some(Heard::News(News::Over { .. }))) => self.reconnect(false, AGAIN),
             Event::Heard(Some(Heard::News(_))) => {}
             Event::Heard(None) => self.reconnect(true, AGAIN),
         }
@@ -196,7 +203,7 @@ impl Link {
     async fn next(&mut self) -> Event {
         match self {
             Self::Off => std::future::pending().await,
-            Self::Opening(opening) => Event::Opened(opening.await),
+            Self::Opening(opening) => opening.await,
             Self::Open(session) => Event::Heard(hear(session).await),
         }
     }
@@ -207,13 +214,15 @@ async fn hear(session: &mut Session) -> Option<Heard> {
 }
 
 /// Asks the owner until it has a picture.
-async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> Session {
+async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> Event {
     loop {
         sleep(std::mem::replace(&mut after, AGAIN)).await;
         let Some(stream) = reach(&daemon, vm, owner).await else { continue };
         let mut session = Framed::new(stream, console::codec());
-        if let Some(Heard::News(News::Attached { .. })) = hear(&mut session).await {
-            return session;
+        match hear(&mut session).await {
+            Some(Heard::News(News::Attached { .. })) => return Event::Opened(session),
+            Some(Heard::News(News::Over { again: false, why })) => return Event::Refused(why),
+            Some(_) | None => {}
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt};
-use pollux_agent::{ConsolePort, Screen, host::Guest};
+use pollux_agent::{CONSOLES_MAX, ConsolePort, Screen, host::Guest};
 use pollux_api::console::{Heard, News, OUTPUT_BYTES_MAX};
 use pollux_http::console::{self, Duplex};
 use pollux_screen::ToMachine;
@@ -30,7 +30,13 @@ const LAST_MAX: Duration = Duration::from_secs(1);
 pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>) {
     let (out, mut heard) = Framed::new(stream, console::codec()).split();
     let out = Mutex::new(out);
-    if let Some(port) = daemon.vms().and_then(|vms| vms.console(vm)) {
+    let port = daemon.vms().and_then(|vms| vms.console(vm));
+    let place = port.as_ref().map(ConsolePort::attach_viewer);
+    let last = match place {
+        Some(None) => News::Over { again: false, why: format!("it has {CONSOLES_MAX} viewers already") },
+        Some(Some(_)) | None => News::Over { again: true, why: "its machine is not here any more".into() },
+    };
+    if let (Some(port), Some(Some(_place))) = (port, place) {
         let guest = tokio::select! {
             guest = shown(&port) => guest,
             // Nothing is said before the first news, so the other daemon has gone.
@@ -48,7 +54,7 @@ pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>
         }
     }
     let over = async {
-        say(&out, News::Over { again: true, why: "its machine is not here any more".into() }).await?;
+        say(&out, last).await?;
         out.lock().await.close().await.ok()
     };
     // The other daemon may be gone.

@@ -6,6 +6,7 @@
 mod along;
 mod comparisons;
 mod given_up;
+mod growing;
 mod live;
 mod measure;
 mod new_volumes;
@@ -124,18 +125,12 @@ impl Storage for Api {
         pools::check_size(&self.0, &pools, size).await?;
         let id = volume.id;
         self.propose(Command::Volume(VolumeCommand::GrowVolume { volume: id, size })).await?;
-        let state = self.applied();
-        let user = state.volumes.get(&id).and_then(|volume| state.vms.get(&volume.user?));
-        if let Some((vm, owner)) = user.and_then(|vm| Some((vm, vm.phase.owner()?)))
-            && let Err(why) = forward::grow(&self.0, owner.node, vm.id, id).await
-        {
-            let vm = &vm.spec.name;
-            return Err(ApiError::unavailable(format!(
-                "volume {name} has grown, but the guest of VM {vm} does not see it yet: {why}"
-            ))
-            .todo(format!("it sees the new size after its next start: `pollux vm restart {vm}`")));
+        let is_seen = growing::tell_guest(&self.0, id).await;
+        let mut view = self.volume(name).await?;
+        if !is_seen {
+            view.trouble.get_or_insert_with(|| growing::NOT_YET.to_owned());
         }
-        self.volume(name).await
+        Ok(view)
     }
 
     async fn attach_volume(&self, name: &str, request: AttachVolume) -> Result<VolumeView, ApiError> {

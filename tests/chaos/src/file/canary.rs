@@ -78,7 +78,8 @@ impl FromStr for Place {
 
 /// A protection that canaries can have.
 pub(super) fn protection(text: &str) -> Result<Protection, String> {
-    let known = [Protection::Lockstep, Protection::Restart].into_iter().find(|known| known.word() == text);
+    let known =
+        [Protection::Lockstep, Protection::Restart].into_iter().find(|known| known.word().eq_ignore_ascii_case(text));
     known.ok_or_else(|| "write lockstep or restart".to_owned())
 }
 

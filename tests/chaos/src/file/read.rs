@@ -153,7 +153,7 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
     let fault = section.parsed("do", kind)?.ok_or_else(|| section.lacks("do", &kinds()))?;
     let word = fault.name();
     let on = section.parsed("on", |text| {
-        let mut target: Target = text.parse()?;
+        let mut target: Target = text.to_ascii_lowercase().parse()?;
         if let (FaultKind::KillVm, Target::Node(vm)) = (fault, &target) {
             // A VM by its name is the one that runs.
             target = Target::Owner(vm.clone());
@@ -172,9 +172,9 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
         let what = format!("`with-vms` means nothing for `{word}`");
         return Err(section.error(section.place("with-vms"), what, "leave it out; `pause` has it"));
     }
-    let of_log = section.parsed("of", |text| match text {
+    let of_log = section.parsed("of", |text| match text.to_ascii_lowercase().as_str() {
         _ if !fault.is_of_storage() => Err(format!("leave it out: `{word}` is no fault of disks")),
-        "log" | "pools" => Ok(text == "log"),
+        word @ ("log" | "pools") => Ok(word == "log"),
         _ => Err("write pools or log".to_owned()),
     })?;
     Ok(Entry {
@@ -194,7 +194,10 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
 }
 
 fn kind(text: &str) -> Result<FaultKind, String> {
-    FaultKind::ALL.into_iter().find(|kind| kind.name() == text).ok_or_else(|| format!("write one of {}", kinds()))
+    FaultKind::ALL
+        .into_iter()
+        .find(|kind| kind.name().eq_ignore_ascii_case(text))
+        .ok_or_else(|| format!("write one of {}", kinds()))
 }
 
 fn kinds() -> String {

@@ -282,3 +282,9 @@ fn a_fault_of_disks_may_be_one_of_the_log() {
     assert_eq!(text("do = 'full'\nof = 'disk'"), Err("write pools or log".to_owned()));
     assert_eq!(text("do = 'cut'\nof = 'log'"), Err("leave it out: `cut` is no fault of disks".to_owned()));
 }
+
+#[test]
+fn keywords_are_read_in_any_letter_case() {
+    let text = "[[fault]]\ndo = 'IO-Slow'\non = 'Leader'\nof = 'LOG'";
+    assert_eq!(text.parse::<ScenarioFile>().unwrap(), text.to_lowercase().parse().unwrap());
+}

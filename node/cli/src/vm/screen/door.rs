@@ -11,6 +11,7 @@ use std::{
 };
 
 use pollux_http::{client::Client, console::Duplex};
+use pollux_screen::Password;
 use tokio::{
     net::{TcpListener, UnixListener},
     process::{Child, Command},
@@ -45,13 +46,18 @@ impl Door {
 }
 
 /// Serves viewers until Ctrl-C, or until the one that was started here is closed.
-pub(super) async fn open(client: &Client, name: &str, port: Option<u16>) -> Result<(), Failure> {
-    serve(client, name, port).await.map_err(|error| {
+pub(super) async fn open(
+    client: &Client,
+    name: &str,
+    port: Option<u16>,
+    password: Option<Password>,
+) -> Result<(), Failure> {
+    serve(client, name, port, password).await.map_err(|error| {
         Failure::new(Exit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
     })
 }
 
-async fn serve(client: &Client, name: &str, port: Option<u16>) -> io::Result<()> {
+async fn serve(client: &Client, name: &str, port: Option<u16>, password: Option<Password>) -> io::Result<()> {
     let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
     let path = private.path().join("screen");
     let (door, mut own) = match port {
@@ -74,6 +80,7 @@ async fn serve(client: &Client, name: &str, port: Option<u16>) -> io::Result<()>
             path.display()
         ));
     }
+    password.iter().for_each(|password| note(&format!("viewers need the password {password}")));
     // The directory goes, however this ends.
     let (mut hung_up, mut ended) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
     let mut viewers = JoinSet::new();
@@ -85,7 +92,7 @@ async fn serve(client: &Client, name: &str, port: Option<u16>) -> io::Result<()>
             }
         };
         tokio::select! {
-            viewer = door.accept() => drop(viewers.spawn(pass_on(client.clone(), name.to_owned(), viewer?))),
+            viewer = door.accept() => drop(viewers.spawn(pass_on(client.clone(), name.to_owned(), password, viewer?))),
             Some(_) = viewers.join_next() => {}
             status = closed => return match status? {
                 status if status.success() => Ok(()),
@@ -119,10 +126,20 @@ fn start_viewer(path: &Path) -> io::Result<Option<Child>> {
     Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))
 }
 
-async fn pass_on(client: Client, name: String, mut viewer: Box<dyn Duplex>) {
-    match client.screen(&name).await {
+async fn pass_on(client: Client, name: String, password: Option<Password>, mut viewer: Box<dyn Duplex>) {
+    let admitted = async {
+        if let Some(password) = password {
+            password.check(&mut viewer).await?;
+        }
+        let mut screen = client.screen(&name).await.map_err(|error| io::Error::other(error.message))?;
+        if password.is_some() {
+            pollux_screen::skip_security(&mut screen).await?;
+        }
+        io::Result::Ok(screen)
+    };
+    match admitted.await {
         // Either side may end it at any time.
         Ok(mut screen) => drop(tokio::io::copy_bidirectional(&mut viewer, &mut screen).await),
-        Err(error) => note(&format!("a viewer was turned away: {}", error.message)),
+        Err(error) => note(&format!("a viewer was turned away: {error}")),
     }
 }
