@@ -258,7 +258,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn Daemon) -> Result<(), Failure> 
         Noun::Node(verb) => Box::pin(node::run(&context, verb)).await,
         Noun::Vm(verb) => Box::pin(vm::run(&context, verb)).await,
         Noun::Pool(verb) => pool::run(&context, verb).await,
-        Noun::Volume(verb) => volume::run(&context, verb).await,
+        Noun::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
         Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
         Noun::User(verb) => Box::pin(user::run(&context, verb)).await,
         Noun::Op(verb) => op::run(&context, verb).await,

@@ -96,12 +96,16 @@ mod tests {
         for (hello, greeting) in [(&b"RFB 003.003\n"[..], 16), (b"RFB 003.008\n\x02", 14)] {
             for (typed, result) in [(right, 0), (Password(*b"--------"), 1)] {
                 let (mut viewer, mut door) = tokio::io::duplex(64);
-                let checked = tokio::spawn(async move { right.check(&mut door).await });
+                let mut checks = tokio::task::JoinSet::new();
+                checks.spawn(async move { right.check(&mut door).await });
                 let mut heard = vec![0; greeting + 16];
                 viewer.write_all(hello).await.unwrap();
                 viewer.read_exact(&mut heard).await.unwrap();
                 viewer.write_all(&typed.response(*heard.last_chunk().unwrap())).await.unwrap();
-                assert_eq!((viewer.read_u32().await.unwrap(), checked.await.unwrap().is_ok()), (result, result == 0));
+                assert_eq!(
+                    (viewer.read_u32().await.unwrap(), checks.join_all().await[0].is_ok()),
+                    (result, result == 0)
+                );
             }
         }
     }

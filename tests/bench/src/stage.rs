@@ -156,9 +156,8 @@ impl Stage {
     }
 
     /// The command line of the guest's kernel. Without a check of its timer, which fails where a busy host lets it wait.
-    pub(crate) fn append(&self) -> String {
-        let agent = if self.with_agent { "" } else { " pollux.agent=off" };
-        format!("console=ttyS0 quiet no_timer_check pollux.ip={GUEST}/24 pollux.hostname=bench{agent}")
+    pub(crate) fn append() -> String {
+        format!("console=ttyS0 quiet no_timer_check pollux.ip={GUEST}/24 pollux.hostname=bench")
     }
 
     pub(crate) fn udp() -> SocketAddr {

@@ -36,7 +36,8 @@ pub(crate) fn place(node: &str) -> String {
 pub(crate) fn start(stage: &Stage, memory_mib: u32) -> Result<()> {
     let memory = memory_mib.to_string();
     let (kernel, initrd) = (stage.programs.kernel.to_string_lossy(), stage.programs.initrd.to_string_lossy());
-    let (append, nic) = (stage.append(), format!("br0,mac={MAC}"));
+    let agent = if stage.with_agent { "" } else { " pollux.agent=off" };
+    let (append, nic) = (Stage::append() + agent, format!("br0,mac={MAC}"));
     let mut words = vec!["vm", "create", NAME, "--node", stage.source.name(), "--memory", &memory, "--nic", &nic];
     words.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", DISK]);
     words.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);

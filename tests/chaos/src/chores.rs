@@ -25,8 +25,7 @@ impl Facts {
 
     fn chore(&self, guest: &Guest) -> Option<Vec<String>> {
         let vm = self.vm(guest).filter(|vm| vm.operation.is_none() && vm.phase == "running")?;
-        let own = guest.volume();
-        let more_disk = vm.disks.iter().find(|disk| disk.volume != own);
+        let more_disk = vm.disks.iter().find(|disk| !disk.volume.starts_with(guest.name));
         let more_nic = vm.nics.get(1);
         if let Some(disk) = more_disk {
             return Some(words(&["volume", "detach", &disk.volume]));

@@ -24,11 +24,13 @@ pub struct Deed {
 pub struct Meanwhile {
     /// An operator had it boot anew.
     pub restarts: bool,
+    /// The number of those restarts, if none of them coincided with the fault. Then each explains one reboot, and no more.
+    pub undisturbed_restarts: Option<usize>,
     /// It may have been on any node. One that had a second node keeps that.
     pub moves: bool,
-    /// A replica of its volume was moving.
+    /// A replica of its volume was moving, or being removed.
     pub stores: bool,
-    /// Its protection may have been any, and its second node without its disks.
+    /// Its protection may have been any.
     pub reprotects: bool,
 }
 
@@ -37,6 +39,7 @@ impl Meanwhile {
     #[must_use]
     pub fn of(guest: usize, deeds: &[Deed], (from, until): (Duration, Duration)) -> Self {
         let mut meanwhile = Self::default();
+        let mut restarts = Vec::new();
         for deed in deeds.iter().filter(|deed| deed.outcome != Outcome::Refused) {
             // What is not known to have ended may go on.
             let goes_on = deed.outcome == Outcome::Unknown || deed.until >= from;
@@ -44,14 +47,16 @@ impl Meanwhile {
             let its = deed.guest == guest;
             match deed.kind {
                 // However long the guest takes to switch itself off.
-                Kind::Restart => meanwhile.restarts |= its,
+                Kind::Restart => restarts.extend(its.then_some(!now && deed.outcome == Outcome::Done)),
                 Kind::Migrate | Kind::Failover => meanwhile.moves |= its && now,
                 Kind::Drain => meanwhile.moves |= now,
-                Kind::MoveVolume => meanwhile.stores |= its && now,
-                Kind::Protect | Kind::RemoveReplica => meanwhile.reprotects |= its && now,
+                Kind::MoveVolume | Kind::RemoveReplica => meanwhile.stores |= its && now,
+                Kind::Protect => meanwhile.reprotects |= its && now,
                 Kind::Snapshot | Kind::Attach | Kind::Nic | Kind::Grow | Kind::AddReplica => {}
             }
         }
+        meanwhile.restarts = !restarts.is_empty();
+        meanwhile.undisturbed_restarts = (meanwhile.restarts && !restarts.contains(&false)).then_some(restarts.len());
         meanwhile
     }
 }
@@ -89,6 +94,9 @@ mod tests {
     fn a_guest_that_was_told_to_restart_does_so_at_any_time() {
         assert!(meanwhile(Kind::Restart, 1, (1, 2), Outcome::Done).restarts);
         assert!(!meanwhile(Kind::Restart, 2, (1, 2), Outcome::Done).restarts);
+        let undisturbed = |time| meanwhile(Kind::Restart, 1, time, Outcome::Done).undisturbed_restarts;
+        assert_eq!([(1, 2), (9, 11)].map(undisturbed), [Some(1), None]);
+        assert!(!meanwhile(Kind::RemoveReplica, 1, (12, 13), Outcome::Done).reprotects);
         assert!(meanwhile(Kind::Protect, 1, (12, 13), Outcome::Done).reprotects);
     }
 }

@@ -42,6 +42,8 @@ impl Case {
     pub fn effect(&self, fault: &Fault, guest: usize, began_ms: u64) -> Effect {
         let (protection, excuse) = self.was.held(self.meanwhile);
         let hit = fault.hits(guest, &self.was.node);
+        let too_often = self.meanwhile.undisturbed_restarts.is_some_and(|asked| self.seen.workload.boots.len() > asked);
+        let meanwhile = Meanwhile { restarts: self.meanwhile.restarts && !too_often, ..self.meanwhile };
         Effect {
             vm: GUESTS[guest].name.to_owned(),
             protection,
@@ -53,7 +55,7 @@ impl Case {
             lost: self.lost(),
             order: Order { answers: self.seen.registers.answers, misfits: self.seen.registers.misfits.clone() },
             boots: u32::try_from(self.seen.workload.boots.len()).unwrap_or(u32::MAX),
-            may_boot: self.was.may_boot(fault.nearest_kind(), hit, self.meanwhile),
+            may_boot: self.was.may_boot(fault.nearest_kind(), hit, meanwhile),
             silence: Some(self.silence(GUESTS[guest].name, began_ms)),
         }
     }

@@ -9,7 +9,38 @@ use std::{
 use anyhow::{Context as _, Result};
 use pollux_lab::Host;
 
-use crate::{command::done, facts::words, stage::Stage};
+use crate::{
+    command::done,
+    facts::words,
+    guests::Protection,
+    record::{Effect, Round},
+    stage::Stage,
+};
+
+/// Silence in lockstep that is traced, in milliseconds: longer than a failover with an election.
+const LONG_SILENCE_MS: u64 = 2_000;
+/// Lines of each daemon's log in a trace.
+const TRACE_LINES: usize = 400;
+
+/// Keeps the journal and the daemons' logs of a round with a reboot, excused or not, or with a long silence in lockstep.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn trace(stage: &Stage, round: &Round, story: &[String], dir: &Path) -> std::io::Result<()> {
+    let notable = round.effects.iter().filter_map(|Effect { vm, boots, excuse, hit, protection, silence, .. }| {
+        let silent_ms = silence.as_ref().map_or(0, |silence| silence.ms);
+        let excuse = excuse.as_deref().unwrap_or("none");
+        (*boots > 0 || (*protection == Protection::Lockstep && silent_ms > LONG_SILENCE_MS))
+            .then(|| format!("{vm}: reboots {boots}, silent for {silent_ms} ms, hit {hit}, excuse: {excuse}"))
+    });
+    let mut lines: Vec<String> = notable.collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    lines.extend_from_slice(story);
+    lines.extend(stage.nodes.hosts().iter().map(|host| format!("\n{}:\n{}", host.name(), host.log_tail(TRACE_LINES))));
+    fs::write(dir.join(format!("trace-{}.txt", round.number)), lines.join("\n") + "\n")
+}
 
 /// A directory that is not there yet: `wanted`, or the same with a number.
 #[must_use]

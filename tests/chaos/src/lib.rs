@@ -9,7 +9,7 @@
 //! Choices; pure:
 //! - [`file`](mod@file) is a scenario as users write it, and decides what that leaves to chance. Its [`victims`]
 //!   are found by their part in a cluster, and [`aim`] makes faults of a lab of them.
-//! - [`scenario`] chooses a [`fault`] for each round, and the [`job`]s of an operator at the same time, on the VMs of [`guests`].
+//! - [`scenario`] chooses a [`fault`] for each round, and the [`job`]s of an operator at the same time, on the VMs of [`guests`] with their [`hardware`].
 //! - [`course`] is either of them, round after round.
 //!
 //! The cluster's state; pure:
@@ -64,6 +64,7 @@ pub mod figures;
 pub mod file;
 pub mod gate;
 pub mod guests;
+pub mod hardware;
 pub mod heard;
 pub mod injector;
 pub mod interrupt;
@@ -96,6 +97,7 @@ mod threads;
 pub mod tunnel;
 pub mod verdict;
 pub mod victims;
+mod viewer;
 pub mod views;
 pub mod watching;
 pub mod workload;

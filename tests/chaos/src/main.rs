@@ -10,7 +10,7 @@ use pollux_chaos::{
     course::Course,
     ending::{INTERRUPTED, in_order},
     guests::{GUESTS, PROTECTED},
-    outputs,
+    hardware, outputs,
     record::Limits,
     report,
     run::{Plan, run},
@@ -56,6 +56,9 @@ struct Cli {
     /// Directory with the small test guest.
     #[arg(long, value_name = "DIR", default_value = "deploy/guest/out")]
     guest: PathBuf,
+    /// Varies the guests by the seed: no agent, two vCPUs, more disks, UEFI, a TPM, a screen, a viewer.
+    #[arg(long)]
+    varied: bool,
     /// Ends with the first rule that is broken.
     #[arg(long)]
     stop: bool,
@@ -101,15 +104,11 @@ fn plan(cli: &Cli) -> Result<Plan> {
     // Daemons have directories of their own, where a relative path would mean another place.
     let guest = cli.guest.canonicalize().with_context(|| format!("there is no {}", cli.guest.display()))?;
     let program = env::current_exe().context("this program does not know its own path")?.with_file_name("pollux");
-    let setting = Setting {
-        program,
-        guest,
-        nodes: cli.nodes,
-        at: cli.at.clone(),
-        busy: true,
-        vms: cli.vms.unwrap_or(GUESTS.len()),
-        snapshots: true,
-    };
+    let vms = cli.vms.unwrap_or(GUESTS.len());
+    let hardware = if cli.varied { hardware::choose(cli.seed, &GUESTS[..vms]) } else { Vec::new() };
+    GUESTS.iter().zip(&hardware).for_each(|(guest, features)| tell(&format!("{}: {features:?}", guest.name)));
+    let setting =
+        Setting { program, guest, nodes: cli.nodes, at: cli.at.clone(), busy: true, vms, hardware, snapshots: true };
     Ok(Plan {
         setting,
         time: Some(cli.time),

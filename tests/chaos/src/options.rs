@@ -111,6 +111,7 @@ impl Options {
             busy: false,
             vms: crate::guests::PROTECTED,
             snapshots,
+            hardware: Vec::new(),
         };
         let (nodes, vms) = cast(&setting);
         if !file.watches.is_empty() {

@@ -160,7 +160,7 @@ fn examine(stage: &Stage, interrupt: &Interrupt) -> Vec<String> {
 
 /// All replicas of each volume are equal.
 fn compare(stage: &Stage, facts: &Facts, journal: &Journal, interrupt: &Interrupt, recorded: &mut record::Round) {
-    let is_ours = |name: &&str| *name == EXTRA || stage.guests.iter().any(|guest| guest.volume() == **name);
+    let is_ours = |name: &&str| *name == EXTRA || stage.guests.iter().any(|guest| name.starts_with(guest.name));
     let (nodes, volumes) = (&stage.nodes, facts.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours));
     for (volume, verified) in each(volumes, |volume| (volume, verify(nodes, volume, journal, interrupt))) {
         match verified {

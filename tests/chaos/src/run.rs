@@ -163,6 +163,9 @@ impl Run<'_> {
             let known = journal.len();
             journal.note(&format!("round {} of --seed {}: {}", round.number, self.plan.seed, round.text));
             let played = round::play(&mut stage, &round, &facts, self.log.record.began_ms, &journal, self.interrupt);
+            if let Err(error) = evidence::trace(&stage, &played.recorded, &journal.since(known), &self.plan.out) {
+                self.log.say(&format!("the trace of round {} is not kept: {error}", round.number));
+            }
             let broken = self.broken_in(&played.recorded);
             // Of a round that was interrupted nothing counts but what was broken.
             if !self.interrupt.is_set() || !broken.is_empty() {

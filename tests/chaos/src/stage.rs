@@ -2,6 +2,7 @@
 
 use std::{
     path::PathBuf,
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -9,15 +10,18 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use pollux_lab::{DaemonState, formed_within};
 
 use crate::{
+    command::done,
     disks::Disks,
     facts::{EXTRA, POOLS, words},
     guests::{GUESTS, Guest, KERNEL_OPTIONS, MEMORY, address, guests, node},
+    hardware::{Feature, Hardware},
     heard::Listener,
     interrupt::Interrupt,
     labels::Users,
     nodes::Nodes,
     outcome::{self, Outcome},
     own_lab::OwnLab,
+    viewer::Viewer,
     views::Vm,
     watching::{Watcher, answers},
 };
@@ -25,6 +29,8 @@ use crate::{
 /// Size of each guest's volume at first, and of the one that comes and goes.
 const SIZE: &str = "64M";
 const EXTRA_SIZE: &str = "16M";
+/// The firmware needs memory beside the kernel's.
+const UEFI_MEMORY: &str = "320M";
 /// Pause between two looks at it.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -45,6 +51,14 @@ pub struct Setting {
     pub vms: usize,
     /// Its pools have file systems of their own, which can take snapshots.
     pub snapshots: bool,
+    /// The hardware of each guest. Empty: all are plain.
+    pub hardware: Vec<Hardware>,
+}
+
+impl Setting {
+    fn has(&self, guest: usize, feature: Feature) -> bool {
+        self.hardware.get(guest).is_some_and(|hardware| hardware.contains(&feature))
+    }
 }
 
 /// All of it. Dropped, nothing is left.
@@ -54,6 +68,7 @@ pub struct Stage {
     pub guests: &'static [Guest],
     /// One for each of them.
     pub watchers: Vec<Watcher>,
+    viewers: Vec<Viewer>,
     /// The switch between the guests and their clients.
     pub listener: Listener,
     /// Users on all nodes.
@@ -83,7 +98,8 @@ impl Stage {
         let nodes = Nodes::new(hosts?, guests, interrupt);
         let users = Users::start(nodes.hosts(), began).context("nobody can use the nodes")?;
         let (watchers, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], setting.busy);
-        let mut stage = Self { guests, watchers, listener, users, nodes, sizes, is_busy, lab, disks };
+        let mut stage =
+            Self { guests, watchers, viewers: Vec::new(), listener, users, nodes, sizes, is_busy, lab, disks };
         stage.forms(interrupt)?;
         for (via, host) in stage.nodes.hosts().iter().enumerate() {
             for pool in POOLS {
@@ -96,6 +112,10 @@ impl Stage {
             ensure!(!interrupt.is_set(), "the run was interrupted");
             let watcher = stage.begin(setting, number, guest, began, interrupt);
             stage.watchers.push(watcher.with_context(|| format!("VM {} does not come up", guest.name))?);
+            if setting.has(number, Feature::Viewer) {
+                let sockets = stage.nodes.hosts().iter().filter_map(pollux_lab::Host::socket).collect();
+                stage.viewers.push(Viewer::attach(guest.name, sockets).context("a viewer gets no picture")?);
+            }
         }
         Ok(stage)
     }
@@ -116,6 +136,35 @@ impl Stage {
         }
     }
 
+    /// Creates a guest's volumes and its VM.
+    fn create(&self, setting: &Setting, number: usize, guest: &Guest) -> Result<()> {
+        let (name, home, has) = (guest.name, guest.nodes[0], |feature| setting.has(number, feature));
+        let agent = if has(Feature::NoAgent) { " pollux.agent=off" } else { "" };
+        let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));
+        let memory = if has(Feature::Uefi) { UEFI_MEMORY } else { MEMORY };
+        let mut create = words(&["vm", "create", name, "--node", &node(home), "--memory", memory, "--nic", "br0"]);
+        if has(Feature::Uefi) {
+            let (volume, dir) = (format!("{name}-boot"), tempfile::tempdir_in(&setting.at)?);
+            let image = dir.path().join("boot.img");
+            done(Command::new(setting.guest.with_file_name("esp")).arg(&image).args(["--append", &append]))?;
+            let import = words(&["volume", "import", &volume, "--format", "raw", "--from", &image.to_string_lossy()]);
+            self.order(0, &with_pools(import, &[1, 2, 3]))?;
+            create.extend(words(&["--firmware", "uefi", "--volume", &volume]));
+        } else {
+            let [kernel, initrd] =
+                ["vmlinuz", "initrd.img"].map(|file| setting.guest.join(file).to_string_lossy().into_owned());
+            create.extend(words(&["--kernel", &kernel, "--initrd", &initrd, "--append", &append]));
+        }
+        let extra = has(Feature::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
+        for (volume, size, nodes) in [(guest.volume(), SIZE, guest.nodes)].into_iter().chain(extra) {
+            self.order(0, &create_volume(&volume, size, nodes))?;
+            create.extend(words(&["--volume", &volume]));
+        }
+        let flags = [(Feature::TwoVcpus, "--vcpus=2"), (Feature::Screen, "--screen"), (Feature::Tpm, "--tpm")];
+        create.extend(flags.into_iter().filter(|(feature, _)| has(*feature)).map(|(_, flag)| flag.to_owned()));
+        self.order(usize::from(home) - 1, &create)
+    }
+
     fn begin(
         &self,
         setting: &Setting,
@@ -124,23 +173,15 @@ impl Stage {
         began: Instant,
         interrupt: &Interrupt,
     ) -> Result<Watcher> {
-        let (volume, home, address) = (guest.volume(), guest.nodes[0], address(number));
-        self.order(0, &create_volume(&volume, SIZE, guest.nodes))?;
-        let [kernel, initrd] =
-            ["vmlinuz", "initrd.img"].map(|file| setting.guest.join(file).to_string_lossy().into_owned());
-        let append = format!("{KERNEL_OPTIONS} pollux.ip={address}/24 pollux.hostname={}", guest.name);
-        let mut create =
-            words(&["vm", "create", guest.name, "--node", &node(home), "--memory", MEMORY, "--nic", "br0"]);
-        create.extend(words(&["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", &volume]));
-        self.order(usize::from(home) - 1, &create)?;
-
+        self.create(setting, number, guest)?;
+        let (address, disk) = (address(number), if setting.has(number, Feature::Uefi) { "vdb" } else { "vda" });
         let lan = self.lab.host("lan")?;
         answers(&lan, address, interrupt, |_| true).map_err(|why| anyhow!(why))?;
         // Whoever waits for a cluster that is well waits for that, too.
         self.order(0, &words(&["vm", "protect", guest.name, guest.protection.word(), "--detach"]))?;
         let vm: Vm = self.nodes.ask(0, &["vm", "show", guest.name]).map_err(|why| anyhow!(why))?;
         let mac = vm.nics.first().map(|nic| nic.mac.clone()).context("it has no network card")?;
-        let mut watcher = Watcher::start(&lan, address, &mac, began)?;
+        let mut watcher = Watcher::start(&lan, address, &mac, disk, began)?;
         let wrong = watcher.examine(0, interrupt);
         ensure!(wrong.is_empty(), "{}", wrong.join("; "));
         // Its first boot is no news.
@@ -177,7 +218,10 @@ impl Stage {
 }
 
 fn create_volume(name: &str, size: &str, nodes: &[u8]) -> Vec<String> {
-    let mut create = words(&["volume", "create", name, "--size", size]);
+    with_pools(words(&["volume", "create", name, "--size", size]), nodes)
+}
+
+fn with_pools(mut create: Vec<String>, nodes: &[u8]) -> Vec<String> {
     for number in nodes {
         create.extend(["--pool".to_owned(), format!("{}:{}", node(*number), POOLS[0])]);
     }

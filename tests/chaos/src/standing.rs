@@ -43,7 +43,7 @@ impl Standing {
     /// The protection that it had all the time, and the reason why that was less than wanted.
     #[must_use]
     pub fn held(&self, meanwhile: Meanwhile) -> (Protection, Option<&'static str>) {
-        let Meanwhile { restarts, moves, stores, reprotects } = meanwhile;
+        let Meanwhile { restarts, moves, stores, reprotects, .. } = meanwhile;
         let reprotects = reprotects || stores;
         match self.protection {
             _ if restarts => (Protection::None, Some("an operator restarted it")),
@@ -59,7 +59,7 @@ impl Standing {
     /// True if it may boot anew because of a fault of this kind, or of an operator. `is_hit`: the fault was done to it or its node.
     #[must_use]
     pub fn may_boot(&self, kind: FaultKind, is_hit: bool, meanwhile: Meanwhile) -> bool {
-        let Meanwhile { restarts, moves, stores, reprotects } = meanwhile;
+        let Meanwhile { restarts, moves, stores, reprotects, .. } = meanwhile;
         let was_there = is_hit || moves;
         // Only these are started elsewhere while their host may live.
         let is_started_elsewhere = self.protection != Protection::None || reprotects || stores;

@@ -51,6 +51,8 @@ pub struct Watcher {
     address: Ipv4Addr,
     /// Its Ethernet address.
     mac: String,
+    /// The guest's name for the disk that it works on.
+    disk: &'static str,
     workload: Workload,
     /// `None` only while this is dropped.
     ledger: Option<Ledger>,
@@ -87,16 +89,16 @@ impl Watcher {
     ///
     /// # Errors
     /// A socket or the namespace cannot be had.
-    pub fn start(lan: &Host, address: Ipv4Addr, mac: &str, began: Instant) -> io::Result<Self> {
+    pub fn start(lan: &Host, address: Ipv4Addr, mac: &str, disk: &'static str, began: Instant) -> io::Result<Self> {
         let outside = || {
             let silence = Blackout::start((address, UDP_PORT).into(), PROBE_EVERY)?;
-            let workload = Workload::start((address, TCP_PORT).into());
+            let workload = Workload::start((address, TCP_PORT).into(), disk);
             Ok::<_, io::Error>((workload, ledger_with(address, PATIENCE), registers(address, began), silence))
         };
         let began_ms = now_ms();
         let (workload, ledger, registers, silence) = lan.within(outside).map_err(io::Error::other)??;
         let (lan, mac, ledger, registers) = (lan.clone(), mac.to_owned(), Some(ledger), Some(registers));
-        Ok(Self { lan, address, mac, workload, ledger, registers, silence, began_ms })
+        Ok(Self { lan, address, mac, disk, workload, ledger, registers, silence, began_ms })
     }
 
     /// Ends a round. A guest that booted anew in it gets a new ledger: what the former boot acknowledged is gone with that.
@@ -153,7 +155,7 @@ impl Watcher {
         }
         let examined = self.lan.within(|| {
             self.ledger.iter().try_for_each(|ledger| ledger.audit(ANSWER))?;
-            examine((self.address, TCP_PORT).into(), size_bytes_min)
+            examine((self.address, TCP_PORT).into(), self.disk, size_bytes_min)
         });
         examined
             .map_err(io::Error::other)
@@ -219,7 +221,7 @@ fn registers(address: Ipv4Addr, since: Instant) -> Registers {
     Registers::start(RegistersOptions { target, clients, requests_per_second, patience, since })
 }
 
-fn examine(address: SocketAddr, size_bytes_min: u64) -> io::Result<Vec<String>> {
+fn examine(address: SocketAddr, disk: &str, size_bytes_min: u64) -> io::Result<Vec<String>> {
     let mut guest = Guest::reach(address, ANSWER)?;
     let mut wrong = Vec::new();
     for (request, what) in [("DISKCHECK", "its disk"), ("DISK", "its disk"), ("CHECK", "its memory")] {
@@ -228,7 +230,7 @@ fn examine(address: SocketAddr, size_bytes_min: u64) -> io::Result<Vec<String>> 
             wrong.push(format!("{what} is not what it wrote: {answer}"));
         }
     }
-    let told = guest.run("cat /sys/block/vda/size")?;
+    let told = guest.run(&format!("cat /sys/block/{disk}/size"))?;
     let sectors: u64 = told.output.trim().parse().unwrap_or_default();
     if sectors * 512 < size_bytes_min {
         wrong.push(format!("it has not noticed that its disk has grown to {size_bytes_min} bytes: {}", told.output));

@@ -66,13 +66,13 @@ pub struct Workload {
 impl Workload {
     /// Starts it for the guest at this address, in the network of the calling thread.
     #[must_use]
-    pub fn start(guest: SocketAddr) -> Self {
+    pub fn start(guest: SocketAddr, disk: &'static str) -> Self {
         let workload = Self { notes: Arc::default(), stop: Arc::default() };
         let (notes, stop) = (Arc::clone(&workload.notes), Arc::clone(&workload.stop));
         thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 // A guest that does not answer now is asked again: whether it may be silent is for others to judge.
-                let _ = talk(guest, &notes, &stop);
+                let _ = talk(guest, disk, &notes, &stop);
                 thread::sleep(ASK_EVERY);
             }
         });
@@ -103,7 +103,7 @@ fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
 }
 
 /// One connection, for as long as it lasts.
-fn talk(address: SocketAddr, notes: &Mutex<Notes>, stop: &AtomicBool) -> io::Result<()> {
+fn talk(address: SocketAddr, disk: &str, notes: &Mutex<Notes>, stop: &AtomicBool) -> io::Result<()> {
     let mut guest = Guest::connect(address, PATIENCE)?;
     let boot = guest.hello()?.boot;
     let boots = lock(notes).boots.clone();
@@ -114,7 +114,7 @@ fn talk(address: SocketAddr, notes: &Mutex<Notes>, stop: &AtomicBool) -> io::Res
             return Ok(());
         }
         let flushed = lock(notes).flushed.clone();
-        let (found, wrong) = begin(&mut guest, &flushed)?;
+        let (found, wrong) = begin(&mut guest, disk, &flushed)?;
         let mut notes = lock(notes);
         wrong.into_iter().for_each(|wrong| notes.complain(wrong));
         notes.flushed = found;
@@ -135,8 +135,8 @@ fn talk(address: SocketAddr, notes: &Mutex<Notes>, stop: &AtomicBool) -> io::Res
 }
 
 /// The guest looks at its disk, and begins to work. What it found, and what is wrong with that.
-fn begin(guest: &mut Guest, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<String>)> {
-    let adopted = guest.ask(&format!("DISKADOPT /dev/vda {BLOCKS}"))?;
+fn begin(guest: &mut Guest, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<String>)> {
+    let adopted = guest.ask(&format!("DISKADOPT /dev/{disk} {BLOCKS}"))?;
     let found = if adopted.starts_with("OK ") { numbers(&guest.ask("DISKFLUSH each")?) } else { Err(adopted) };
     let (found, wrong) = match found {
         Ok(found) => {
@@ -146,7 +146,7 @@ fn begin(guest: &mut Guest, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<Str
         Err(why) => (Vec::new(), Some(format!("its disk is damaged after a boot: {why}"))),
     };
     let work = [
-        format!("DISK /dev/vda {BLOCKS} {RATE}"),
+        format!("DISK /dev/{disk} {BLOCKS} {RATE}"),
         format!("FILL {MEMORY_MIB} random"),
         format!("DIRTY {MEMORY_MIB} {MEMORY_RATE}"),
     ];
@@ -215,11 +215,11 @@ mod tests {
     fn a_boot_that_lacks_a_flushed_block_is_told_of_though_others_were_written_since() {
         let notes = Mutex::new(Notes { flushed: vec![5, 5], ..Notes::default() });
         let stop = AtomicBool::new(false);
-        assert!(talk(guest("b1", "5 6"), &notes, &stop).is_err(), "the connection ended");
+        assert!(talk(guest("b1", "5 6"), "vda", &notes, &stop).is_err(), "the connection ended");
         assert_eq!(lock(&notes).findings, Findings { boots: vec!["b1".into()], wrong: Vec::new() });
 
         lock(&notes).flushed = vec![5, 6];
-        assert!(talk(guest("b2", "99 5"), &notes, &stop).is_err(), "the connection ended");
+        assert!(talk(guest("b2", "99 5"), "vda", &notes, &stop).is_err(), "the connection ended");
         let findings = lock(&notes).findings.clone();
         assert_eq!(findings.boots, ["b1", "b2"]);
         assert!(
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn an_earlier_boot_is_no_new_one() {
         let notes = Mutex::new(Notes { boots: vec!["b1".into(), "b2".into()], ..Notes::default() });
-        assert!(talk(guest("b1", "1"), &notes, &AtomicBool::new(false)).is_ok());
+        assert!(talk(guest("b1", "1"), "vda", &notes, &AtomicBool::new(false)).is_ok());
         let findings = lock(&notes).findings.clone();
         assert!(findings.boots.is_empty() && findings.wrong[0].contains("earlier boot b1"), "{findings:?}");
     }

@@ -35,7 +35,7 @@ leader: raft state
 daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state trust vm volume wire
 lab: cgroup
 probe: wire
-chaos: api http lab probe state
+chaos: api http lab probe screen state
 cli: api chaos home http lab link screen seed state trust wire words
 pollux: api cli daemon home wire
 ";

@@ -273,3 +273,55 @@ fn the_console_of_a_guest_goes_on_with_it_and_misses_nothing(world: &World, owne
         assert_eq!(log.matches(said).count(), 1, "{said} in {log}");
     }
 }
+
+#[test]
+fn a_rewind_of_several_volumes_is_finished_after_the_secondary_has_died_too() {
+    const NODES: [&str; 2] = ["n1", "n2"];
+    let world = World::start(3);
+    world.have_pools();
+    ["data", "log"].iter().for_each(|name| world.make_volume(name, "16M", &NODES));
+    let guest =
+        world.create("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data", "--volume", "log"]);
+    let _ = guest.boot();
+    guest.works_on_disk(BLOCKS, RATE);
+    let _ = world.protects("n1");
+    let volume = world.volume("n3", "data");
+    let files = [0, 1].map(|number| world.data_of(&volume, &volume.replicas[number]));
+    let content = |number: usize| std::fs::read(&files[number]).unwrap();
+
+    // The guest writes on while its epoch does not arrive.
+    let (rewind, epoch) = (Hold::make(&world, "n2", Place::Rewind), Hold::make(&world, "n1", Place::EpochSent));
+    epoch.is_reached_soon();
+    let at_the_hold = content(1);
+    until("a later write", SETTLE, || (content(1) != at_the_hold).then_some(()).ok_or_else(String::new));
+    world.kill("n1");
+    rewind.is_reached_soon();
+    world.kill("n2");
+    drop((rewind, epoch));
+    let (not_rewound, journal) = ([content(0), content(1)], files[1].with_file_name("undo"));
+    assert!(journal.exists());
+
+    // The replica on n1 is the authority, and still in the set.
+    NODES.iter().for_each(|node| world.launch(node));
+    until("the journal to be replayed", SETTLE, || (!journal.exists()).then_some(()).ok_or_else(String::new));
+    until("n1 to follow", SETTLE, || (content(0) == content(1)).then_some(()).ok_or_else(String::new));
+    assert!(!not_rewound.contains(&content(0)));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_guest_that_loses_its_secondary_without_a_quorum_is_shown_as_silent() {
+    let world = World::start(3);
+    let _guest = world.boot("n1");
+    let (owner, secondary) = world.protects("n1");
+    world.kill(&world.third(&owner, &secondary));
+    world.kill(&secondary);
+    let says = |words: &[&str], parts: &[&str]| {
+        until(&format!("{words:?} to say {parts:?}"), SETTLE, || {
+            let text = String::from_utf8_lossy(&world.command(&owner, words).output().unwrap().stdout).into_owned();
+            if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
+        });
+    };
+    says(&["vm", "show", "web", "--stale"], &["fenced", "its output is held"]);
+    says(&["cluster", "status"], &["VM web is stalled"]);
+}

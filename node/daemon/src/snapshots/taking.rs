@@ -69,9 +69,10 @@ async fn take_here(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
         None => held = hold(volumes, &taking.volumes).await?,
     }
     let (mut made, mut taken) = (Vec::new(), Taken::default());
+    let rights: Vec<Generation> = held.iter().map(Held::generation).collect();
     let steps = async {
         let (state, moment) = (daemon.applied(), daemon.wall.now());
-        let mut sources = sources(&state, volumes, &taking, &held)?;
+        let mut sources = sources(&state, volumes, &taking, &rights)?;
         let cloned = if state.level >= BACKGROUND_CLONES_SINCE {
             pin(daemon, &state, &mut sources, moment).await?;
             resume(still.take(), &mut taken).await?;
@@ -142,8 +143,8 @@ async fn release(held: Vec<Held>) {
     }
 }
 
-/// The replicas that have everything now, in pools that can clone them. `held`: the volumes, if no VM runs with them.
-fn sources(state: &ClusterState, volumes: &Volumes, taking: &Taking, held: &[Held]) -> Result<Sources, ApiError> {
+/// The replicas that have everything now, in pools that can clone them. `held`: the generations of held volumes.
+fn sources(state: &ClusterState, volumes: &Volumes, taking: &Taking, held: &[Generation]) -> Result<Sources, ApiError> {
     let mut all = Sources::new();
     for (number, id) in taking.volumes.iter().enumerate() {
         let volume = state.volumes.get(id).ok_or_else(|| ApiError::not_found("the volume is gone"))?;
@@ -155,7 +156,7 @@ fn sources(state: &ClusterState, volumes: &Volumes, taking: &Taking, held: &[Hel
             let why = format!("no replica of volume {} in a pool that can share data is up to date", volume.name);
             return Err(ApiError::conflict(why).todo("try again when `pollux volume show` says that it is in sync"));
         }
-        all.insert(*id, (held.get(number).map_or(volume.generation, Held::generation), sources));
+        all.insert(*id, (held.get(number).copied().unwrap_or(volume.generation), sources));
     }
     Ok(all)
 }

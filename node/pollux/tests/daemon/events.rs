@@ -96,3 +96,25 @@ fn a_follower_hears_every_event_once_although_its_daemon_is_restarted() {
     // A cursor of another cluster would wait for ever.
     cluster.run("events --after 1000000").failed(4, &["1000000"]);
 }
+
+#[test]
+fn a_failed_host_and_a_lost_quorum_are_recorded() {
+    let mut cluster = Cluster::of(3);
+    let has = |cluster: &Cluster, text: &str| {
+        crate::cluster::until(text, || {
+            let events = cluster.run("events").out;
+            if events.matches(text).count() == 1 { Ok(()) } else { Err(events) }
+        });
+    };
+    cluster.kill("n3");
+    has(&cluster, "node n3 is down");
+    cluster.kill("n2");
+    crate::cluster::until("six seconds without a quorum", || {
+        let status: serde_json::Value = cluster.run("cluster status -o json").json();
+        if status["touched_ms"].as_u64() > Some(6_000) { Ok(()) } else { Err(status.to_string()) }
+    });
+    cluster.start("n3");
+    has(&cluster, "the quorum is restored");
+    has(&cluster, "node n3 is up again");
+    has(&cluster, "node n2 is down");
+}

@@ -117,3 +117,28 @@ fn a_pool_that_was_away_when_its_daemon_started_is_used_once_it_is_back() {
     fs::rename(&away, &pool).unwrap();
     health(&cluster, "ready");
 }
+
+#[test]
+fn a_restored_vm_has_its_serial_numbers_and_a_move_that_ends_its_protection_warns() {
+    let cluster = Cluster::of(3);
+    for (node, name) in [("n1", "main"), ("n2", "main"), ("n2", "second")] {
+        cluster.pool(node, name);
+    }
+    for name in ["data", "restored"] {
+        cluster.run(&format!("volume create {name} --size 1M --pool n1:main --pool n2:main")).done();
+    }
+    cluster.run("vm create db --volume data --protect restart --no-start").done();
+    let file = cluster.dir().join("db.toml");
+    std::fs::write(&file, cluster.run("vm export db").done().out).unwrap();
+    let restore =
+        |name: &str| cluster.run(&format!("vm create {name} --file {} --volume restored --no-start", file.display()));
+
+    assert_ne!(restore("db").code, 0);
+    assert_eq!(cluster.json("volume show restored")["serial"], "volume-2", "nothing is half done");
+    restore("db2").done();
+    assert_eq!(cluster.json("vm show db2")["disks"][0]["serial"], "volume-1");
+
+    let moved = |from: &str, to: &str| cluster.run(&format!("volume move data --from {from} --to {to}")).done().err;
+    assert!(!moved("n2:main", "n2:second").contains("warning"));
+    assert!(moved("n1:main", "n2:main").starts_with("warning: this ends the protection of VM db"));
+}

@@ -138,7 +138,7 @@ fn a_removed_node_does_not_get_the_key() {
     // Its host goes on serving with the old certificate.
     let (tls, listener) =
         (pollux_trust::server_config(&credential).unwrap(), std::net::TcpListener::bind(port_of("n4")).unwrap());
-    let (heard, requests) = std::sync::mpsc::channel();
+    let (heard, requests) = std::sync::mpsc::sync_channel(64);
     std::thread::spawn(move || {
         for socket in listener.incoming() {
             let mut stream = StreamOwned::new(rustls::ServerConnection::new(tls.clone()).unwrap(), socket.unwrap());

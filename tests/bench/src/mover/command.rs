@@ -109,7 +109,7 @@ pub(super) fn line(programs: &Programs, machine: &Machine<'_>, tap: &str, qmp: &
     }
     with("-kernel", programs.kernel.to_string_lossy().into_owned());
     with("-initrd", programs.initrd.to_string_lossy().into_owned());
-    with("-append", stage.append());
+    with("-append", Stage::append());
     if let Some(credentials) = credentials {
         let endpoint = if role == Role::Source { "client" } else { "server" };
         let dir = credentials.display();

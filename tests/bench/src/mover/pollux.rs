@@ -41,7 +41,7 @@ impl<'a> Vm<'a> {
         let node = stage.source.name();
         let mut words = vec!["vm", "create", NAME, "--node", node, "--memory", &memory, "--nic", &nic];
         words.extend(["--kernel", &kernel, "--initrd", &initrd, "--append"]);
-        let append = stage.append();
+        let append = Stage::append();
         words.extend([&*append, "--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
         stage.pollux(&words)?;
         Ok(vm)

@@ -117,7 +117,7 @@ async fn write_out(daemon: &Daemon, export: &Export, teller: &Teller) -> Result<
     let (path, at) = (&export.path, export.path.clone());
     let created = blocking(move || NewFile::create(at.as_ref())).await?;
     let file = created.map_err(|error| not_created(path, &error))?;
-    copy_out(daemon, export, file.file(), teller).await?;
+    Box::pin(copy_out(daemon, export, file.file(), teller)).await?;
     blocking(move || file.keep()).await?.map_err(|error| not_created(path, &error))
 }
 

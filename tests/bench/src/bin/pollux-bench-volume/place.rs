@@ -124,7 +124,7 @@ impl Place {
         for file in files {
             fs::create_dir(self.pool(*file))?;
             let pool = Pool::open(&self.pool(*file))?;
-            ReplicaPlace { pool, name: NAME.to_owned(), engine: EngineKind::Best }.make(file.size())?;
+            ReplicaPlace { pool, name: NAME.to_owned(), engine: EngineKind::Best, rewind: None }.make(file.size())?;
             outs.push((fs::File::options().write(true).open(self.data(*file))?, file.size()));
         }
         let (mut number, mut piece) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; PIECE_BYTES]);
