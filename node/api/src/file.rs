@@ -6,6 +6,7 @@ use serde::{
     Deserialize, Deserializer, Serialize,
     de::{self, Visitor},
 };
+use toml::de::{DeTable, DeValue};
 
 use crate::{CreateNic, Firmware, PlaceVm, Priority, Protection, Watchdog, size::memory_mib};
 
@@ -44,7 +45,6 @@ pub struct VmFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discs: Vec<String>,
     /// Firmware that boots the first volume: `bios` or `uefi`.
-    #[serde(default, deserialize_with = "any_case")]
     pub firmware: Option<Firmware>,
     /// Volume for the variables of UEFI firmware.
     #[serde(rename = "firmware-vars")]
@@ -66,17 +66,14 @@ pub struct VmFile {
     /// Let volumes and network cards come and go while it runs.
     pub hotplug: Option<bool>,
     /// Reaction to a guest that hangs: `none` or `restart`.
-    #[serde(default, deserialize_with = "any_case")]
     pub watchdog: Option<Watchdog>,
     /// Rank among VMs that need a place: `high`, `normal` or `low`.
-    #[serde(default, deserialize_with = "any_case")]
     pub priority: Option<Priority>,
     /// Start it again automatically after its node's daemon ended.
     pub autostart: Option<bool>,
     /// Start it now.
     pub start: Option<bool>,
     /// Protection against the loss of its host: `none`, `restart` or `lockstep`.
-    #[serde(default, deserialize_with = "any_case")]
     pub protect: Option<Protection>,
     /// Node that runs it.
     pub node: Option<String>,
@@ -116,12 +113,6 @@ impl From<PlaceInFile> for PlaceVm {
     }
 }
 
-/// Reads a keyword in any letter case.
-fn any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    let word = Option::<String>::deserialize(deserializer)?;
-    word.map(|word| T::deserialize(de::value::StringDeserializer::new(word.to_ascii_lowercase()))).transpose()
-}
-
 /// Text that does not define a VM, with the place and the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -133,7 +124,18 @@ impl VmFile {
     /// # Errors
     /// The text does not define a VM.
     pub fn parse(text: &str) -> Result<Self, BadFile> {
-        toml::from_str(text).map_err(|error| BadFile(error.to_string().trim_end().to_owned()))
+        let parsed = DeTable::parse(text).and_then(|mut table| {
+            for keyword in ["firmware", "watchdog", "priority", "protect"] {
+                if let Some(DeValue::String(word)) = table.get_mut().get_mut(keyword).map(toml::Spanned::get_mut) {
+                    word.to_mut().make_ascii_lowercase();
+                }
+            }
+            Self::deserialize(toml::Deserializer::from(table))
+        });
+        parsed.map_err(|mut error| {
+            error.set_input(Some(text));
+            BadFile(error.to_string().trim_end().to_owned())
+        })
     }
 
     /// As text that [`Self::parse`] reads as the same.

@@ -187,6 +187,20 @@ mod tests {
     }
 
     #[test]
+    fn stalls_are_a_problem_while_they_recur() {
+        let (mut costs, began) = (Costs::default(), Instant::now());
+        let recur = [(0, 2_000), (12, 2_000), (24, 2_000), (35, 5), (41, 5)].map(|(second, ms)| {
+            costs.add(
+                began + Duration::from_secs(second),
+                Took { halted: Duration::from_millis(ms), ..Took::default() },
+            );
+            costs.add(began + Duration::from_secs(second + 1), Took::default());
+            costs.cost().is_some_and(|cost| cost.stalls_repeatedly)
+        });
+        assert_eq!(recur, [false, false, true, true, false]);
+    }
+
+    #[test]
     fn a_single_stall_is_reported_for_ten_minutes() {
         let (mut costs, began) = (Costs::default(), Instant::now());
         let mut after = |second, halted_ms| {

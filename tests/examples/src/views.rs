@@ -87,7 +87,7 @@ pub fn volume(name: &str, pools: &[&str]) -> VolumeView {
         size_bytes: 10 << 30,
         health: VolumeHealth::Ready,
         incomplete: false,
-        serial: "volume-7".into(),
+        serial: "volume-1".into(),
         vm: None,
         firmware: false,
         tpm: false,

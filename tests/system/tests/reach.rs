@@ -67,3 +67,30 @@ fn a_guest_that_moves_can_be_reached_or_stays() {
     world.moves("n1", "n3");
     assert_eq!(guest.boot(), boot);
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_host_whose_firewall_drops_bridged_traffic_gets_no_vm() {
+    let world = World::start(3);
+    let has_br_netfilter = std::path::Path::new("/proc/sys/net/bridge").exists();
+    assert!(has_br_netfilter, "this test needs `modprobe br_netfilter`");
+    run(
+        &world,
+        "n2",
+        "nft add table ip filter ; add chain ip filter FORWARD { type filter hook forward priority 0 ; policy drop ; }",
+    );
+    let checked = world.command("n2", &["node", "check"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&checked.stdout).contains("br_netfilter"), "{checked:?}");
+    let kernel = world.image().kernel.to_string_lossy();
+    let new: Value =
+        world.pollux("n2", &["vm", "create", "new", "--kernel", &kernel, "--nic", "br0", "--no-start"]).json();
+    assert_ne!(new["home"], "n2");
+
+    let _guest = world.boot("n1");
+    world
+        .pollux("n1", &["vm", "migrate", "web", "--to", "n2"])
+        .refused(exit::CONFLICT, &["iptables -I FORWARD -i br0"]);
+    let _: Value = world.pollux("n1", &["vm", "protect", "web", "restart"]).json();
+    world.kill("n1");
+    assert_eq!(world.runs_elsewhere("n3", "n1"), "n3");
+}

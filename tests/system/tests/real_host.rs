@@ -23,6 +23,8 @@ const BACK: Duration = Duration::from_secs(400);
 fn debian_as_a_host_comes_back_by_itself_after_a_kill_and_a_reset() {
     let world = World::start(3);
     let (host, boot) = joins(&world);
+    let score = host.must("cat /proc/$(systemctl show --value -p MainPID pollux)/oom_score_adj");
+    assert_eq!(score.trim(), "-1000", "the OOM killer must spare the daemon");
     let inject =
         |words: &[&str]| world.pollux("n1", &[&["chaos", "inject", NAME], words, &["--accept", NAME]].concat());
     let allow = |faults| {

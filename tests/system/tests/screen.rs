@@ -150,3 +150,19 @@ fn files_that_are_no_whole_discs_are_refused_and_leave_nothing() {
 
     assert!(world.pollux("n1", &["volume", "list"]).json::<Vec<Value>>().is_empty());
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn the_seventeenth_viewer_is_refused_until_another_leaves() {
+    let world = World::start(2);
+    create(&world, &["n1", "n2"]);
+    let _ = world.pollux("n1", &["vm", "start", "web"]).code(exit::OK);
+    world.has_written("n1", "web", "grub> ");
+    let mut viewers: Vec<Screen> = (0..16).map(|_| world.screen("n1", "web")).collect();
+    let gets_in =
+        || world.command("n2", &["vm", "screen", "web", "--keys", "enter"]).output().unwrap().status.success();
+    assert!(!gets_in() && !gets_in());
+    viewers.pop();
+    let limit = pollux_system_tests::waiting::SETTLE;
+    pollux_system_tests::waiting::until("a free place", limit, || gets_in().then_some(()).ok_or_else(String::new));
+}

@@ -68,6 +68,7 @@ fn a_vm_returns_to_a_snapshot_and_is_cloned() {
     let _: Value = world.pollux("n1", &["vm", "start", "copy", "--wait"]).json();
     boots();
     holds("first");
+    assert_eq!(guest.run("cat /sys/block/vdb/serial", SOON).output.trim(), "volume-2", "as in the original");
     write("other");
     let _: Value = world.pollux("n1", &["vm", "stop", "copy", "--force"]).json();
 

@@ -241,3 +241,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
+    let world = World::with_web();
+    let mut state = hosts(&world, &[8, 8, 8]);
+    runs(&mut state, world.web(), (1, 1, 1024));
+    for (node, build) in state.nodes.values_mut().zip(["old", "new", "old"]) {
+        node.facts = node.facts.clone().with_uefi(build).with_tpm();
+    }
+    let best =
+        |state: &ClusterState| Scheduler::new(state, [N1].into()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
+    assert_eq!(best(&state), [N2, N3]);
+    state.vms.get_mut(&VmId(1)).expect("vm1").spec.disks.push(crate::vm::Disk::tpm(DATA));
+    assert_eq!(best(&state), [N3, N2]);
+}

@@ -21,6 +21,7 @@ use super::world::*;
 use crate::{
     AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Rules, VmCommand, VolumeCommand,
     access::Role,
+    availability::Observation,
     chaos::FaultKind,
     command::{Comparison, Return},
     failover::Silence,
@@ -359,6 +360,10 @@ impl Drive {
             25 => Command::RemovePool { pool: PoolId(u64::from(deed.variant % 8)) },
             26 => create_volume(name, &[pool, PoolId(1 + deed.node % 4)][..1 + usize::from(deed.variant % 2)]),
             27 => Command::Volume(VolumeCommand::DeleteVolume { volume, expect }),
+            28 if deed.variant.is_multiple_of(4) => VolumeCommand::SetSerial { volume, serial: name.into() }.into(),
+            39 if deed.variant.is_multiple_of(3) => {
+                Command::RewindVolumes { replicas: [(volume, expect, replica)].into() }
+            }
             28 if deed.variant.is_multiple_of(2) => {
                 Command::Volume(VolumeCommand::RenameVolume { volume, name: name.into() })
             }
@@ -443,6 +448,8 @@ impl Drive {
                     let paused_until = if odd { u64::MAX } else { NOON };
                     Command::SetHealing { healing: Healing { paused_until, despite_storm_until: 0 } }
                 }
+                1 if deed.variant % 4 == 1 => Command::Observed { what: Observation::Down(node) },
+                1 if deed.variant % 4 == 3 => Command::Observed { what: Observation::Up(NodeId(node.0 + 1)) },
                 1 => Command::LabelNode { node, labels: [if odd { "" } else { "ssd" }.to_string()].into() },
                 _ => {
                     let wish = DrainWish { reason: reason(), ..DrainWish::default() };

@@ -210,6 +210,7 @@ mod tests {
         id             1
         state          degraded
         size           10.0 GiB
+        serial         volume-1
         vm             web
         writer         n1, running VM web
         generation     7

@@ -106,7 +106,7 @@ fn a_failed_host_and_a_lost_quorum_are_recorded() {
             if events.matches(text).count() == 1 { Ok(()) } else { Err(events) }
         });
     };
-    cluster.kill("n3");
+    cluster.stop("n3");
     has(&cluster, "node n3 is down");
     cluster.kill("n2");
     crate::cluster::until("six seconds without a quorum", || {

@@ -153,7 +153,7 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
     let fault = section.parsed("do", kind)?.ok_or_else(|| section.lacks("do", &kinds()))?;
     let word = fault.name();
     let on = section.parsed("on", |text| {
-        let mut target: Target = text.to_ascii_lowercase().parse()?;
+        let mut target: Target = text.parse()?;
         if let (FaultKind::KillVm, Target::Node(vm)) = (fault, &target) {
             // A VM by its name is the one that runs.
             target = Target::Owner(vm.clone());

@@ -50,6 +50,9 @@ impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // Only a label can have capital letters.
+        let lower = text.to_ascii_lowercase();
+        let text = &if lower.starts_with("label:") { format!("label{}", &text["label".len()..]) } else { lower };
         let target = match (text.split_once(':'), text.split_once('>')) {
             (Some(("label", label)), _) => is_label(label).then(|| Self::Label(label.to_owned())),
             (Some(("owner", vm)), _) => name(vm).map(Self::Owner),
