@@ -22,6 +22,7 @@ mod restart_daemon;
 mod resync;
 mod screen;
 mod server;
+mod snapshot;
 mod stage;
 mod steady;
 mod storage;
@@ -58,6 +59,8 @@ enum Bench {
     Lockstep(Lockstep),
     /// Moves and protects the same guest with a screen and without, in turn.
     Screen(Screen),
+    /// Takes snapshots of a fragmented volume under a guest that writes.
+    Snapshot(Snapshot),
     /// Stops, saves and continues the same guest in QEMU alone, with the devices that Pollux gives it and with others, in turn.
     Machine(Machine),
     /// Kills the host under a VM in lockstep again and again, and tells what takes the time until it is heard of again.
@@ -104,6 +107,14 @@ struct StorageMove {
 struct Lockstep {
     #[command(flatten)]
     wish: lockstep::Wish,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct Snapshot {
+    #[command(flatten)]
+    wish: snapshot::Wish,
     #[command(flatten)]
     common: Common,
 }
@@ -213,6 +224,10 @@ fn run(bench: Bench) -> Result<ExitCode> {
         Bench::Screen(Screen { wish, common }) => in_workspace(common, move |workspace, _| {
             let rows = screen::run(workspace, &wish)?;
             Ok(Told { rows: json(&rows)?, table: screen::table(&rows), verdicts: Vec::new() })
+        }),
+        Bench::Snapshot(Snapshot { wish, common }) => in_workspace(common, move |workspace, _| {
+            let rows = snapshot::run(workspace, &wish)?;
+            Ok(Told { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
         }),
         Bench::Failover(Failover { wish, common }) => in_workspace(common, move |workspace, _| {
             let figures = failover::run(workspace, &wish)?;
