@@ -184,6 +184,7 @@ async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
+    crate::vm::place::warn_of_labels(context, &verb.name, &verb.labels).await;
     match context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await {
         Ok(node) => show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node))),
         Err(error) => Err(suggest::for_node(&context.client, &verb.name, error).await),

@@ -31,6 +31,9 @@ use crate::{
 
 /// Most targets that are checked for one VM.
 pub(super) const TARGETS_MAX: usize = 8;
+/// Additions to the pause of a migration, in milliseconds, as measured on two cores.
+const SCREEN_MS: u64 = 18;
+const TPM_MS: u64 = 15;
 
 /// Checks of VMs on nodes, by the state of the cluster and the health of its nodes at one time.
 #[derive(Clone, Copy)]
@@ -112,6 +115,12 @@ impl Checker<'_> {
         let (node, fits, disks) = (to.name.clone(), obstacles.is_empty(), plan.disks);
         let mut view =
             TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
+        if fits && vm.has_heir() && !self.state.stays_protected(vm, to.id) {
+            view.notes.push(Obstacle::new(
+                "protection",
+                "it leaves lockstep for this migration, and is unprotected until it has a new secondary".to_owned(),
+            ));
+        }
         let (Some(wishes), Phase::Running { owner }) = (wishes, &vm.phase) else { return view };
         if !view.fits {
             return view;
@@ -138,7 +147,9 @@ impl Checker<'_> {
         match forward::ask_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
                 let mut forecast = forecast(sample, &wishes);
-                forecast.total_ms += held_back_ms;
+                let devices_ms = u64::from(vm.spec.screen) * SCREEN_MS + vm.spec.tpm().map_or(0, |_| TPM_MS);
+                forecast.blackout_ms += devices_ms;
+                forecast.total_ms += held_back_ms + devices_ms;
                 view.forecast = Some(forecast);
             }
             Err(why) => view.no_forecast = Some(why),

@@ -12,6 +12,7 @@ use super::super::{
     output::{list, show},
     suggest,
 };
+use crate::volume::redundancy::{Change, warn_of_each};
 
 pub(crate) const STORY: &str = "Remove a node from the cluster permanently.
 
@@ -71,6 +72,8 @@ pub(crate) async fn run(context: &Context, verb: Remove) -> Result<(), Failure> 
     if let Some(refusal) = in_vain(&node, &vms, lost.is_some()) {
         return Err(refusal);
     }
+    let is_there = |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == node.name);
+    warn_of_each(client, is_there, Change::Remove(&node.name)).await;
     if !verb.yes {
         let once = if lost.is_some() { "once the host is off" } else { "if you are sure" };
         let mut text = warning(&node, &vms, lost.is_some());

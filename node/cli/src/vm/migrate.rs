@@ -92,6 +92,7 @@ pub(crate) async fn run(context: &Context, verb: Migrate) -> Result<(), Failure>
     let storage = verb.storage();
     let Migrate { name, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
     let to = to.ok_or_else(|| Failure::usage("the target is missing: give --to NODE"))?;
+    crate::volume::redundancy::warn_of_migration(&context.client, &name, &to).await;
     let help = easier(bandwidth.is_some(), allow_throttle);
     let request =
         MigrateVm { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };

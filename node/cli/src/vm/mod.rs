@@ -14,7 +14,7 @@ mod log;
 mod login;
 mod migrate;
 mod nic;
-mod place;
+pub(crate) mod place;
 mod protect;
 mod release;
 mod replicas;

@@ -54,14 +54,10 @@ pub(crate) struct Place {
 pub(crate) async fn run(context: &Context, verb: Place) -> Result<(), Failure> {
     let rules = PlaceVm::from(verb.wishes);
     let nodes = context.client.nodes().await.unwrap_or_default();
-    let is_allowed = |node: &&NodeView| {
-        let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
-        !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))
-    };
-    if nodes.iter().filter(is_allowed).count() < 2
+    if !allow_two(&rules, &nodes)
         && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != pollux_api::Protection::None)
     {
-        note(&format!("warning: these rules allow VM {} fewer than two nodes, which its protection needs", verb.name));
+        note(&format!("warning: the protection of VM {} needs two nodes, and these rules allow fewer", verb.name));
     }
     match context.client.place_vm(&verb.name, &rules).await {
         Ok(vm) => {
@@ -74,6 +70,36 @@ pub(crate) async fn run(context: &Context, verb: Place) -> Result<(), Failure> {
             })
         }
         Err(error) => Err(suggest::for_vm(&context.client, &verb.name, error).await),
+    }
+}
+
+/// True if these rules leave a VM two nodes, which any protection needs.
+fn allow_two(rules: &PlaceVm, nodes: &[NodeView]) -> bool {
+    let is_allowed = |node: &&NodeView| {
+        let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
+        !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))
+    };
+    nodes.iter().filter(is_allowed).count() >= 2
+}
+
+/// Warns if a protected VM is left with fewer than two nodes once `node` has these labels.
+pub(crate) async fn warn_of_labels(context: &Context, node: &str, labels: &[String]) {
+    let now = context.client.nodes().await.unwrap_or_default();
+    let mut then = now.clone();
+    then.iter_mut().filter(|it| it.name == node).for_each(|it| it.labels = labels.to_vec());
+    if now.iter().zip(&then).all(|(now, then)| now.labels.iter().all(|label| then.labels.contains(label))) {
+        return;
+    }
+    for vm in context.client.vms().await.unwrap_or_default() {
+        if vm.protection != pollux_api::Protection::None
+            && allow_two(&vm.placement, &now)
+            && !allow_two(&vm.placement, &then)
+        {
+            note(&format!(
+                "warning: this ends the protection of VM {}: its placement rules then allow fewer than two nodes",
+                vm.name
+            ));
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
     create::{FirmwareKind, PriorityKind, WatchdogKind},
     spec, view, wait,
 };
+use crate::volume::redundancy::{Change, warn_of_each};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --memory 4G --vcpus 4
@@ -158,6 +159,9 @@ async fn change(
     request: &SetVm,
     tell: impl FnOnce(&VmView) -> String,
 ) -> Result<(), Failure> {
+    if let Some(volumes) = &request.volumes {
+        warn_of_each(&context.client, |volume| volumes.contains(&volume.name), Change::Attach(name)).await;
+    }
     match context.client.set_vm(name, request).await {
         Ok(vm) => show(context.format, &vm, tell),
         Err(error) => Err(suggest::for_vm(&context.client, name, error).await),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{Protection, VolumeView};
+use pollux_api::{Protection, VmView, VolumeView};
 use pollux_http::client::Client;
 
 use crate::output::note;
@@ -14,7 +14,7 @@ type Nodes<'a> = BTreeSet<&'a str>;
 pub(crate) enum Change<'a> {
     /// The replica in this pool moves to that one.
     Move(&'a str, &'a str),
-    /// The replica in this pool is removed.
+    /// The replicas in this pool, or on this node, are removed.
     Remove(&'a str),
     /// This VM gets the volume.
     Attach(&'a str),
@@ -22,14 +22,36 @@ pub(crate) enum Change<'a> {
 
 /// Prints the warning, if there is one. Errors are left to the command itself.
 pub(crate) async fn warn(client: &Client, name: &str, change: Change<'_>) {
-    if let Some(text) = warning(client, name, change).await {
-        note(&format!("warning: {text}"));
+    warn_of_each(client, |volume| volume.name == name, change).await;
+}
+
+/// The same for all volumes that `is_changed` selects.
+pub(crate) async fn warn_of_each(client: &Client, is_changed: impl Fn(&VolumeView) -> bool, change: Change<'_>) {
+    let volumes = client.volumes().await.unwrap_or_default();
+    for volume in volumes.iter().filter(|volume| is_changed(volume)) {
+        if let Some(text) = warning(client, &volumes, volume, change).await {
+            note(&format!("warning: {text}"));
+        }
     }
 }
 
-async fn warning(client: &Client, name: &str, change: Change<'_>) -> Option<String> {
-    let volumes = client.volumes().await.ok()?;
-    let volume = volumes.iter().find(|volume| volume.name == name)?;
+/// Warns if a VM is to migrate to its secondary, and its host lacks a replica with which it could become the next one.
+pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
+    let Ok(VmView { node: Some(host), secondary: Some(secondary), .. }) = client.vm(name).await else { return };
+    if secondary.node != to || !secondary.protects {
+        return;
+    }
+    let mut own = client.volumes().await.into_iter().flatten().filter(|volume| volume.vm.as_deref() == Some(name));
+    if let Some(volume) = own.find(|volume| !volume.replicas.iter().any(|it| it.node == host && it.in_sync)) {
+        note(&format!(
+            "warning: VM {name} leaves lockstep for this migration: {host} does not have volume {} in sync",
+            volume.name
+        ));
+    }
+}
+
+async fn warning(client: &Client, volumes: &[VolumeView], volume: &VolumeView, change: Change<'_>) -> Option<String> {
+    let name = volume.name.as_str();
     let (vm, after) = match change {
         Change::Move(from, to) => (volume.vm.as_deref(), &nodes(volume, Some(from)) | &[to.split_once(':')?.0].into()),
         Change::Remove(from) => (volume.vm.as_deref(), nodes(volume, Some(from))),
@@ -52,7 +74,12 @@ async fn warning(client: &Client, name: &str, change: Change<'_>) -> Option<Stri
 }
 
 fn nodes<'a>(volume: &'a VolumeView, without: Option<&str>) -> Nodes<'a> {
-    volume.replicas.iter().filter(|it| Some(it.place.as_str()) != without).map(|it| it.node.as_str()).collect()
+    volume
+        .replicas
+        .iter()
+        .filter(|it| without.is_none_or(|gone| gone != it.place && gone != it.node))
+        .map(|it| it.node.as_str())
+        .collect()
 }
 
 /// The need of this protection that volumes on these nodes do not meet.

@@ -1,9 +1,8 @@
 //! The forecast for a fault on purpose: the fate of each VM that it concerns. Pure.
 
-use pollux_api::{FaultyStorage, VmFate, VmForecast};
+use pollux_api::{FaultKind, FaultyStorage, InjectFault, VmFate, VmForecast};
 use pollux_state::{
     ClusterState,
-    chaos::FaultKind,
     id::NodeId,
     placement::Scheduler,
     vm::{Protection, Vm},
@@ -12,23 +11,44 @@ use pollux_state::{
 use super::target::Target;
 use crate::api::Down;
 
+/// The highest packet loss and delay that stopped no VM in a lab. Beyond them the forecast is that of a total failure.
+const TOLERATED_LOSS_PERCENT: u8 = 25;
+const TOLERATED_DELAY_MS: u32 = 200;
+/// The highest network delay under which lockstep kept its secondary there.
+const LOCKSTEP_DELAY_MS: u32 = 50;
+
+/// The worst that a fault does to its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Impact {
+    Dead,
+    /// It reaches no other node. The traffic of its guests still flows.
+    Isolated,
+    TooSlowForLockstep,
+    NoStorage,
+}
+
+fn impact(request: &InjectFault) -> Option<Impact> {
+    let storage = (request.storage == FaultyStorage::Pools).then_some(Impact::NoStorage);
+    match request.fault {
+        FaultKind::Kill | FaultKind::Pause | FaultKind::Reset => Some(Impact::Dead),
+        FaultKind::Cut => Some(Impact::Isolated),
+        FaultKind::Lose => (request.loss_percent > TOLERATED_LOSS_PERCENT).then_some(Impact::Isolated),
+        FaultKind::Slow if request.delay_ms > TOLERATED_DELAY_MS => Some(Impact::Isolated),
+        FaultKind::Slow => (request.delay_ms > LOCKSTEP_DELAY_MS).then_some(Impact::TooSlowForLockstep),
+        FaultKind::Full | FaultKind::IoError => storage,
+        FaultKind::IoSlow => storage.filter(|_| request.delay_ms > TOLERATED_DELAY_MS),
+        FaultKind::KillVm | FaultKind::Restart | FaultKind::Clock => None,
+    }
+}
+
 /// The VMs that a fault concerns, by name, while the nodes in `down` are silent. Lasting silence counts: a fault that is over before the others
 /// notice it moves no VM.
-pub(super) fn vms(
-    state: &ClusterState,
-    down: Down,
-    target: Target<'_>,
-    kind: FaultKind,
-    storage: FaultyStorage,
-) -> Vec<VmForecast> {
+pub(super) fn vms(state: &ClusterState, down: Down, target: Target<'_>, request: &InjectFault) -> Vec<VmForecast> {
     if let Some(vm) = target.vm {
         return vec![without_process(state, target, vm)];
     }
-    let is_silent = matches!(kind, FaultKind::Kill | FaultKind::Pause | FaultKind::Cut | FaultKind::Reset);
-    let breaks_disks = matches!(kind, FaultKind::Full | FaultKind::IoError) && storage == FaultyStorage::Pools;
-    if !is_silent && !breaks_disks {
-        return Vec::new();
-    }
+    let Some(impact) = impact(request) else { return Vec::new() };
+    let breaks_disks = impact == Impact::NoStorage;
     let node = target.node.id;
     let loss = Scheduler::new(state, down).after_loss(node);
     let told = |vm: &Vm| {
@@ -38,12 +58,20 @@ pub(super) fn vms(
         let to = loss.moved.iter().find(|step| step.vm == vm.id).and_then(|step| state.name_of(step.to));
         let waits = owner.is_some() && (breaks_disks || !runs_there) && needs_disks_of(state, vm, node);
         let fate = match (runs_there, to) {
+            _ if impact == Impact::TooSlowForLockstep => {
+                (stands_by || (runs_there && vm.has_heir())).then_some(VmFate::Unprotected)?
+            }
             _ if waits => VmFate::Down,
-            _ if breaks_disks => return None,
+            _ if breaks_disks => (stands_by && !vm.spec.disks.is_empty()).then_some(VmFate::Unprotected)?,
             (true, Some(_)) if vm.has_heir() => VmFate::Continues,
             (true, Some(_)) => VmFate::Restarts,
-            // Its own traffic is not cut.
-            (true, None) if vm.protection == Protection::None && kind == FaultKind::Cut => return None,
+            (true, None)
+                if vm.protection == Protection::None
+                    && impact == Impact::Isolated
+                    && !writes_elsewhere(state, vm, node) =>
+            {
+                return None;
+            }
             (true, None) => VmFate::Down,
             (false, _) if stands_by => VmFate::Unprotected,
             (false, _) => return None,
@@ -73,4 +101,10 @@ fn without_process(state: &ClusterState, target: Target<'_>, vm: &Vm) -> VmForec
 pub(super) fn needs_disks_of(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
     let mut its = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
     its.any(|volume| !volume.can_spare(|it| state.node_of_replica(volume, it) == Some(node)))
+}
+
+/// True if the VM writes to a replica on another node. Without a quorum it cannot go on without that (safety rule 12).
+fn writes_elsewhere(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
+    let mut its = vm.spec.data_disks().filter_map(|disk| state.volumes.get(&disk.volume));
+    its.any(|volume| volume.set.iter().any(|replica| state.node_of_replica(volume, *replica) != Some(node)))
 }

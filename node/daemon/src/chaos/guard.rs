@@ -8,7 +8,7 @@ use pollux_state::{
     vm::{Protection, Vm},
 };
 
-use super::{forecast, kind, target::Target};
+use super::{forecast, target::Target};
 use crate::api::{Api, down_among};
 
 impl Api {
@@ -36,7 +36,7 @@ impl Api {
         request: &InjectFault,
     ) -> Result<FaultForecast, ApiError> {
         let cluster = self.cluster().await?;
-        let vms = forecast::vms(state, down_among(&cluster.nodes), target, kind(request.fault), request.storage);
+        let vms = forecast::vms(state, down_among(&cluster.nodes), target, request);
         let (node, mut problems) = (target.node, cluster.problems);
         // Without the process of a VM its node votes on.
         if target.vm.is_none() && cluster.may_lose == Some(0) && cluster.voters.contains(&node.name) {

@@ -204,3 +204,23 @@ fn a_run_breaks_a_node_watches_a_vm_and_admits_that_none_was_hit() {
     let record = fs::read_to_string(dir.path().join("out/record.json")).unwrap();
     assert!(record.contains("\"missed\": null") && record.contains("faults of n1"), "{record}");
 }
+
+#[test]
+fn heavy_loss_and_long_delays_have_the_forecast_of_a_failure() {
+    let cluster = Cluster::of(3);
+    ["n1", "n2"].iter().for_each(|node| drop(cluster.pool(node, "main")));
+    for (name, pools) in [("local", "--pool n1:main"), ("mirrored", "--pool n1:main --pool n2:main")] {
+        cluster.run(&format!("volume create {name} --size 1M {pools}")).done();
+        cluster.run(&format!("vm create {name} --node n1 --volume {name} --wait")).done();
+    }
+    let down = |fault: &str, loss_percent: u8, delay_ms: u32| {
+        let request =
+            serde_json::json!({ "node": "n1", "fault": fault, "loss_percent": loss_percent, "delay_ms": delay_ms });
+        let forecast =
+            cluster.wait(cluster.client("n1").forecast_fault(&serde_json::from_value(request).unwrap())).unwrap();
+        forecast.problems.into_iter().flat_map(|problem| problem.subjects.vms).collect::<Vec<_>>().join(" ")
+    };
+    let faults = ["cut", "lose", "slow", "io-slow"];
+    assert_eq!(faults.map(|fault| down(fault, 10, 200)), ["mirrored", "", "", ""]);
+    assert_eq!(faults.map(|fault| down(fault, 100, 10_000)), ["mirrored", "mirrored", "mirrored", "local"]);
+}
