@@ -5,7 +5,7 @@ mod taking;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{ApiError, CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
-use pollux_http::{Backend as _, Snapshots};
+use pollux_http::{Backend as _, Snapshots, caller::carry};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     command::Return,
@@ -99,6 +99,16 @@ impl Snapshots for Api {
     }
 
     async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
+        // It may take minutes, and a client that leaves must not leave half a clone.
+        let api = Self(self.0.clone());
+        let cloning = carry(Box::pin(async move { api.make_clone(request).await }));
+        let cloned = self.0.volumes().ok_or_else(starting)?.finish(cloning).await;
+        cloned.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").todo("see `pollux volume list`")))
+    }
+}
+
+impl Api {
+    async fn make_clone(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
         let state = self.state().await;
         let (user, volumes) = target(&state, &request.of)?;
         // A volume is cloned alone, also while its VM runs.
@@ -147,9 +157,7 @@ impl Snapshots for Api {
         }
         cloned
     }
-}
 
-impl Api {
     /// Pools in which copies share the data of these volumes' replicas. Each volume needs one.
     async fn able(&self, state: &ClusterState, volumes: &[&Volume]) -> Result<BTreeSet<PoolId>, ApiError> {
         let replicas = volumes.iter().flat_map(|volume| volume.replicas.values());

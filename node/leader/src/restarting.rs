@@ -237,18 +237,22 @@ async fn restart_one(
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
 async fn first_fit(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, places: Vec<NodeId>) -> Option<NodeId> {
-    // Its network may be isolated on purpose.
-    let mut last_resort = None;
+    // If so many are cut off, its network is probably isolated on purpose.
+    const CUT_OFF_MAX: usize = 8;
+    let mut cut_off = Vec::new();
     for to in places {
         if let Some(why) = daemon.against_start(to, &vm.spec).await {
             tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
         } else if daemon.is_cut_off(to, &vm.spec).await {
-            last_resort.get_or_insert(to);
+            cut_off.push(to);
+            if cut_off.len() == CUT_OFF_MAX {
+                break;
+            }
         } else {
             return Some(to);
         }
     }
-    last_resort
+    cut_off.first().copied()
 }
 
 /// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.

@@ -10,6 +10,8 @@ export class Failure extends Error {
 
 /** Longer than the daemon's own limit for an answer. */
 export const ANSWER_MS_MAX = 20_000;
+/** The same for requests that clone volumes. */
+const CLONE_MS_MAX = 600_000;
 
 function answered(status, text) {
   let body = {};
@@ -31,7 +33,8 @@ function answered(status, text) {
 /** Sends `request`, such as "POST /v1/vms/web/stop", and returns the answer. */
 export async function call(request, body, headers = {}) {
   const [method, path] = request.split(" ");
-  const options = { method, headers, signal: AbortSignal.timeout(ANSWER_MS_MAX) };
+  const limit = path.startsWith("/v1/snapshots") ? CLONE_MS_MAX : ANSWER_MS_MAX;
+  const options = { method, headers, signal: AbortSignal.timeout(limit) };
   if (method === "POST") {
     options.body = JSON.stringify(body ?? {});
     headers["content-type"] = "application/json";

@@ -71,6 +71,8 @@ impl ClusterState {
         state.access.users.values_mut().for_each(|user| user.key = [0; 32]);
         // Faults were permitted in a cluster that was well.
         state.chaos = Chaos::default();
+        // It refers to positions in the old log.
+        state.availability = crate::availability::Availability::default();
         let command = Command::SetHealing { healing: Healing::default() };
         let proposal = Proposal { user: None, id: OpId([0; 16]), by: recovery.founder, at: recovery.at, command };
         let founder = state.name_of(recovery.founder).map(String::from).unwrap_or_default();
