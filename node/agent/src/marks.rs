@@ -17,6 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pollux_qemu::in_place;
 use pollux_state::id::{OpId, VmId};
 
 /// The marks of one node.
@@ -44,7 +45,7 @@ impl Marks {
     /// # Errors
     /// If the mark cannot be written. After a restart the daemon must then assume that the standby ran, which is safe.
     pub fn make(&self, vm: VmId, op: OpId) -> io::Result<()> {
-        blocking(|| fs::write(self.path(vm), format!("{op} {}\n", self.boot)))
+        in_place(|| fs::write(self.path(vm), format!("{op} {}\n", self.boot)))
     }
 
     /// Removes the mark: the guest may act from now on.
@@ -52,7 +53,7 @@ impl Marks {
     /// # Errors
     /// If the mark cannot be removed: then the guest must *not* act.
     pub fn clear(&self, vm: VmId) -> io::Result<()> {
-        match blocking(|| fs::remove_file(self.path(vm))) {
+        match in_place(|| fs::remove_file(self.path(vm))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -61,7 +62,7 @@ impl Marks {
     /// The move whose standby an earlier incarnation certainly never resumed.
     #[must_use]
     pub fn untouched(&self, vm: VmId) -> Option<OpId> {
-        let text = blocking(|| fs::read_to_string(self.path(vm))).ok()?;
+        let text = in_place(|| fs::read_to_string(self.path(vm))).ok()?;
         let (op, boot) = text.trim_end().split_once(' ')?;
         if boot == self.boot { op.parse().ok() } else { None }
     }
@@ -78,7 +79,7 @@ impl Marks {
     /// True if the guest certainly never acted here after the takeover `op`.
     #[must_use]
     pub fn took_in_vain(&self, vm: VmId, op: OpId) -> bool {
-        matches!(blocking(|| fs::metadata(self.taken_over(vm, op))), Err(error) if error.kind() == io::ErrorKind::NotFound)
+        matches!(in_place(|| fs::metadata(self.taken_over(vm, op))), Err(error) if error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Removes all marks of a VM that does not concern this node any more.
@@ -88,7 +89,7 @@ impl Marks {
     pub fn forget(&self, vm: VmId) -> io::Result<()> {
         self.clear(vm)?;
         let its = format!("{vm}.");
-        blocking(|| {
+        in_place(|| {
             for mark in fs::read_dir(&self.dir)? {
                 let mark = mark?;
                 if mark.file_name().to_string_lossy().starts_with(&its) {
@@ -111,13 +112,6 @@ impl Marks {
 /// Puts the entries of a directory on stable storage.
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
-}
-
-/// The actor needs the result before its next step. Other tasks move to another thread meanwhile, in case the disk stalls.
-fn blocking<T>(call: impl FnOnce() -> T) -> T {
-    use tokio::runtime::{Handle, RuntimeFlavor};
-    let has_workers = Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if has_workers { tokio::task::block_in_place(call) } else { call() }
 }
 
 #[cfg(test)]

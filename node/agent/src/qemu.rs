@@ -372,7 +372,7 @@ impl Maker {
 impl Maker {
     /// The options for virtio devices that this host's QEMU knows. Each build is asked once.
     async fn virtio_options(&self) -> VirtioOptions {
-        let changed = std::fs::metadata(&self.binary).and_then(|file| file.modified()).ok();
+        let changed = tokio::fs::metadata(&self.binary).await.and_then(|file| file.modified()).ok();
         let mut known = self.virtio.lock().await;
         if let Some((_, options)) = known.filter(|(of, _)| *of == changed) {
             return options;

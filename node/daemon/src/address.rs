@@ -73,7 +73,7 @@ pub(super) async fn settle(daemon: &Daemon, mut node: NodeFile) {
         return;
     }
     node.moved.clear();
-    match dir::write_json(&daemon.dir.node_file(), &node) {
+    match pollux_qemu::in_place(|| dir::write_json(&daemon.dir.node_file(), &node)) {
         Ok(()) => daemon.endpoint.forget_moved(),
         Err(error) => tracing::warn!(%error, "the old addresses of moved nodes could not be removed from node.json"),
     }

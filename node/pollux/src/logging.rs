@@ -1,9 +1,14 @@
 //! The daemon's log on standard error.
 
-use std::io;
+use std::{
+    io::{self, Write},
+    os::fd::AsFd,
+    sync::Mutex,
+};
 
 use pollux_api::ApiError;
 use pollux_cli::LogFormat;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing_subscriber::EnvFilter;
 
 /// Default filter, without POLLUX_LOG. openraft logs every heartbeat at `info`, and as an error every request to a node that
@@ -20,12 +25,63 @@ pub(crate) fn start(format: LogFormat) -> Result<(), ApiError> {
         ApiError::invalid(format!("{FILTER_VARIABLE} is not a log filter: {error}"))
             .todo("try `info`, or `info,pollux=debug`")
     })?;
+    let writer = Mutex::new(Lossy { out: io::stderr(), format, dropped: 0 });
     // A line that cannot be written, for the disk behind it is full, is lost. To complain about that on standard error would end
     // the process.
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).log_internal_errors(false);
     let begun = match format {
         LogFormat::Text => builder.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
     begun.map_err(|error| ApiError::internal(format!("cannot start logging: {error}")))
+}
+
+/// Drops lines while their reader, such as journald, is stalled: waiting for it would stall heartbeats and guests. There is no
+/// queue, which would lose the last lines before a crash.
+struct Lossy<W> {
+    out: W,
+    format: LogFormat,
+    dropped: u64,
+}
+
+impl<W: Write + AsFd> Write for Lossy<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if poll(&mut [PollFd::new(&self.out, PollFlags::OUT)], Some(&Timespec::default())) == Ok(0) {
+            self.dropped += 1;
+            return Ok(line.len());
+        }
+        let notice = match (std::mem::take(&mut self.dropped), self.format) {
+            (0, _) => String::new(),
+            (lines, LogFormat::Text) => format!("WARN log lines were dropped lines={lines}\n"),
+            (lines, LogFormat::Json) => {
+                format!(r#"{{"level":"WARN","fields":{{"message":"log lines were dropped","lines":{lines}}}}}"#) + "\n"
+            }
+        };
+        self.out.write_all(&[notice.as_bytes(), line].concat()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Read as _, os::unix::net::UnixStream};
+
+    use super::*;
+
+    #[test]
+    fn a_stalled_reader_costs_lines_and_learns_how_many() {
+        let (out, mut reader) = UnixStream::pair().unwrap();
+        let mut log = Lossy { out, format: LogFormat::Json, dropped: 0 };
+        (0..100_000).for_each(|_| log.write_all(b"\n").unwrap());
+        let mut buffer = vec![0; 100_000];
+        let kept = reader.read(&mut buffer).unwrap();
+
+        log.write_all(b"\n").unwrap();
+        let bytes = reader.read(&mut buffer).unwrap();
+        let notice: serde_json::Value = serde_json::from_slice(&buffer[..bytes]).unwrap();
+        assert_eq!(notice["fields"]["lines"], 100_000 - kept);
+    }
 }

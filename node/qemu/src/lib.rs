@@ -11,6 +11,7 @@
 //!
 //! It must never depend on who may run a VM, nor on where its disks, cards and memory come from: it gets descriptors.
 
+mod blocking;
 mod blocks;
 mod boot;
 mod capabilities;
@@ -46,6 +47,7 @@ mod uefi;
 mod video;
 mod virtio;
 
+pub use blocking::in_place;
 pub use blocks::with_video;
 pub use boot::Boot;
 pub use capabilities::{AskError, Lack, known_virtio_options, what_is_missing};

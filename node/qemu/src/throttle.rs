@@ -12,6 +12,8 @@ use std::{
 
 use pollux_cgroup::find_mount;
 
+use crate::blocking::in_place;
+
 /// Length of a period, in microseconds. At the strongest throttle a vCPU runs for one millisecond of it, the minimum
 /// that the kernel accepts.
 const PERIOD_US: u64 = 100_000;
@@ -67,7 +69,8 @@ impl Throttle {
         let mut throttle = Self { base, groups: Vec::new(), threads: threads.to_vec() };
         for thread in threads {
             let group = throttle.parent().join(format!("{PREFIX}{pid}-{thread}"));
-            fs::create_dir(&group).map_err(|source| ThrottleError::Group { path: group.clone(), source })?;
+            in_place(|| fs::create_dir(&group))
+                .map_err(|source| ThrottleError::Group { path: group.clone(), source })?;
             throttle.groups.push(group.clone());
             match &throttle.base {
                 Hierarchy::Unified(_) => {
@@ -115,10 +118,10 @@ impl Drop for Throttle {
             Hierarchy::Own(_) => "tasks",
         });
         for thread in &self.threads {
-            let _ = fs::write(&home, thread.to_string());
+            let _ = in_place(|| fs::write(&home, thread.to_string()));
         }
         for group in &self.groups {
-            if let Err(error) = fs::remove_dir(group) {
+            if let Err(error) = in_place(|| fs::remove_dir(group)) {
                 tracing::warn!(group = %group.display(), %error, "a control group stays; the next start removes it");
             }
         }
@@ -175,7 +178,7 @@ fn find(mounts: &str, groups: &str) -> Option<Hierarchy> {
 }
 
 fn write(path: &Path, what: &str) -> Result<(), ThrottleError> {
-    fs::write(path, what).map_err(|source| ThrottleError::Group { path: path.to_owned(), source })
+    in_place(|| fs::write(path, what)).map_err(|source| ThrottleError::Group { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

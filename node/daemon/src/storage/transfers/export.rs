@@ -114,11 +114,11 @@ fn earlier(state: &ClusterState, volume: &Volume, since: &str) -> Result<Earlier
 }
 
 async fn write_out(daemon: &Daemon, export: &Export, teller: &Teller) -> Result<(), ApiError> {
-    let (path, at) = (&export.path, export.path.clone());
-    let created = blocking(move || NewFile::create(at.as_ref())).await?;
-    let file = created.map_err(|error| not_created(path, &error))?;
-    Box::pin(copy_out(daemon, export, file.file(), teller)).await?;
-    blocking(move || file.keep()).await?.map_err(|error| not_created(path, &error))
+    let path = export.path.clone();
+    let file = blocking(move || NewFile::create(path.as_ref()).map_err(|error| not_created(&path, &error))).await??;
+    let (copied, path) = (Box::pin(copy_out(daemon, export, file.file(), teller)).await, export.path.clone());
+    // Deleting the file of a failed export blocks, too.
+    blocking(move || copied.and_then(|()| file.keep().map_err(|error| not_created(&path, &error)))).await?
 }
 
 fn not_created(path: &str, error: &std::io::Error) -> ApiError {

@@ -74,7 +74,7 @@ impl Note {
 
     /// Deletes the note: nothing is left to be done.
     pub(super) fn end(self) {
-        if let Err(error) = dir::gone(fs::remove_file(&self.path)) {
+        if let Err(error) = dir::gone(pollux_qemu::in_place(|| fs::remove_file(&self.path))) {
             tracing::warn!(path = %self.path.display(), %error, "a note about a new VM cannot be deleted");
         }
     }
