@@ -69,6 +69,12 @@ pub fn keep(stage: Stage, to: &Path, story: &[String]) -> Result<()> {
         // A daemon that is broken says nothing, and its state says the rest.
         let _ = nodes.run(via, &words(&["debug", "bundle", "--out", &bundle(host)]));
     }
+    for guest in stage.guests {
+        // Only its console tells a guest that crashed or hung from one that was cut off.
+        if let Ok(log) = nodes.run(0, &words(&["vm", "log", guest.name])) {
+            fs::write(to.join(format!("{}.console", guest.name)), log.stdout + &log.stderr)?;
+        }
+    }
     for host in nodes.hosts() {
         // One that is dead already is as it should be here.
         let _ = stage.lab.kill(host.name());

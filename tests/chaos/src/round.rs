@@ -29,6 +29,8 @@ use crate::{
 const COMPARISONS: usize = 3;
 /// Pause between two of them.
 const COMPARE_AGAIN: Duration = Duration::from_secs(2);
+/// A node refuses to compare more volumes at a time.
+const COMPARED_AT_ONCE: usize = 4;
 
 /// The outcome of a round.
 #[derive(Clone, Debug)]
@@ -162,7 +164,9 @@ fn examine(stage: &Stage, interrupt: &Interrupt) -> Vec<String> {
 fn compare(stage: &Stage, facts: &Facts, journal: &Journal, interrupt: &Interrupt, recorded: &mut record::Round) {
     let is_ours = |name: &&str| *name == EXTRA || stage.guests.iter().any(|guest| name.starts_with(guest.name));
     let (nodes, volumes) = (&stage.nodes, facts.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours));
-    for (volume, verified) in each(volumes, |volume| (volume, verify(nodes, volume, journal, interrupt))) {
+    let volumes: Vec<&str> = volumes.collect();
+    let compared = |volume| (volume, verify(nodes, volume, journal, interrupt));
+    for (volume, verified) in volumes.chunks(COMPARED_AT_ONCE).flat_map(|some| each(some.iter().copied(), compared)) {
         match verified {
             Ok(None) => {}
             Ok(Some(outcome)) => {

@@ -235,7 +235,7 @@ impl Run<'_> {
         let at = to.display();
         match evidence::keep(stage, &to, &story) {
             Ok(()) => (self.log.tell)(&format!(
-                "         The lab is kept in {at}: journal.txt, n*/daemon.log, n*.tar.gz, pools"
+                "         The lab is kept in {at}: journal.txt, *.console, n*/daemon.log, n*.tar.gz, pools"
             )),
             Err(error) => (self.log.tell)(&format!("         Not all of the lab could be kept in {at}: {error:#}")),
         }
