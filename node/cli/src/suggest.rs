@@ -63,6 +63,10 @@ pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiErro
 
 fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> Failure {
     let mut failure = Failure::from(error);
+    if names.iter().any(|other| other == name) {
+        // Something else that the request names is missing.
+        return failure;
+    }
     if let Some(near) = nearest(name, &names) {
         failure.todo = format!("did you mean {near}? See `{verb}`");
     } else if failure.todo.is_empty() && !failure.message.contains(verb) {
@@ -127,5 +131,7 @@ mod tests {
             explain("wbe", "pollux vm list", vec![], error()).todo,
             "see `pollux vm list` for the existing names"
         );
+        let nodes = vec!["n1".into(), "n2".into()];
+        assert_eq!(explain("n1", "pollux node list", nodes, error()).todo, "", "the node exists");
     }
 }
