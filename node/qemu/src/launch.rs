@@ -249,7 +249,13 @@ impl Launch {
             "-machine",
             format!("{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{speaks}{smm}"),
         );
-        line.with("-accel", if self.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" });
+        let accelerator = match self.accelerator {
+            Accelerator::Kvm => "kvm",
+            // With a thread each, a vCPU that remaps a device misdirects the MMIO of the others (ADR 0045).
+            Accelerator::Tcg if self.vcpus > 1 => "tcg,thread=single",
+            Accelerator::Tcg => "tcg",
+        };
+        line.with("-accel", accelerator);
         let hyper_v = if self.windows && self.accelerator == Accelerator::Kvm { HYPER_V } else { "" };
         line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
         line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
@@ -540,6 +546,13 @@ mod tests {
         ] {
             assert!(line.contains(part), "`{part}` is missing in `{line}`");
         }
+    }
+
+    #[test]
+    fn emulated_vcpus_share_one_thread() {
+        let of = |accelerator| line(&Launch { accelerator, vcpus: 2, ..launch(Role::Fresh) }).join(" ");
+        assert!(of(Accelerator::Tcg).contains("-accel tcg,thread=single "));
+        assert!(of(Accelerator::Kvm).contains("-accel kvm "));
     }
 
     #[test]

@@ -371,11 +371,13 @@ impl Machine {
         Ok(Processors::of(self.child.pid(), &threads)?)
     }
 
-    /// The threads of the guest's vCPUs.
+    /// The threads of the guest's vCPUs, each once: emulated vCPUs share one.
     async fn vcpu_threads(&self) -> Result<Vec<i32>, QmpError> {
         let reply = self.qmp.execute("query-cpus-fast", json!({}), REPLY_DEADLINE).await?;
         let threads = reply.as_array().into_iter().flatten().filter_map(|cpu| cpu["thread-id"].as_i64());
-        Ok(threads.filter_map(|thread| i32::try_from(thread).ok()).collect())
+        let mut threads: Vec<i32> = threads.filter_map(|thread| i32::try_from(thread).ok()).collect();
+        threads.dedup();
+        Ok(threads)
     }
 
     /// Tells QEMU to end; [`MachineEvent::Exited`] follows.
