@@ -233,6 +233,25 @@ fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
     });
 }
 
+#[test]
+fn nothing_of_a_killed_daemons_fence_stays() {
+    in_a_namespace(|| async {
+        let world = World::join();
+        let open = || Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU);
+        let mut sleeper = Sleeper::start(true).await;
+        sleeper.emits(1);
+        assert_eq!(world.sees_number().await, 1);
+        sleeper.sleeps_over_a_frame(TIME * 2).await;
+        assert_eq!(sleeper.ask("dropped").await, "1");
+        assert!(open().is_err(), "the TAP is there as long as its process");
+
+        drop(sleeper);
+        let tap = open().expect("the TAP went with its process");
+        tap.send(&frame(WORLD, GUEST, 3, 60)).await.unwrap();
+        assert_eq!(world.sees_number().await, 3);
+    });
+}
+
 /// A second fence stands in for the BPF program of other software. Only the first program sees a frame that both would drop.
 #[test]
 fn a_fence_moves_back_in_front_of_another_bpf_program() {
