@@ -237,7 +237,7 @@ async fn restart_one(
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
 async fn first_fit(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, places: Vec<NodeId>) -> Option<NodeId> {
-    // If so many are cut off, its network is probably isolated on purpose.
+    // If so many are cut off, its network is probably meant to be isolated.
     const CUT_OFF_MAX: usize = 8;
     let mut cut_off = Vec::new();
     for to in places {

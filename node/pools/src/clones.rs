@@ -49,7 +49,7 @@ impl From<CreateError> for CloneError {
 }
 
 impl Volumes {
-    fn pins(&self) -> MutexGuard<'_, Pins> {
+    pub(super) fn pins(&self) -> MutexGuard<'_, Pins> {
         self.0.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -201,7 +201,7 @@ impl Volumes {
         self.0.tasks.close();
         self.0.tasks.wait().await;
         self.0.registry.close().await;
-        let pins = std::mem::take(&mut *self.0.pins.lock().unwrap_or_else(PoisonError::into_inner));
+        let pins = std::mem::take(&mut *self.pins());
         let (pools, (closed, over)) = (Arc::clone(&self.0.pools), tokio::sync::oneshot::channel());
         // Hanging storage must not keep the daemon from ending, and the runtime does not wait for such a thread.
         let closing = std::thread::Builder::new().name("pools".into()).spawn(move || {

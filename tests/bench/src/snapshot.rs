@@ -59,7 +59,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Row>> 
         .collect())
 }
 
-/// Mounts an XFS as a pool of the second node, in its daemon's mount namespace, with which it goes. Returns its path from here.
+/// Mounts an XFS as a pool of n2, in its daemon's mount namespace, with which it goes. Returns its path from here.
 fn xfs_pool(stage: &Stage, bytes: u64) -> Result<PathBuf> {
     let DaemonState::Running { pid } = stage.lab.status()?.nodes[1].daemon else { bail!("the daemon of n2 has ended") };
     let (image, at) = (stage.files.join("xfs.img"), stage.files.join("xfs"));

@@ -56,7 +56,7 @@ impl Cards {
         ports.iter().for_each(|(_, port)| port.note(question));
     }
 
-    /// Applies an operation to the fence of every network card; `false`: one has expired. While
+    /// Applies an operation to the fence of every NIC; `false`: one has expired. While
     /// the guest is being ended there are none.
     pub(super) fn each_fence(&self, what: &str, done: impl Fn(&PortHandle) -> Result<(), Expired>) -> bool {
         self.ports.try_read().map_or(true, |ports| self.fences(&ports, what, done))
