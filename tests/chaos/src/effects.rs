@@ -228,6 +228,10 @@ mod tests {
         };
         assert_eq!(held(true), (Protection::Lockstep, None));
         assert_eq!(held(false), (Protection::Restart, Some("it was moving".into())));
+
+        let both = |case: &mut Case| (case.meanwhile.moves, case.meanwhile.reprotects) = (true, true);
+        let excuse = case(Protection::Lockstep, both).effect(&KILL, 0, 0).excuse;
+        assert_eq!(excuse.as_deref(), Some("its protection was changing"), "a migration keeps the secondary");
     }
 
     #[test]

@@ -48,6 +48,7 @@ impl Standing {
         match self.protection {
             _ if restarts => (Protection::None, Some("an operator restarted it")),
             Protection::Lockstep if self.goes_on(meanwhile) => (Protection::Lockstep, None),
+            Protection::Lockstep if moves && reprotects => (Protection::Restart, Some("its protection was changing")),
             Protection::Lockstep if moves => (Protection::Restart, Some("it was moving")),
             Protection::Lockstep if reprotects => (Protection::None, Some("its protection was changing")),
             Protection::Lockstep => (Protection::Restart, Some("it was not protected yet")),
