@@ -4,6 +4,9 @@
 //! halt pauses the guest and its clock, so halts have to be earned. A busy guest earns one by running five times as
 //! long, and keeps five sixths of its time. An idle guest loses only clock time, and earns a halt by running half as
 //! long. Unused credit allows a few halts in a row, so that a guest with occasional requests answers at once.
+//!
+//! A pause can also be long for a reason that has nothing to do with epochs: a slow replica, a snapshot, a busy host. Making
+//! up for it would hold the guest's output for five times as long again, so such an outlier is not charged in full.
 
 use std::time::Duration;
 
@@ -13,6 +16,9 @@ const WORK_PER_HALT: u32 = 5;
 const HALT_PER_IDLE: u32 = 2;
 /// Maximum credit for halts, in microseconds.
 const CREDIT_US_MAX: i64 = 100_000;
+/// A longer pause is an outlier, unless the last `RECENT_PAUSES` were all that long, as those of a very large guest are.
+const OUTLIER: Duration = Duration::from_millis(50);
+const RECENT_PAUSES: usize = 8;
 
 /// Minimum time between two halts of a guest that is always busy, given the duration of the first.
 pub(crate) fn interval(halted: Duration) -> Duration {
@@ -34,12 +40,20 @@ pub(crate) fn busiest(before: &[Duration], now: &[Duration]) -> Option<Duration>
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     credit_us: i64,
+    /// The last pauses, newest first.
+    recent: [Duration; RECENT_PAUSES],
 }
 
 impl Pace {
-    /// Records that the guest ran for `ran`, was busy for `worked` of that, and was then halted.
-    pub(crate) fn halted(&mut self, ran: Duration, worked: Option<Duration>, halted: Duration) {
-        self.credit_us = self.after(ran, worked) - signed(halted);
+    /// Records that the guest ran for `ran`, was busy for `worked` of that, and was then halted. Returns the part of that
+    /// pause that is charged.
+    pub(crate) fn halted(&mut self, ran: Duration, worked: Option<Duration>, halted: Duration) -> Duration {
+        self.recent.rotate_right(1);
+        self.recent[0] = halted;
+        let shortest = self.recent.into_iter().fold(halted, Duration::min);
+        let charged = halted.min(shortest.max(OUTLIER));
+        self.credit_us = self.after(ran, worked) - signed(charged);
+        charged
     }
 
     /// The least time for which it must still run, having run for `ran` since its last halt. Zero: it may be halted.
@@ -98,6 +112,23 @@ mod tests {
             at_once += 1;
         }
         assert_eq!(at_once, 10, "ten times ten milliseconds");
+    }
+
+    #[test]
+    fn a_stall_does_not_hold_output_for_five_times_as_long() {
+        let (mut pace, ran) = (Pace::default(), interval(OUTLIER));
+        for _ in 1..RECENT_PAUSES {
+            assert_eq!(pace.halted(ran, None, SECOND), OUTLIER);
+            assert_eq!(pace.wait(ran, None), Duration::ZERO);
+        }
+    }
+
+    #[test]
+    fn pauses_that_are_always_long_are_charged_in_full() {
+        let (mut pace, long) = (Pace::default(), 6 * OUTLIER);
+        let charged = [long; RECENT_PAUSES].map(|pause| pace.halted(interval(pause), None, pause));
+        assert_eq!(charged.last(), Some(&long));
+        assert_eq!(pace.halted(interval(long), None, 5 * SECOND), long);
     }
 
     #[test]

@@ -87,7 +87,7 @@ struct Run {
     since: Instant,
     /// CPU time of its processors at that halt.
     worked: Vec<Duration>,
-    /// Duration of that halt, without the time that it was held back.
+    /// Duration of that halt as [`Pace`] charged it, without the time that it was held back.
     halted: Duration,
     /// Time from sending that epoch to its acknowledgement.
     away: Duration,
@@ -438,8 +438,7 @@ impl Session {
                 self.epoch(epoch, ran, &link, &reader, &mut dirty, &mut there).await?;
             self.guest.took(took);
             // Time for which it is paused because of the link does not count as a halt to be earned.
-            let halted = took.halted - took.held_back;
-            pace.halted(ran, busiest(&run.worked, &worked), halted);
+            let halted = pace.halted(ran, busiest(&run.worked, &worked), took.halted - took.held_back);
             if sent {
                 link.carried(pages, arrived);
             }
