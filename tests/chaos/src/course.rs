@@ -83,12 +83,18 @@ impl Script {
         self.file.faults.len().saturating_sub(self.decided.len())
     }
 
+    /// True once the file's last fault was played. A file without faults never finishes: its seed supplies them.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        !self.file.faults.is_empty() && self.left() == 0
+    }
+
     /// The next fault, as `aim` makes it of its number and its entry. The dice are thrown again for a victim that there is not.
     pub fn next<T>(&mut self, aim: impl Fn(u32, &Entry) -> Result<T, String>) -> Next<T> {
-        let written = self.file.faults.get(self.decided.len()).cloned();
-        if written.is_none() && !self.file.faults.is_empty() {
+        if self.is_finished() {
             return Next::Over;
         }
+        let written = self.file.faults.get(self.decided.len()).cloned();
         let number = u32::try_from(self.decided.len() + 1).unwrap_or(u32::MAX);
         let mut throws = 0;
         let (entry, aimed) = loop {
@@ -190,9 +196,10 @@ mod tests {
     #[test]
     fn a_file_is_played_once_and_its_replay_has_the_same_faults() {
         let mut first = script("[[fault]]\ndo = \"kill\"\non = \"leader\"\nfor = \"2s\"\n[[fault]]\ndo = \"cut\"\n");
-        assert_eq!(first.left(), 2);
+        assert_eq!((first.left(), first.is_finished()), (2, false));
         let played = texts(&mut first, 9);
         assert_eq!((played.len(), played[0].as_str(), first.left()), (2, "kill n1 2s", 0));
+        assert!(first.is_finished());
         assert_eq!(texts(&mut script(&first.decided().to_string()), 9), played);
     }
 

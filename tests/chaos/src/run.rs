@@ -65,8 +65,6 @@ struct Run<'a> {
     log: Logbook<'a>,
     interrupt: &'a Interrupt,
     course: Course,
-    /// Nothing is left of the course.
-    is_played: bool,
     tally: Tally,
 }
 
@@ -93,7 +91,7 @@ pub fn run(plan: &Plan, course: Course, tell: &dyn Fn(&str), interrupt: &Interru
         ..Record::default()
     };
     let log = Logbook { record, began: Instant::now(), tell };
-    let mut run = Run { plan, log, interrupt, course, is_played: false, tally: Tally::default() };
+    let mut run = Run { plan, log, interrupt, course, tally: Tally::default() };
     let mut failed = 0;
     while !run.is_over() && failed < FAILED_LABS_MAX {
         match run.lab() {
@@ -114,7 +112,8 @@ impl Run<'_> {
     fn is_over(&self) -> bool {
         let is_late = self.plan.time.is_some_and(|time| self.log.began.elapsed() >= time);
         let is_broken = || self.log.record.rounds.iter().any(|round| !self.broken_in(round).is_empty());
-        self.is_played || is_late || self.interrupt.is_set() || self.plan.stop && is_broken()
+        let is_finished = self.course.script().is_some_and(Script::is_finished);
+        is_finished || is_late || self.interrupt.is_set() || self.plan.stop && is_broken()
     }
 
     fn close(mut self) -> Finished {
@@ -154,10 +153,7 @@ impl Run<'_> {
                     self.interrupt.sleep(MISSED_PAUSE);
                     continue;
                 }
-                Next::Over => {
-                    self.is_played = true;
-                    break;
-                }
+                Next::Over => break,
             };
             self.log.save(&self.plan.out, self.course.script());
             let known = journal.len();
