@@ -146,9 +146,14 @@ impl DiskWork {
         if blocks > BLOCKS_MAX {
             return Err(format!("at most {BLOCKS_MAX} blocks"));
         }
-        let held = read_all(&open(device)?, blocks)?;
-        let sum: u64 = held.iter().sum();
+        self.adopt_file(device, &open(device)?, blocks)
+    }
+
+    fn adopt_file(&self, device: &str, file: &File, blocks: usize) -> Result<String, String> {
+        // Locked before the read: a client that retries after a timeout adopts a disk that is already being written.
         let mut state = self.state();
+        let held = read_all(file, blocks)?;
+        let sum: u64 = held.iter().sum();
         state.turn += 1;
         state.running = false;
         device.clone_into(&mut state.device);
@@ -376,6 +381,32 @@ mod tests {
             read_all(&file, blocks),
             Err(format!("block {last} with number 1 is wrong from word 511 of 512 on"))
         );
+    }
+
+    #[test]
+    fn adopting_a_disk_while_it_is_written_misses_no_write() {
+        const BLOCKS: usize = 512;
+        let file = File::from(memfd_create("disk", MFdFlags::empty()).unwrap());
+        file.set_len(place(BLOCKS)).unwrap();
+        let disk = DiskWork::default();
+        disk.adopt_file("disk", &file, BLOCKS).unwrap();
+        for _ in 0..20 {
+            let (turn, writes) = {
+                let mut state = disk.state();
+                state.running = true;
+                (state.turn, state.writes)
+            };
+            thread::scope(|scope| {
+                scope.spawn(|| work(&disk.state, &file, turn, BLOCKS, 10_000));
+                while disk.state().writes == writes {
+                    thread::yield_now();
+                }
+                let adopted = disk.adopt_file("disk", &file, BLOCKS);
+                disk.state().running = false;
+                adopted.unwrap();
+            });
+            assert_eq!(disk.state().held, read_all(&file, BLOCKS).unwrap());
+        }
     }
 
     #[test]
