@@ -37,6 +37,9 @@ pub struct Options {
     /// Make a lab for the run: a cluster on this machine, with VMs of its own.
     #[arg(long, conflicts_with_all = ["via", "accept", "without", "dry_run"])]
     pub lab: bool,
+    /// Stop at the first broken rule, instead of continuing with the remaining faults; needs --lab.
+    #[arg(long, requires = "lab", conflicts_with_all = ["via", "accept", "without", "dry_run"])]
+    pub fail_fast: bool,
     /// Nodes of the cluster, as `ssh` knows them, separated by commas. Without this option: the node on this machine, which is then spared.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
     pub via: Vec<String>,
@@ -130,7 +133,7 @@ impl Options {
             seed,
             limits: file.within,
             out: self.out_for(seed),
-            stop: false,
+            stop: self.fail_fast,
             verbose: false,
         };
         Ok((plan, Course::Script(Box::new(Script::new(file, seed, &nodes, &vms).in_lab()))))
