@@ -98,17 +98,20 @@ pub fn mount() -> Option<PathBuf> {
     find_mount(&fs::read_to_string("/proc/self/mountinfo").ok()?, |kind, _| kind == "cgroup2")
 }
 
-/// Finds in `/proc/self/mountinfo` the first mount point whose type and options are `wanted`.
+/// Finds in `/proc/self/mountinfo` a mount point whose type and options are `wanted`.
+///
+/// One under `/sys/fs/cgroup` is preferred. Others may belong to a chroot or a container, and can be unmounted at any time.
 #[must_use]
 pub fn find_mount(mountinfo: &str, wanted: impl Fn(&str, &str) -> bool) -> Option<PathBuf> {
-    mountinfo.lines().find_map(|line| {
+    let mounts = mountinfo.lines().filter_map(|line| {
         // ID PARENT DEVICE ROOT MOUNTPOINT OPTIONS [MORE...] - TYPE SOURCE OPTIONS
         let (place, kind) = line.split_once(" - ")?;
         let path = place.split(' ').nth(4)?;
         let mut kind = kind.split(' ');
         let (kind, options) = (kind.next()?, kind.nth(1).unwrap_or_default());
         wanted(kind, options).then(|| PathBuf::from(path.replace("\\040", " ")))
-    })
+    });
+    mounts.min_by_key(|path| !path.starts_with("/sys/fs/cgroup"))
 }
 
 impl Groups {
@@ -356,6 +359,8 @@ mod tests {
         assert_eq!(find_mount(hybrid), Some("/sys/fs/cgroup/unified".into()));
         let odd = "41 31 0:38 / /mnt/c\\040g rw - cgroup2 none rw\n";
         assert_eq!(find_mount(odd), Some("/mnt/c g".into()));
+        let both = format!("{odd}{hybrid}");
+        assert_eq!(find_mount(&both), Some("/sys/fs/cgroup/unified".into()));
         assert_eq!(find_mount("36 31 0:33 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"), None);
     }
 
