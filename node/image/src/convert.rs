@@ -27,6 +27,7 @@ use crate::{
     qcow2::CLUSTER,
     source::{Source, SourceError},
     tool::{Ended, Tool, ToolError},
+    writeback::Writeback,
 };
 
 /// Bytes per read of a volume that is exported.
@@ -317,12 +318,14 @@ async fn export_raw<D: Disk>(
     let failed = |what: &'static str| move |source| ConvertError::Io { what, source };
     file.set_len(size).map_err(failed("sizing the file"))?;
     let mut target = FileDisk::new(Part { file, start: 0, bytes: size });
+    let mut writeback = Writeback::default();
     let mut at = 0;
     while at < size {
         let (bytes, pieces) = step(volume, at).await?;
         for (offset, data) in pieces {
             progress.send_modify(|now| now.written_bytes += data.len() as u64);
-            perform(&mut target, Operation::Write { offset, data, durable: false }).await?;
+            let durable = writeback.needs_sync(&data);
+            perform(&mut target, Operation::Write { offset, data, durable }).await?;
         }
         progress.send_modify(|now| now.read_bytes += bytes);
         at += bytes;
@@ -399,7 +402,7 @@ fn node(format: Format, descriptor: u32) -> String {
     format!("json:{node}")
 }
 
-/// Counts the traffic of a disk, and refuses writes beyond a limit.
+/// Counts the traffic of a disk, syncs it at intervals, and refuses writes beyond a limit.
 struct Metered<'a, D: ?Sized> {
     disk: &'a mut D,
     /// Size that the client sees, in bytes.
@@ -409,12 +412,13 @@ struct Metered<'a, D: ?Sized> {
     left: Option<u64>,
     refused: Vec<Completion>,
     exceeded: bool,
+    writeback: Writeback,
 }
 
 impl<'a, D: Disk + ?Sized> Metered<'a, D> {
     fn new(disk: &'a mut D, progress: &'a watch::Sender<Progress>, left: Option<u64>) -> Self {
-        let size = disk.size();
-        Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false }
+        let (size, writeback) = (disk.size(), Writeback::default());
+        Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false, writeback }
     }
 }
 
@@ -427,12 +431,12 @@ impl<D: Disk + ?Sized> Disk for Metered<'_, D> {
         self.disk.fast_zeroes()
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
-        match &operation {
+    fn submit(&mut self, tag: Tag, mut operation: Operation) {
+        match &mut operation {
             Operation::Read { bytes, .. } if self.counts_reads => {
                 self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
             }
-            Operation::Write { offset, data, .. } => {
+            Operation::Write { offset, data, durable } => {
                 let (offset, bytes) = (*offset, data.len() as u64);
                 if let Some(left) = &mut self.left {
                     let Some(after) = left.checked_sub(bytes) else {
@@ -442,6 +446,7 @@ impl<D: Disk + ?Sized> Disk for Metered<'_, D> {
                     };
                     *left = after;
                 }
+                *durable |= self.writeback.needs_sync(data);
                 self.progress.send_modify(|now| now.written_bytes += bytes);
             }
             Operation::Read { .. }

@@ -35,6 +35,7 @@ mod part;
 mod qcow2;
 mod source;
 mod tool;
+mod writeback;
 
 pub use changes::{Changes, apply, export_changes, is_result};
 pub use convert::{Complete, ConvertError, Inspected, Progress, Report, Written, export, import};

@@ -65,14 +65,14 @@ impl Bench {
     }
 }
 
-fn tool() -> Tool {
+pub(crate) fn tool() -> Tool {
     let root = rustix::process::geteuid().is_root();
     let identity = root.then_some(Identity { uid: 0x7000_0000 + 77, gid: 0x7000_0000 + 77 });
     let limits = ToolLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
     Tool { program: "/usr/bin/qemu-img".into(), identity, limits }
 }
 
-async fn taken(path: &Path, format: Option<Format>) -> Result<Inspected, ConvertError> {
+pub(crate) async fn taken(path: &Path, format: Option<Format>) -> Result<Inspected, ConvertError> {
     Inspected::inspect(&tool(), Source::open(path, format)?, 1 << 40).await
 }
 

@@ -4,3 +4,4 @@ mod changes;
 mod hostile;
 mod ova;
 mod recognised;
+mod writeback;

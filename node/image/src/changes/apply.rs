@@ -13,6 +13,7 @@ use crate::{
     convert::{ConvertError, Progress},
     header::Refused,
     qcow2::CLUSTER,
+    writeback::Writeback,
 };
 
 /// Most bytes that are made zeros at once.
@@ -34,6 +35,7 @@ pub async fn apply<D: Disk + ?Sized>(
         return Err(ConvertError::TooSmall { volume: has, image: changes.size() });
     }
     let (mut left, mut zeros) = (data_max, (0, 0));
+    let mut writeback = Writeback::default();
     let mut clusters = changes.clusters();
     while let Some((offset, content)) = clusters.next().await? {
         let bytes = CLUSTER.min(has - offset);
@@ -48,7 +50,8 @@ pub async fn apply<D: Disk + ?Sized>(
         if data(volume, offset, bytes).await?.is_none() {
             left = left.checked_sub(bytes).ok_or(ConvertError::TooMuch { max: data_max })?;
         }
-        perform(volume, Operation::Write { offset, data: content, durable: false }).await?;
+        let durable = writeback.needs_sync(&content);
+        perform(volume, Operation::Write { offset, data: content, durable }).await?;
         progress.send_modify(|now| {
             now.read_bytes += bytes;
             now.written_bytes += bytes;

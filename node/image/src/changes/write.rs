@@ -17,6 +17,7 @@ use crate::{
     file::FileDisk,
     part::Part,
     qcow2::{CLUSTER, ENTRIES, ZERO, first_entries},
+    writeback::Writeback,
 };
 
 /// Bit of an entry whose cluster is used once.
@@ -109,6 +110,7 @@ fn judge(
 
 struct Writer {
     disk: FileDisk,
+    writeback: Writeback,
     /// Offset of the next cluster in the file.
     next: u64,
     first: Vec<u64>,
@@ -120,7 +122,7 @@ impl Writer {
     fn new(file: Arc<File>, size: u64) -> Self {
         let disk = FileDisk::new(Part { file, start: 0, bytes: blank::bytes_max(size) });
         let entries = usize::try_from(first_entries(size)).unwrap_or_default();
-        Self { disk, next: CLUSTER, first: vec![0; entries], second: None }
+        Self { disk, writeback: Writeback::default(), next: CLUSTER, first: vec![0; entries], second: None }
     }
 
     /// Adds a cluster; `offset` only grows.
@@ -152,7 +154,8 @@ impl Writer {
     async fn append(&mut self, data: Bytes) -> Result<u64, ConvertError> {
         let offset = self.next;
         self.next += (data.len() as u64).next_multiple_of(CLUSTER);
-        perform(&mut self.disk, Operation::Write { offset, data, durable: false }).await?;
+        let durable = self.writeback.needs_sync(&data);
+        perform(&mut self.disk, Operation::Write { offset, data, durable }).await?;
         Ok(offset)
     }
 

@@ -1,0 +1,76 @@
+//! Imports and restores sync as they write, so that no single sync stalls the other users of the disk.
+
+use std::{
+    fs::{self, File},
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use pollux_disk::{Completion, Disk, EngineKind, Operation, Pool, Replica, Tag};
+use pollux_image::{Changes, Format, apply, export_changes, import};
+use tokio::sync::watch;
+
+use crate::hostile::{taken, tool};
+
+const MIB: usize = 1 << 20;
+const BYTES: usize = 40 * MIB;
+const SIZE: u64 = BYTES as u64;
+
+/// A replica that records how many MiB each of its syncs had to write.
+struct Recorded {
+    replica: Replica,
+    unsynced_bytes: usize,
+    syncs_mib: Vec<usize>,
+}
+
+impl Recorded {
+    async fn create(pool: &Pool, name: &str) -> Self {
+        pool.create(name, SIZE).unwrap();
+        let replica = pool.open_replica(name, SIZE, EngineKind::default()).await.unwrap();
+        Self { replica, unsynced_bytes: 0, syncs_mib: Vec::new() }
+    }
+}
+
+impl Disk for Recorded {
+    fn size(&self) -> u64 {
+        self.replica.size()
+    }
+
+    fn fast_zeroes(&self) -> bool {
+        self.replica.fast_zeroes()
+    }
+
+    fn submit(&mut self, tag: Tag, operation: Operation) {
+        if let Operation::Write { data, .. } = &operation {
+            self.unsynced_bytes += data.len();
+        }
+        if matches!(operation, Operation::Flush | Operation::Write { durable: true, .. }) && self.unsynced_bytes > 0 {
+            self.syncs_mib.push(std::mem::take(&mut self.unsynced_bytes) / MIB);
+        }
+        self.replica.submit(tag, operation);
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+        self.replica.poll(cx, done)
+    }
+}
+
+#[tokio::test]
+async fn an_import_and_a_restore_sync_every_16_mib() {
+    let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+    let [pool, image, backup] = ["pool", "disk.raw", "backup.qcow2"].map(|name| dir.path().join(name));
+    fs::create_dir(&pool).unwrap();
+    let (pool, progress) = (Pool::open(&pool).unwrap(), watch::Sender::default());
+
+    fs::write(&image, vec![0x5a; BYTES]).unwrap();
+    let image = taken(&image, Some(Format::Raw)).await.unwrap().complete().await.unwrap();
+    let mut imported = Recorded::create(&pool, "imported").await;
+    import(&tool(), &image, &mut imported, SIZE, &progress).await.unwrap();
+    assert_eq!(imported.syncs_mib, [16, 16, 8]);
+
+    let mut restored = Recorded::create(&pool, "restored").await;
+    let file = Arc::new(File::create_new(&backup).unwrap());
+    export_changes((&mut imported, SIZE), (&mut restored, SIZE), "data@empty", file, &progress).await.unwrap();
+    apply(&Changes::open(&backup).unwrap(), &mut restored, SIZE, &progress).await.unwrap();
+    assert_eq!(restored.syncs_mib, [16, 16, 8]);
+}
