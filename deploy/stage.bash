@@ -13,6 +13,7 @@
 #   value PATH                   prints one value of the JSON on standard input
 #   instrument NAME COMMAND...   starts a pollux-probe instrument
 #   mark NAME WINDOW             ends a window of one instrument and prints its report
+#   start_ledger FLAG...         starts the instrument `ledger`, and waits until the guest has acknowledged a request
 #   instrument_end NAME          ends one instrument; its reports are in $stage/NAME.json
 #   total_of NAME PATH           prints one value of the last report of an instrument that has ended
 #   must WHAT IS EXPECTED        prints one check of the chapter with its outcome
@@ -153,6 +154,17 @@ report() {
 mark() {
     echo "mark $2" >&"${instrument_in[$1]}"
     report "$1"
+}
+
+start_ledger() {
+    local since=$EPOCHREALTIME acked
+    instrument ledger "$POLLUX" lab exec --name "$lab" lan -- "$PROBE" ledger "$@"
+    while true; do
+        acked=$(mark ledger connecting | value acked)
+        [ "$acked" = 0 ] || return 0
+        not_later_than "$since" 'the guest to acknowledge a request'
+        sleep 0.1
+    done
 }
 
 instrument_close() {
