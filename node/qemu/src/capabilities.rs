@@ -3,10 +3,15 @@
 //! Each question starts a QEMU without a guest that ends at once, so the answer is right even if the package was
 //! upgraded under a running daemon.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{
+    io::{self, Write},
+    path::Path,
+    process::Stdio,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, Command};
 
 use crate::{
     Accelerator, VirtioOptions,
@@ -21,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 pub enum AskError {
     /// It could not be started, or its socket failed.
     #[error("cannot ask QEMU for its capabilities")]
-    Run(#[source] std::io::Error),
+    Run(#[source] io::Error),
     /// It did not answer.
     #[error("QEMU did not list its capabilities within {DEADLINE:?}")]
     Silent,
@@ -54,7 +59,6 @@ pub async fn what_is_missing(
         json!({ "execute": "query-machines", "id": "machines" }),
         json!({ "execute": "query-cpu-definitions", "id": "cpus" }),
         json!({ "execute": "query-cpu-model-expansion", "arguments": expansion, "id": "max" }),
-        json!({ "execute": "quit", "id": "quit" }),
     ];
     let answers = ask(binary, accelerator, &commands).await?;
     let of = |id: &str| answers.iter().find(|answer| answer["id"] == id);
@@ -83,7 +87,6 @@ pub async fn known_virtio_options(binary: &Path) -> Result<VirtioOptions, AskErr
     let commands = [
         json!({ "execute": "qmp_capabilities", "id": "greet" }),
         json!({ "execute": "device-list-properties", "arguments": device, "id": "properties" }),
-        json!({ "execute": "quit", "id": "quit" }),
     ];
     Ok(virtio_options(&ask(binary, Accelerator::Tcg, &commands).await?))
 }
@@ -139,26 +142,31 @@ fn split(cpu: &str) -> (String, Vec<(String, bool)>) {
     (model, switches.collect())
 }
 
-async fn ask(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Result<Vec<Value>, AskError> {
+/// Starts a QEMU that executes `commands` and quits.
+///
+/// Its input is written before it starts. QEMU ignores the end of its input, so it would run forever if the daemon died
+/// before sending `quit`.
+fn spawn_probe(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> io::Result<Child> {
     let accelerator = match accelerator {
         Accelerator::Kvm => "kvm",
         Accelerator::Tcg => "tcg",
     };
-    let mut command = tokio::process::Command::new(binary);
-    command
+    // A few hundred bytes: they fit into the pipe.
+    let (input, mut script) = io::pipe()?;
+    for command in commands.iter().chain([&json!({ "execute": "quit" })]) {
+        script.write_all(format!("{command}\n").as_bytes())?;
+    }
+    Command::new(binary)
         .args(["-machine", "none", "-accel", accelerator, "-nodefaults", "-display", "none", "-S", "-qmp", "stdio"])
-        .stdin(Stdio::piped())
+        .stdin(input)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
-        .kill_on_drop(true);
-    let talk = async {
-        let mut child = command.spawn()?;
-        if let Some(mut stdin) = child.stdin.take() {
-            let lines: String = commands.iter().map(|command| format!("{command}\n")).collect();
-            stdin.write_all(lines.as_bytes()).await?;
-        }
-        child.wait_with_output().await
-    };
+        .kill_on_drop(true)
+        .spawn()
+}
+
+async fn ask(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Result<Vec<Value>, AskError> {
+    let talk = spawn_probe(binary, accelerator, commands).map_err(AskError::Run)?.wait_with_output();
     let output = tokio::time::timeout(DEADLINE, talk).await.map_err(|_| AskError::Silent)?.map_err(AskError::Run)?;
     let text = String::from_utf8_lossy(&output.stdout);
     Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
@@ -167,6 +175,16 @@ async fn ask(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_abandoned_probe_exits() {
+        let commands = [json!({ "execute": "qmp_capabilities" }), json!({ "execute": "query-machines" })];
+        let mut probe = spawn_probe(Path::new("qemu-system-x86_64"), Accelerator::Tcg, &commands).unwrap();
+        // The daemon's death closes its pipes.
+        drop((probe.stdin.take(), probe.stdout.take()));
+        let status = tokio::time::timeout(DEADLINE, probe.wait()).await.expect("the probe still runs").unwrap();
+        assert!(status.success(), "{status}");
+    }
 
     #[test]
     fn a_model_is_told_from_its_switches() {

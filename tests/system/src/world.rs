@@ -1,7 +1,7 @@
 //! One cluster in a lab of its own, and what a story does with it.
 
 use std::{
-    env,
+    env, fs,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     process::Command,
@@ -445,6 +445,8 @@ impl World {
         if (qemus.len(), taps.len()) == (vms, vms) {
             Ok(())
         } else {
+            let command_line = |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let qemus: Vec<_> = qemus.iter().map(|pid| (pid, command_line(pid).replace('\0', " "))).collect();
             Err(format!("{node} has the QEMUs {qemus:?} and the TAPs {taps:?}, and should have {vms} of each"))
         }
     }
