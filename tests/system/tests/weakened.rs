@@ -18,9 +18,9 @@ const NEEDED: [(Protection, &str, usize); 5] = [
     (Fence, r#"{ do = "pause", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Its guest runs on while the cluster starts it elsewhere.
     (Leases, r#"{ do = "cut", on = "owner:c-restart1", for = "30s" }"#, 1),
-    // Clients have answers that the secondary does not know of,
-    (HeldOutput, r#"{ do = "kill", on = "owner:c-lockstep", for = "1s" }"#, 12),
-    // or its disk has writes that it does not, if the guest dies between one of them and the next epoch.
+    // Until its fence closes, the isolated primary gives clients answers that the secondary does not know of.
+    (HeldOutput, r#"{ do = "cut", on = "owner:c-lockstep", for = "10s" }"#, 12),
+    // The disk has writes that the secondary does not know of, if the guest dies between one of them and the next epoch.
     (Undoing, r#"{ do = "kill-vm", on = "owner:c-lockstep", after = "1s" }"#, 12),
     // That its process died is said again once the guest runs anew, and while the second fault lasts.
     (Generations, r#"{ do = "kill-vm", on = "owner:c-restart1" }, { do = "clock", on = "leader", for = "50s" }"#, 3),
