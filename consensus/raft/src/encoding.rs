@@ -2,7 +2,11 @@
 //! different versions can read each other's entries, snapshots and messages.
 
 use bytes::Bytes;
-use pollux_wire::{limits::Limit, record};
+use pollux_wire::{
+    codec::{DecodeError, EncodeError},
+    limits::Limit,
+    record,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The limit of values in the store; a snapshot is the largest.
@@ -13,25 +17,37 @@ const MESSAGE: Limit = Limit::Consensus;
 pub(crate) const PROPOSAL: Limit = Limit::Small;
 
 /// The reason why a value cannot be encoded or decoded.
-pub(crate) type Reason = String;
-
-pub(crate) fn encode_stored<T: Serialize>(value: &T) -> Result<Vec<u8>, Reason> {
-    record::encode(value, STORED).map_err(|error| error.to_string())
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CodecError {
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("an empty value")]
+    Empty,
+    #[error("a value of version {found}, this pollux knows up to {known}")]
+    Version { found: u8, known: u8 },
+    #[error("the cluster uses level {found}, and this version of pollux knows {known}: install a newer one")]
+    Level { found: u32, known: u32 },
 }
 
-pub(crate) fn decode_stored<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Reason> {
-    record::decode(bytes, STORED).map_err(|error| error.to_string())
+pub(crate) fn encode_stored<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    Ok(record::encode(value, STORED)?)
 }
 
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, Reason> {
-    record::encode(value, MESSAGE).map(Bytes::from).map_err(|error| error.to_string())
+pub(crate) fn decode_stored<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    Ok(record::decode(bytes, STORED)?)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Reason> {
-    record::decode(bytes, MESSAGE).map_err(|error| error.to_string())
+pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
+    Ok(record::encode(value, MESSAGE).map(Bytes::from)?)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    Ok(record::decode(bytes, MESSAGE)?)
 }
 
 /// Checks that a proposal is small enough for the log.
-pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<(), Reason> {
-    record::encode(proposal, PROPOSAL).map(drop).map_err(|error| error.to_string())
+pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<(), CodecError> {
+    Ok(record::encode(proposal, PROPOSAL).map(drop)?)
 }

@@ -63,10 +63,9 @@ impl Engine {
         let Opened { log, machine, writer, disk } = store::open(&config.store, opening, rules, in_flight, view).await?;
         disk.set_faults(Arc::clone(log_faults));
         let started = async {
-            stand_down(&mut log.clone(), config.node).await.map_err(|error| error.to_string())?;
+            stand_down(&mut log.clone(), config.node).await?;
             let starting = Raft::new(config.node.0, raft_config, peers.clone(), log.clone(), machine);
-            let raft = with_seed(config.seed, starting).await.map_err(|fatal| fatal.to_string())?;
-            Ok(raft)
+            with_seed(config.seed, starting).await
         };
         match started.await {
             Ok(raft) => {
@@ -77,7 +76,7 @@ impl Engine {
                 // Release the file for the next attempt.
                 let _ = writer.close().await;
                 disk.abandon();
-                Err(StartError::Load(reason))
+                Err(StartError::Load(reason.to_string()))
             }
         }
     }

@@ -23,11 +23,13 @@ use pollux_state::{
     id::{Generation, NodeId, VmId},
     limits::LEASE_MS,
 };
+use pollux_wire::fault::RemoteError;
 use tokio::time::Instant;
 
 use crate::{
     consensus::Consensus,
-    message::{self, LeaseReply, LeaseRequest},
+    message::{self, LeaderCallError, LeaseReply, LeaseRequest},
+    read::LeaderError,
 };
 
 /// The leader's record of its answers to nodes.
@@ -135,7 +137,7 @@ impl Consensus {
     ///
     /// # Errors
     /// If no leader confirmed by a majority answered within `wait`.
-    pub async fn lease(&self, vms: Vec<(VmId, Generation)>, wait: Duration) -> Result<Vec<VmId>, String> {
+    pub async fn lease(&self, vms: Vec<(VmId, Generation)>, wait: Duration) -> Result<Vec<VmId>, LeaderCallError> {
         let me = self.node();
         let request = &LeaseRequest { vms };
         let listening = self.who_listens();
@@ -144,14 +146,14 @@ impl Consensus {
                 self.lease_here(me, request, wait).await
             } else {
                 let asked = self.peers().ask::<message::Lease>(node, self.known_address(node), request, wait);
-                asked.await.map_err(|error| format!("{node}: {error}"))?
+                asked.await.map_err(|error| LeaderCallError::Call(node, error))?
             };
             match reply {
                 LeaseReply::Granted(vms) => Ok(vms),
-                LeaseReply::NotNow { why } => Err(format!("{node}: {why}")),
+                LeaseReply::NotNow { why } => Err(LeaderCallError::Declined(node, RemoteError(why))),
             }
         });
-        let mut last = "no leader is known".to_owned();
+        let mut last = LeaderCallError::NoLeader;
         // The first answer is enough: nodes that do not lead may not answer at all.
         let mut asked: FuturesUnordered<_> = asked.collect();
         while let Some(answer) = asked.next().await {
@@ -167,7 +169,7 @@ impl Consensus {
     pub(crate) async fn lease_here(&self, node: NodeId, request: &LeaseRequest, wait: Duration) -> LeaseReply {
         let term = match self.caught_up(wait).await {
             Ok(term) => term,
-            Err(why) => return LeaseReply::NotNow { why },
+            Err(why) => return LeaseReply::NotNow { why: why.to_string() },
         };
         if !self.leases().answers(term, node) {
             return LeaseReply::NotNow { why: "its guests are being started elsewhere".to_owned() };
@@ -183,7 +185,7 @@ impl Consensus {
 
     /// Prevents the owner of a VM that is to be started elsewhere from acting, and records the term in which this was
     /// ensured.
-    pub(crate) fn end_lease(&self, term: u64, proposal: &mut Proposal) -> Result<Option<Bar>, String> {
+    pub(crate) fn end_lease(&self, term: u64, proposal: &mut Proposal) -> Result<Option<Bar>, LeaderError> {
         let Some((vm, expect, waited)) = proposal.command.waits_for_lease() else { return Ok(None) };
         *waited = term;
         let state = self.watch().borrow().state.clone();
@@ -191,7 +193,7 @@ impl Consensus {
         let owner = state.vms.get(&vm).filter(|vm| vm.generation == expect).and_then(|vm| vm.phase.owner());
         let Some(owner) = owner else { return Ok(None) };
         let barred = self.leases().bar(term, owner.node);
-        barred.map(Some).map_err(|left| format!("its lease is valid for another {} ms", left.as_millis()))
+        barred.map(Some).map_err(LeaderError::LeaseValid)
     }
 }
 

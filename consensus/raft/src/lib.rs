@@ -53,6 +53,7 @@ mod voters;
 pub use consensus::{Config, Consensus, FoundError, StartError};
 pub use counts::Counts;
 pub use liveness::{HEARTBEAT_EVERY, LivenessError};
+pub use message::{CallError, LeaderCallError};
 pub use over_link::FAULT_NOT_ALLOWED;
 pub use pollux_state::{
     View,

@@ -20,11 +20,13 @@ use pollux_state::{
     detector::{Detector, LogHealth, NodeHealth},
     id::{Incarnation, NodeId},
 };
+use pollux_wire::fault::RemoteError;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::{
     consensus::Consensus,
     message::{self, Beat, LivenessReply},
+    read::LeaderError,
 };
 
 /// Interval between a node's heartbeats to the leader.
@@ -243,7 +245,7 @@ impl Consensus {
     pub(crate) async fn liveness_here(&self, wait: Duration) -> LivenessReply {
         let term = match self.leads_here(wait).await {
             Ok(leads) => leads.term,
-            Err(why) => return LivenessReply::NotNow { why },
+            Err(why) => return LivenessReply::NotNow { why: why.to_string() },
         };
         match self.heartbeats().health(term) {
             Some(nodes) => LivenessReply::Nodes { nodes, term },
@@ -254,11 +256,11 @@ impl Consensus {
 
 /// Accepts a leader's list if, as far as this node knows in `term`, the leader still leads. A list of a later term is
 /// newer than this node's knowledge.
-fn current(reply: LivenessReply, term: u64) -> Result<Vec<NodeHealth>, String> {
+fn current(reply: LivenessReply, term: u64) -> Result<Vec<NodeHealth>, LeaderError> {
     match reply {
         LivenessReply::Nodes { nodes, term: of } if of >= term => Ok(nodes),
-        LivenessReply::Nodes { term: of, .. } => Err(format!("it led in term {of}, and this is term {term}")),
-        LivenessReply::NotNow { why } => Err(why),
+        LivenessReply::Nodes { term: of, .. } => Err(LeaderError::StaleTerm(of, term)),
+        LivenessReply::NotNow { why } => Err(LeaderError::Remote(RemoteError(why))),
     }
 }
 
@@ -358,6 +360,6 @@ mod tests {
         let list = |term| LivenessReply::Nodes { nodes: Vec::new(), term };
         assert!(current(list(4), 4).is_ok());
         assert!(current(list(5), 4).is_ok(), "the news of it is on its way here");
-        assert!(current(list(3), 4).is_err_and(|why| why.contains("term 3")));
+        assert!(current(list(3), 4).is_err_and(|why| why.to_string().contains("term 3")));
     }
 }

@@ -17,7 +17,7 @@ use pollux_state::{
     detector::{LogHealth, NodeHealth},
     id::{Generation, Incarnation, NodeId, VmId},
 };
-use pollux_wire::method;
+use pollux_wire::{fault::RemoteError, method};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -178,8 +178,8 @@ pub(crate) enum LivenessReply {
 }
 
 /// A failed request.
-#[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum CallError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
     /// The peer surely did not get it.
     #[error("not sent: {0}")]
     NotSent(String),
@@ -192,6 +192,18 @@ pub(crate) enum CallError {
     /// The peer refused it.
     #[error("refused: {0}")]
     Fault(String),
+}
+
+/// A failed request to the leader.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum LeaderCallError {
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("{0}: {1}")]
+    Call(NodeId, #[source] CallError),
+    #[error("{0}: {1}")]
+    Declined(NodeId, #[source] RemoteError),
 }
 
 /// The interface of the network for the consensus layer.
@@ -215,7 +227,7 @@ pub(crate) async fn ask<E: Exchange>(
     request: &E::Request,
     deadline: Duration,
 ) -> Result<E::Reply, CallError> {
-    let body = crate::encoding::encode(request).map_err(CallError::NotSent)?;
+    let body = crate::encoding::encode(request).map_err(|error| CallError::NotSent(error.to_string()))?;
     let reply = network.call(node, address, E::METHOD, body, deadline).await?;
     crate::encoding::decode(&reply).map_err(|reason| CallError::Unknown(format!("the answer is garbled: {reason}")))
 }

@@ -15,7 +15,7 @@ use std::{
 
 use openraft::{EntryPayload, ServerState, error::ClientWriteError, error::RaftError};
 use pollux_state::{
-    Applied, Proposal,
+    Applied, Proposal, Refusal,
     id::{NodeId, OpId},
 };
 use tokio::{
@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     consensus::Consensus,
-    encoding::check_proposal,
+    encoding::{CodecError, check_proposal},
     leader,
     leases::Bar,
     message::{CallError, Propose, ProposeReply, ProposeRequest},
@@ -80,6 +80,17 @@ impl ProposeError {
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }
+}
+
+/// The reason why a proposal must not reach the log.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Inadmissible {
+    #[error("it says it is by {0}, but {1} proposes it")]
+    WrongProposer(NodeId, NodeId),
+    #[error(transparent)]
+    Level(#[from] Refusal),
+    #[error(transparent)]
+    Encoding(#[from] CodecError),
 }
 
 /// The result of one attempt.
@@ -137,7 +148,7 @@ impl Consensus {
         let end = started + deadline;
         let id = proposal.id;
         if let Err(why) = self.admissible(self.node(), &proposal) {
-            return Err(ProposeError::Refused { id, why });
+            return Err(ProposeError::Refused { id, why: why.to_string() });
         }
         let mut perhaps = false;
         let mut last = "no leader is known".to_owned();
@@ -183,14 +194,14 @@ impl Consensus {
     }
 
     /// Checks a proposal of `by` before it gets near the log.
-    pub(crate) fn admissible(&self, by: NodeId, proposal: &Proposal) -> Result<(), String> {
+    pub(crate) fn admissible(&self, by: NodeId, proposal: &Proposal) -> Result<(), Inadmissible> {
         if proposal.by != by {
-            return Err(format!("it says it is by {}, but {by} proposes it", proposal.by));
+            return Err(Inadmissible::WrongProposer(proposal.by, by));
         }
         // A node that does not know the command could no longer read its log.
         let state = self.watch().borrow().state.clone();
-        state.understands(&self.shared().config.rules, &proposal.command).map_err(|refusal| refusal.to_string())?;
-        check_proposal(proposal)
+        state.understands(&self.shared().config.rules, &proposal.command)?;
+        Ok(check_proposal(proposal)?)
     }
 
     async fn attempt(&self, leader: NodeId, (proposal, lost): (&Proposal, Option<NodeId>), wait: Duration) -> Attempt {
@@ -270,15 +281,15 @@ impl Consensus {
             turn = Some(locked.map_err(|_| Objection::NotNow("another node is being removed".to_owned()))?);
         }
         if proposal.command.declares_dead() || proposal.command.costs_a_node() || lost.is_some() {
-            led_in = self.caught_up(wait).await.map_err(Objection::NotNow)?;
+            led_in = self.caught_up(wait).await?;
             let keeps = lost.and_then(|lost| self.keeps_its_data(led_in, lost));
             if let Some(objection) = keeps.or_else(|| self.objection(led_in, proposal)) {
                 return Err(objection);
             }
         }
         if proposal.command.waits_for_lease().is_some() {
-            let term = self.caught_up(wait).await.map_err(Objection::NotNow)?;
-            bar = self.end_lease(term, proposal).map_err(Objection::NotNow)?;
+            let term = self.caught_up(wait).await?;
+            bar = self.end_lease(term, proposal)?;
         }
         Ok(Reserved { removal: turn.map(|turn| (turn, led_in)), bar })
     }

@@ -6,12 +6,15 @@
 
 use std::time::Duration;
 
+use openraft::error::{CheckIsLeaderError, RaftError};
 use pollux_state::id::NodeId;
+use pollux_wire::fault::RemoteError;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
     consensus::Consensus,
-    message::{ReadIndex, ReadReply},
+    message::{LeaderCallError, ReadIndex, ReadReply},
+    types::Member,
 };
 
 /// Delay before the next attempt if nothing has changed.
@@ -26,7 +29,7 @@ pub enum ReadError {
         /// The time spent on attempts, in milliseconds.
         waited_ms: u128,
         /// The result of the last attempt.
-        last: String,
+        last: LeaderCallError,
     },
     /// A leader answered, but this node has not applied enough entries yet.
     #[error("this node has applied entry {applied} of {wanted} within {waited_ms} ms; it is catching up, try again")]
@@ -38,6 +41,25 @@ pub enum ReadError {
         /// The time spent on attempts, in milliseconds.
         waited_ms: u128,
     },
+}
+
+/// The reason why a node cannot serve a request as leader now.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LeaderError {
+    #[error(transparent)]
+    Raft(#[from] Box<RaftError<u64, CheckIsLeaderError<u64, Member>>>),
+    #[error(transparent)]
+    Remote(RemoteError),
+    #[error("it leads without a log")]
+    EmptyLog,
+    #[error("not confirmed within {} ms", .0.as_millis())]
+    Timeout(Duration),
+    #[error("the leader has not applied up to {0} yet")]
+    Behind(u64),
+    #[error("it led in term {0}, and this is term {1}")]
+    StaleTerm(u64, u64),
+    #[error("its lease is valid for another {} ms", .0.as_millis())]
+    LeaseValid(Duration),
 }
 
 /// A leader's position, confirmed by a majority after the request.
@@ -72,7 +94,7 @@ impl Consensus {
 
     async fn confirmed_index(&self, started: Instant, end: Instant) -> Result<u64, ReadError> {
         let mut leadership = self.leadership();
-        let mut last = "no leader is known".to_owned();
+        let mut last = LeaderCallError::NoLeader;
         loop {
             let leader = leadership.borrow_and_update().current_leader;
             if let Some(leader) = leader {
@@ -93,18 +115,18 @@ impl Consensus {
         }
     }
 
-    async fn ask_index(&self, leader: NodeId, left: Duration) -> Result<u64, String> {
+    async fn ask_index(&self, leader: NodeId, left: Duration) -> Result<u64, LeaderCallError> {
         // Repeating a read is harmless, so do not wait for a lost leader for longer than an election takes.
         let wait = left.min(self.timing().election_max);
         let reply = if leader == self.node() {
             self.index_for(leader, wait).await
         } else {
             let asked = self.peers().ask::<ReadIndex>(leader, self.known_address(leader), &(), wait);
-            asked.await.map_err(|error| format!("{leader}: {error}"))?
+            asked.await.map_err(|error| LeaderCallError::Call(leader, error))?
         };
         match reply {
             ReadReply::Index(index) => Ok(index),
-            ReadReply::NotNow { why } => Err(format!("{leader}: {why}")),
+            ReadReply::NotNow { why } => Err(LeaderCallError::Declined(leader, RemoteError(why))),
         }
     }
 
@@ -117,20 +139,20 @@ impl Consensus {
             // Decisions made while the majority was asked count, too: the node's guests may have been started elsewhere
             // by one of them.
             Ok(leads) => ReadReply::Index(leads.index.max(self.watch().borrow().applied)),
-            Err(why) => ReadReply::NotNow { why },
+            Err(why) => ReadReply::NotNow { why: why.to_string() },
         }
     }
 
     /// Checks that this node leads, by asking a majority now.
-    pub(crate) async fn leads_here(&self, wait: Duration) -> Result<Leads, String> {
+    pub(crate) async fn leads_here(&self, wait: Duration) -> Result<Leads, LeaderError> {
         match tokio::time::timeout(wait, self.raft().get_read_log_id()).await {
             Ok(Ok((Some(last), _applied))) => {
                 // This is at least the first entry of the leader's own term, so nothing of a later term is committed.
                 Ok(Leads { term: last.leader_id.term, index: last.index })
             }
-            Ok(Ok((None, _applied))) => Err("it leads without a log".to_owned()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("not confirmed within {} ms", wait.as_millis())),
+            Ok(Ok((None, _applied))) => Err(LeaderError::EmptyLog),
+            Ok(Err(error)) => Err(Box::new(error).into()),
+            Err(_) => Err(LeaderError::Timeout(wait)),
         }
     }
 }

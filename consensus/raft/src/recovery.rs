@@ -21,7 +21,7 @@ use crate::{
     message::{Exchange, MayStand, Standing},
     store::{
         self, Opening,
-        disk::{Change, Disk, Store, StoreError, StoreId},
+        disk::{Change, Disk, Store, StoreError, StoreId, codec_failed},
     },
     types::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote},
 };
@@ -123,7 +123,7 @@ pub fn write(
     place: Place,
     (founder, address): (NodeId, SocketAddr),
 ) -> Result<StoreId, StoreError> {
-    let failed = |reason| StoreError::Io { what: "writing the log", reason };
+    let failed = |error| codec_failed("writing the log", error);
     let disk = Disk::open(&Store::Dir { path: path.to_owned(), known: None })?;
     let last = LogId::new(CommittedLeaderId::new(place.term, founder.0), place.index);
     let member = Member { name: state.name_of(founder).unwrap_or_default().to_owned(), address };

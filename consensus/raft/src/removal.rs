@@ -22,7 +22,8 @@ use crate::{
     liveness::HEARTBEAT_EVERY_MS,
     members,
     promises::Promise,
-    read::Leads,
+    read::{LeaderError, Leads},
+    types::{LogId, Vote},
     voters::{self, Candidate},
 };
 
@@ -41,6 +42,17 @@ pub(crate) enum Objection {
     /// The leader will not accept it.
     No(String),
 }
+
+impl From<LeaderError> for Objection {
+    fn from(error: LeaderError) -> Self {
+        Self::NotNow(error.to_string())
+    }
+}
+
+/// A report of lost entries does not apply to this node.
+#[derive(Debug, thiserror::Error)]
+#[error("this node has what it acknowledged: its last entry is {0:?}, its vote {1}")]
+pub(crate) struct LogIntact(Option<LogId>, Vote);
 
 /// The way in which this node learned that it was removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,13 +116,13 @@ impl Consensus {
 
     /// Waits until this node certainly leads and has applied everything committed before: a newly elected leader may be
     /// behind, and would find no objections. Returns its term.
-    pub(crate) async fn caught_up(&self, wait: Duration) -> Result<u64, String> {
+    pub(crate) async fn caught_up(&self, wait: Duration) -> Result<u64, LeaderError> {
         let Leads { term, index } = self.leads_here(wait).await?;
         let mut view = self.watch();
         let applied = view.wait_for(|view| view.applied >= index);
         match timeout(wait, applied).await {
             Ok(Ok(_)) => Ok(term),
-            Ok(Err(_)) | Err(_) => Err(format!("the leader has not applied up to {index} yet")),
+            Ok(Err(_)) | Err(_) => Err(LeaderError::Behind(index)),
         }
     }
 
@@ -256,12 +268,12 @@ impl Consensus {
 
     /// The leader reports that this node lacks entries that it had acknowledged. This is accepted only from the leader
     /// that the node follows, and only if its log is indeed that short.
-    pub(crate) async fn was_told_to_have_forgotten(&self, promise: &Promise) -> Result<(), String> {
+    pub(crate) async fn was_told_to_have_forgotten(&self, promise: &Promise) -> Result<(), LogIntact> {
         let engine = self.engine();
         let vote = engine.raft.metrics().borrow().vote;
         let last = engine.log.last();
         if vote != promise.vote || last >= Some(promise.last) {
-            return Err(format!("this node has what it acknowledged: its last entry is {last:?}, its vote {vote}"));
+            return Err(LogIntact(last, vote));
         }
         let last = last.map_or(0, |last| last.index);
         let forgotten = Forgotten { last, acknowledged: promise.last.index };

@@ -60,7 +60,9 @@ impl Consensus {
             Forgot::METHOD => {
                 let promise = read::<Forgot>(body)?;
                 own_vote(from, &promise.vote)?;
-                self.was_told_to_have_forgotten(&promise).await.map_err(Refusal::NotAllowed)?;
+                self.was_told_to_have_forgotten(&promise)
+                    .await
+                    .map_err(|error| Refusal::NotAllowed(error.to_string()))?;
                 reply::<Forgot>(&())
             }
             MayStand::METHOD => {
@@ -70,7 +72,7 @@ impl Consensus {
             }
             Propose::METHOD => {
                 let ProposeRequest { proposal, wait_ms, lost } = read::<Propose>(body)?;
-                self.admissible(from, &proposal).map_err(Refusal::NotAllowed)?;
+                self.admissible(from, &proposal).map_err(|error| Refusal::NotAllowed(error.to_string()))?;
                 let wait = Duration::from_millis(wait_ms).min(PROPOSE_WAIT_MAX);
                 reply::<Propose>(&self.append_here(proposal, lost, wait).await)
             }
@@ -113,11 +115,11 @@ async fn install(
 }
 
 fn read<E: Exchange>(body: &[u8]) -> Result<E::Request, Refusal> {
-    decode(body).map_err(Refusal::Garbled)
+    decode(body).map_err(|error| Refusal::Garbled(error.to_string()))
 }
 
 fn reply<E: Exchange>(reply: &E::Reply) -> Result<Bytes, Refusal> {
-    encode(reply).map_err(Refusal::Stopped)
+    encode(reply).map_err(|error| Refusal::Stopped(error.to_string()))
 }
 
 fn stopped(error: impl std::fmt::Display) -> Refusal {

@@ -9,11 +9,6 @@ use crate::{
     id::{NodeId, OpId, VmId, VolumeId},
 };
 
-/// Words in the event of a replica that left the in-sync set.
-pub const LEFT_SET: &str = "is not in sync any more";
-/// First word after `VM NAME` in the event of a guest that boots.
-pub const STARTS: &str = "starts";
-
 /// One event. The last [`crate::limits::EVENTS_MAX`] are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {

@@ -63,7 +63,7 @@ pub use apply::{ClusterState, Former, Place, Replace, Rules, View, recovery::Rec
 pub use command::{
     AccessCommand, Applied, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand, VolumeCommand,
 };
-pub use pollux_wire::id;
+pub use pollux_wire::{frozen, id};
 
 /// Milliseconds since 1970-01-01T00:00:00Z by the writer's clock. For display, for the expiry of tokens and to tell a
 /// steady run from a failed start, never to decide who may act.

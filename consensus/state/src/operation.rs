@@ -9,9 +9,6 @@ use crate::{
     id::{Generation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
 };
 
-/// Words in the reason of a move that failed because the guest writes too fast.
-pub const TOO_FAST: &str = "faster than the link";
-
 /// An operation with its subject, state and result. Finished ones are kept, up to [`crate::limits::OPERATIONS_MAX`];
 /// the oldest go first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,10 @@
 //! Validation of names, addresses and VM specifications. It runs when the log is applied, where every node reaches the
 //! same result; callers also use it to refuse bad input early.
 
-use alloc::{format, string::String};
+use alloc::{
+    format,
+    string::{String, ToString as _},
+};
 use core::net::SocketAddr;
 
 use crate::{
@@ -157,9 +160,9 @@ impl Nic {
             let (least, most) = (NIC_MTU.start(), NIC_MTU.end());
             return Err(invalid("mtu", format!("{} bytes; give {least} to {most}", self.mtu)));
         }
-        self.trunk.check().map_err(|why| invalid("trunk", why))?;
+        self.trunk.check().map_err(|why| invalid("trunk", why.to_string()))?;
         if let Some(number) = self.vlan {
-            vlan::check(number).map_err(|why| invalid("vlan", why))?;
+            vlan::check(number).map_err(|why| invalid("vlan", why.to_string()))?;
             if self.trunk.ranges().any(|range| range.contains(&number)) {
                 let why = format!(
                     "VLAN {number} is in the trunk, too; its frames either have a tag or have none, so give it once"

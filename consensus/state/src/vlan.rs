@@ -1,6 +1,6 @@
 //! The VLANs of a network card (IEEE 802.1Q).
 
-use alloc::{boxed::Box, format, string::String, vec::Vec};
+use alloc::{boxed::Box, string::String, vec::Vec};
 use core::{fmt, ops::RangeInclusive, str::FromStr};
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,22 @@ use crate::{
     limits::{NAME_MAX, TRUNK_RANGES_MAX, VLANS},
     text::clip,
 };
+
+/// An invalid VLAN ID or trunk. The texts reach the replicated state in refusals, so they must not change.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum VlanError {
+    #[error("{0:?} is no VLAN; give {min} to {max}", min = VLANS.start(), max = VLANS.end())]
+    Invalid(String),
+    #[error("{0} is no VLAN; give {min} to {max}", min = VLANS.start(), max = VLANS.end())]
+    OutOfRange(u16),
+    #[error("a trunk has at most {TRUNK_RANGES_MAX} ranges of VLANs, not {0}")]
+    TooManyRanges(usize),
+    #[error("{0}-{1} is out of order; give the lower VLAN first")]
+    OutOfOrder(u16, u16),
+    #[error("{0}-{1} is empty; give the lower VLAN first")]
+    EmptyRange(u16, u16),
+}
 
 /// The VLANs whose frames a card's guest sends and receives with their tags. As text: `10-30,40`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,16 +42,16 @@ impl Trunk {
         self.0.iter().map(|(first, last)| *first..=*last)
     }
 
-    /// Checks one that was not parsed from text. The error is for people.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Checks one that was not parsed from text.
+    pub(crate) fn check(&self) -> Result<(), VlanError> {
         if self.0.len() > TRUNK_RANGES_MAX {
-            return Err(format!("a trunk has at most {TRUNK_RANGES_MAX} ranges of VLANs, not {}", self.0.len()));
+            return Err(VlanError::TooManyRanges(self.0.len()));
         }
         let mut before = 0;
         for &(first, last) in &self.0 {
             check(first).and(check(last))?;
             if first <= before || last < first {
-                return Err(format!("{first}-{last} is out of order; give the lower VLAN first"));
+                return Err(VlanError::OutOfOrder(first, last));
             }
             before = last;
         }
@@ -44,20 +60,16 @@ impl Trunk {
 }
 
 impl FromStr for Trunk {
-    type Err = String;
+    type Err = VlanError;
 
     /// Ranges may come in any order, and overlap.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, VlanError> {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (first, last) = (parse(first)?, parse(last)?);
-            if last < first {
-                Err(format!("{first}-{last} is empty; give the lower VLAN first"))
-            } else {
-                Ok((first, last))
-            }
+            if last < first { Err(VlanError::EmptyRange(first, last)) } else { Ok((first, last)) }
         };
-        let mut ranges = text.split(',').map(range).collect::<Result<Vec<_>, String>>()?;
+        let mut ranges = text.split(',').map(range).collect::<Result<Vec<_>, VlanError>>()?;
         ranges.sort_unstable();
         ranges.dedup_by(|next, kept| {
             let joins = next.0 <= kept.1 + 1;
@@ -86,18 +98,14 @@ impl fmt::Display for Trunk {
 /// Parses the number of a VLAN.
 ///
 /// # Errors
-/// The reason, for people.
-pub fn parse(text: &str) -> Result<u16, String> {
+/// The text is not a valid VLAN ID.
+pub fn parse(text: &str) -> Result<u16, VlanError> {
     let number = text.parse().ok().filter(|number| VLANS.contains(number));
-    number.ok_or_else(|| no_vlan(format_args!("{:?}", clip(text, NAME_MAX))))
+    number.ok_or_else(|| VlanError::Invalid(clip(text, NAME_MAX)))
 }
 
-pub(crate) fn check(number: u16) -> Result<(), String> {
-    if VLANS.contains(&number) { Ok(()) } else { Err(no_vlan(number)) }
-}
-
-fn no_vlan(given: impl fmt::Display) -> String {
-    format!("{given} is no VLAN; give {} to {}", VLANS.start(), VLANS.end())
+pub(crate) fn check(number: u16) -> Result<(), VlanError> {
+    if VLANS.contains(&number) { Ok(()) } else { Err(VlanError::OutOfRange(number)) }
 }
 
 #[cfg(test)]

@@ -39,9 +39,9 @@ impl QemuHost {
             }
         }
         if let (Some(_), Err(why)) = (spec.firmware(), self.uefi(spec.secure_boot)) {
-            found.push(Obstacle::new(FIRMWARE, why));
+            found.push(Obstacle::new(FIRMWARE, why.to_string()));
         }
-        found.extend(spec.tpm().and_then(|_| tpm::program().err()).map(|why| Obstacle::new(TPM, why)));
+        found.extend(spec.tpm().and_then(|_| tpm::program().err()).map(|why| Obstacle::new(TPM, why.to_string())));
         let nics = spec.nics.clone();
         found.extend(
             rtnl::run(move || [bridges(&nics), nics.iter().filter_map(lacking_vlans).collect()].concat()).await,

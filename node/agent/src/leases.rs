@@ -17,6 +17,7 @@ use pollux_state::{
     limits::{ANSWER_MS, FENCE_MS},
 };
 use pollux_vm::Ticket;
+use pollux_wire::fault::BoxError;
 use tokio::time::{Instant, sleep};
 
 use super::{host::Guest, log::Log};
@@ -74,13 +75,13 @@ impl Leases {
         for question in (QUESTIONS..).map(Ticket) {
             let renewed = self.renew(log, question).await;
             if let Err(why) = &renewed {
-                tracing::debug!(why, "the leases of this node's guests were not renewed; asking again");
+                tracing::debug!(%why, "the leases of this node's guests were not renewed; asking again");
             }
             sleep(Duration::from_millis(if renewed.is_ok() { RENEW_MS } else { AGAIN_MS })).await;
         }
     }
 
-    async fn renew(&self, log: &dyn Log, question: Ticket) -> Result<(), String> {
+    async fn renew(&self, log: &dyn Log, question: Ticket) -> Result<(), BoxError> {
         let of = |(vm, held): (&VmId, &Held)| Some((*vm, held.generation, held.guest.upgrade()?));
         let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.all().iter().filter_map(of).collect();
         if guests.is_empty() {

@@ -11,6 +11,7 @@
 mod actor;
 mod clock;
 mod console;
+mod error;
 mod fitness;
 pub mod host;
 mod leases;
@@ -43,6 +44,7 @@ use tracing::Instrument;
 pub use actor::Status;
 pub use clock::Clock;
 pub use console::{Attached, CONSOLES_MAX, Changes, ConsolePort};
+pub use error::VmError;
 pub use fitness::{FIRMWARE, MTU, NETWORK, Reach, TPM, VLAN, firewall};
 pub use leases::Leases;
 pub use log::Log;

@@ -7,6 +7,7 @@ use pollux_state::{
     Applied, Proposal, View,
     id::{Generation, NodeId, VmId},
 };
+use pollux_wire::fault::BoxError;
 use tokio::sync::watch;
 
 /// Reads and changes the replicated state.
@@ -26,11 +27,11 @@ pub trait Log: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason why no confirmed leader answered within `deadline`, for people.
-    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, String>;
+    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError>;
 
     /// Waits until [`Log::watch`] shows a state that is at least as new as the call (safety rule 3).
     ///
     /// # Errors
     /// The reason why that could not be confirmed within `deadline`, for people.
-    async fn catch_up(&self, deadline: Duration) -> Result<(), String>;
+    async fn catch_up(&self, deadline: Duration) -> Result<(), BoxError>;
 }

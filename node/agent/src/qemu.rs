@@ -31,7 +31,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_cgroup::{Group, Groups};
+use pollux_cgroup::{Group, GroupError, Groups};
 use pollux_memory::GuestMemory;
 use pollux_net::Counters;
 use pollux_qemu::{
@@ -56,6 +56,7 @@ use super::{
     host::{Disks, Guest, Host, Left, Order, Origin},
 };
 
+pub use firmwares::FirmwareError;
 pub use users::Users;
 
 /// Makes guests in QEMU.
@@ -72,8 +73,7 @@ struct Maker {
     /// See [`VirtioOptions::without_ioeventfd`].
     without_ioeventfd: bool,
     users: Users,
-    /// The error is the reason why there are none, in words.
-    groups: Result<Groups, String>,
+    groups: Result<Groups, GroupError>,
     uefi: Firmwares,
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
@@ -128,7 +128,7 @@ impl QemuHost {
         ioeventfd: Option<bool>,
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
-        let groups = Groups::open(group).map_err(|error| in_words(&error));
+        let groups = Groups::open(group);
         let maker = Maker {
             spawner: Spawner::start()?,
             binary,

@@ -30,6 +30,7 @@ use super::{
     DECIDE_MS, Shared,
     actor::{Actor, Handle, Mail, Status, Stream},
     console::ConsolePort,
+    error::VmError,
     host::Guest,
     plugs::Plugs,
 };
@@ -158,19 +159,18 @@ impl Vms {
     ///
     /// # Errors
     /// The reason why there is none, for people.
-    pub async fn sample(&self, vm: VmId, to: &To) -> Result<Sample, String> {
-        let guest = self.guest(vm).ok_or("it does not run here any more")?;
+    pub async fn sample(&self, vm: VmId, to: &To) -> Result<Sample, VmError> {
+        let guest = self.guest(vm).ok_or(VmError::Gone)?;
         let asked = Instant::now();
-        let read = self.shared.log.catch_up(Duration::from_millis(READ_MS_MAX)).await;
-        read.map_err(|error| format!("cannot read the log: {error}"))?;
-        sample::take(&self.shared.services(), guest, vm, self.shared.me, to, millis(asked.elapsed())).await
+        self.shared.log.catch_up(Duration::from_millis(READ_MS_MAX)).await.map_err(VmError::Log)?;
+        Ok(sample::take(&self.shared.services(), guest, vm, self.shared.me, to, millis(asked.elapsed())).await?)
     }
 
     /// Starts a failover of `vm` to its secondary: orderly, or, if `hard`, by killing the guest's process.
     ///
     /// # Errors
     /// The reason, for people. Nothing was done.
-    pub async fn fail_over(&self, vm: VmId, hard: bool) -> Result<(), String> {
+    pub async fn fail_over(&self, vm: VmId, hard: bool) -> Result<(), VmError> {
         self.ask(vm, |answer| Mail::FailOver { hard, answer }).await
     }
 
@@ -184,8 +184,8 @@ impl Vms {
     ///
     /// # Errors
     /// There is none.
-    pub fn kill(&self, vm: VmId) -> Result<(), &'static str> {
-        self.guest(vm).ok_or("it has no process here any more")?.kill();
+    pub fn kill(&self, vm: VmId) -> Result<(), VmError> {
+        self.guest(vm).ok_or(VmError::NoProcess)?.kill();
         Ok(())
     }
 
@@ -193,7 +193,7 @@ impl Vms {
     ///
     /// # Errors
     /// The reason, for people.
-    pub async fn compare(&self, vm: VmId) -> Result<(), String> {
+    pub async fn compare(&self, vm: VmId) -> Result<(), VmError> {
         self.ask(vm, |answer| Mail::Compare { answer }).await
     }
 
@@ -206,25 +206,23 @@ impl Vms {
     pub(super) async fn ask(
         &self,
         vm: VmId,
-        mail: impl FnOnce(oneshot::Sender<Result<(), String>>) -> Mail,
-    ) -> Result<(), String> {
-        let gone = "it does not run here any more";
-        let post = self.actors().get(&vm).map(|handle| handle.post.clone()).ok_or(gone)?;
+        mail: impl FnOnce(oneshot::Sender<Result<(), VmError>>) -> Mail,
+    ) -> Result<(), VmError> {
+        let post = self.actors().get(&vm).map(|handle| handle.post.clone()).ok_or(VmError::Gone)?;
         let (answer, told) = oneshot::channel();
-        post.send(mail(answer)).await.map_err(|_| gone)?;
-        told.await.map_err(|_| gone)?
+        post.send(mail(answer)).await.map_err(|_| VmError::Gone)?;
+        told.await.map_err(|_| VmError::Gone)?
     }
 
     /// Forecasts the cost of lockstep for `vm` with a node. The guest is halted once for that, as for an epoch.
     ///
     /// # Errors
     /// The reason, for people.
-    pub async fn rehearse(&self, vm: VmId, to: &To) -> Result<Epochs, String> {
+    pub async fn rehearse(&self, vm: VmId, to: &To) -> Result<Epochs, VmError> {
         let sample = self.sample(vm, to).await?;
-        let guest = self.guest(vm).ok_or("it does not run here any more")?;
+        let guest = self.guest(vm).ok_or(VmError::Gone)?;
         // A separate task, because the caller may stop waiting and the guest must be resumed all the same.
-        let halt = self.shared.tasks.spawn(async move { guest.rehearse().await }).await;
-        let halt = halt.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let halt = self.shared.tasks.spawn(async move { guest.rehearse().await }).await??;
         Ok(forecast::epochs(&sample, halt))
     }
 

@@ -17,6 +17,7 @@ use tracing::Instrument as _;
 
 use super::{
     actor::Mail,
+    error::VmError,
     host::{Guest, PlugError},
     plugs::Plugging,
     registry::Vms,
@@ -35,8 +36,6 @@ const PLUG_MS_MAX: u64 = 10_000;
 const REFIT_MS_MAX: u64 = 10_000;
 /// Time after which others need not wait any longer for file systems to be thawed, in milliseconds: a guest agent that is gone never does that.
 const THAW_MS_MAX: u64 = 1_000;
-
-const NOT_HERE: &str = "it does not run here now; try again in a moment";
 
 /// A guest that stands still until this is dropped, or until its time is over.
 #[derive(Debug)]
@@ -71,21 +70,20 @@ impl Vms {
     ///
     /// # Errors
     /// The reason, for people. The guest sees the new size at its next start.
-    pub async fn grow_disk(&self, vm: VmId, volume: VolumeId) -> Result<(), String> {
-        let guest = self.guest(vm).ok_or("it does not run here now")?;
+    pub async fn grow_disk(&self, vm: VmId, volume: VolumeId) -> Result<(), VmError> {
+        let guest = self.guest(vm).ok_or(VmError::NotRunning)?;
         // A task of its own: whoever waits may be gone, and the guest must not stay halted.
-        let growing = self.shared.tasks.spawn(async move { guest.grow(volume).await });
-        growing.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        Ok(self.shared.tasks.spawn(async move { guest.grow(volume).await }).await??)
     }
 
     /// The guest of `vm`, and the generation under which it runs here. One that was resumed a moment ago may still wait
     /// for the log.
-    async fn running(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), String> {
-        let mut status = self.watch(vm).ok_or(NOT_HERE)?;
+    async fn running(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmError> {
+        let mut status = self.watch(vm).ok_or(VmError::NotReady)?;
         let runs = status.wait_for(|status| status.gate.is_some());
         let runs = tokio::time::timeout(Duration::from_millis(RESUME_MS_MAX), runs).await;
-        let generation = runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(NOT_HERE)?;
-        Ok((generation, self.guest(vm).ok_or(NOT_HERE)?))
+        let generation = runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(VmError::NotReady)?;
+        Ok((generation, self.guest(vm).ok_or(VmError::NotReady)?))
     }
 
     /// Waits until no other device of `vm` comes or goes, and keeps others from that. `None`: its guest is being left to the
@@ -114,7 +112,7 @@ impl Vms {
     /// # Errors
     /// See [`PlugError`].
     pub async fn plug(&self, vm: VmId, spec: VmSpec, device: Device) -> Result<(), PlugError> {
-        let without = |why| PlugError::Without(GuestError(why));
+        let without = |error: VmError| PlugError::Without(GuestError(error.to_string()));
         self.refit(vm, None).await.map_err(without)?;
         let (generation, guest) = self.running(vm).await.map_err(without)?;
         // A task of its own: whoever waits may be gone, and nothing must be left half plugged.
@@ -126,21 +124,20 @@ impl Vms {
     ///
     /// # Errors
     /// The reason, for people. The guest may still let go of it later; it then gets it back at its next start.
-    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device, force: bool) -> Result<(), String> {
+    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device, force: bool) -> Result<(), VmError> {
         let (_, guest) = self.running(vm).await?;
-        let unplugging = self.shared.tasks.spawn(async move { guest.unplug(&spec, &device, force).await });
-        unplugging.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        Ok(self.shared.tasks.spawn(async move { guest.unplug(&spec, &device, force).await }).await??)
     }
 
     /// Waits until a secondary that protects `vm` has a standby with the devices that the log has, `without` one (safety rule 27).
     ///
     /// # Errors
     /// The reason, for people.
-    pub async fn refit(&self, vm: VmId, without: Option<Device>) -> Result<(), String> {
+    pub async fn refit(&self, vm: VmId, without: Option<Device>) -> Result<(), VmError> {
         let refitted = self.ask(vm, |answer| Mail::Refit { without, answer });
-        let late = |_| Err(format!("that takes more than {} s", REFIT_MS_MAX / 1000));
-        let refitted = tokio::time::timeout(Duration::from_millis(REFIT_MS_MAX), refitted).await.unwrap_or_else(late);
-        refitted.map_err(|why| format!("its second node could not follow: {why}"))
+        let limit = Duration::from_millis(REFIT_MS_MAX);
+        let refitted = tokio::time::timeout(limit, refitted).await.unwrap_or(Err(VmError::Timeout(limit)));
+        refitted.map_err(|error| VmError::Secondary(Box::new(error)))
     }
 
     /// Has the guest of `vm` write out and freeze its file systems, if its agent can do that, and halts it for at most `time`. Whoever needs it still
@@ -148,21 +145,21 @@ impl Vms {
     ///
     /// # Errors
     /// The reason, for people. Then it runs as before.
-    pub async fn hold_still(&self, vm: VmId, time: Duration) -> Result<Still, String> {
-        let turns = self.actors().get(&vm).map(|handle| handle.stillness.clone()).ok_or(NOT_HERE)?;
+    pub async fn hold_still(&self, vm: VmId, time: Duration) -> Result<Still, VmError> {
+        let turns = self.actors().get(&vm).map(|handle| handle.stillness.clone()).ok_or(VmError::NotReady)?;
         let turn = take_turn(turns).await?;
         let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
-        let guest = self.guest(vm).filter(|_| runs).ok_or(NOT_HERE)?;
+        let guest = self.guest(vm).filter(|_| runs).ok_or(VmError::NotReady)?;
         if let Some((_, why)) = guest.troubles().into_iter().next() {
-            return Err(format!("it waits for its disks: {why}"));
+            return Err(VmError::DisksStalled(why));
         }
         halt(&self.shared.tasks, vm, guest, turn, time).await
     }
 }
 
-async fn take_turn(turns: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, String> {
+async fn take_turn(turns: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, VmError> {
     let turn = tokio::time::timeout(Duration::from_millis(TURN_MS_MAX), turns.lock_owned()).await;
-    turn.map_err(|_| "another snapshot of it is being taken; try again in a moment".to_owned())
+    turn.map_err(|_| VmError::SnapshotInProgress)
 }
 
 /// Freezes and halts a guest, until the result is dropped or the `time` is over. Its `turn` ends when its file systems are thawed.
@@ -172,7 +169,7 @@ async fn halt(
     guest: Arc<dyn Guest>,
     turn: OwnedMutexGuard<()>,
     time: Duration,
-) -> Result<Still, String> {
+) -> Result<Still, VmError> {
     let (stands, stood) = oneshot::channel();
     let (go_on, told) = oneshot::channel::<()>();
     let (went_on, ended) = oneshot::channel();
@@ -202,7 +199,7 @@ async fn halt(
     };
     // A task of its own: whoever waits may be gone, and the guest goes on all the same.
     tasks.spawn(work.in_current_span());
-    let frozen = stood.await.map_err(|_| "the daemon is stopping".to_owned())?.map_err(|error| error.to_string())?;
+    let frozen = stood.await.map_err(|_| VmError::ShuttingDown)??;
     Ok(Still { go_on, went_on: ended, frozen })
 }
 

@@ -3,17 +3,125 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Subjects;
+
 /// A failed request; the JSON body of every answer that is not a success.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     /// Kind of the failure.
     pub kind: ErrorKind,
-    /// Description: the failure, the affected object, and the cause.
+    /// Stable reason code.
+    #[serde(default)]
+    pub code: ErrorCode,
+    /// The affected objects; for a missing object, the requested name.
+    #[serde(default)]
+    pub subjects: Box<Subjects>,
+    /// Description: the failure, the affected object, and the cause. Its wording may change.
     pub message: String,
     /// Next step for the user; empty if there is no advice.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub todo: String,
+}
+
+/// Declares each code once, under its kind.
+macro_rules! error_codes {
+    ($($kind:ident { $($code:ident: $doc:tt,)+ })+) => {
+        /// The reason for a failure. A code keeps its name and its kind; later versions add codes.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+        #[serde(rename_all = "snake_case")]
+        pub enum ErrorCode {
+            $($(#[doc = $doc] $code,)+)+
+            /// The daemon is older than reason codes, or newer than this program. Use the error's `kind`.
+            #[default]
+            #[serde(other)]
+            Unknown,
+        }
+
+        impl ErrorCode {
+            const fn kind(self) -> ErrorKind {
+                match self {
+                    $($(Self::$code)|+ => ErrorKind::$kind,)+
+                    Self::Unknown => ErrorKind::Internal,
+                }
+            }
+        }
+    };
+}
+
+error_codes! {
+    Invalid {
+        InvalidArgument: "A parameter, or the request as a whole, is invalid.",
+        InvalidPath: "A path on a host cannot be used for this purpose.",
+        InvalidImage: "A disk image or ISO is unreadable, damaged, unsupported or too large.",
+        UploadIncomplete: "An upload was interrupted, or does not have the announced size.",
+    }
+    NotFound {
+        VmNotFound: "The VM does not exist.",
+        NodeNotFound: "The node does not exist.",
+        VolumeNotFound: "The volume does not exist.",
+        PoolNotFound: "The pool does not exist.",
+        ReplicaNotFound: "The volume has no such replica.",
+        SnapshotNotFound: "The VM or volume has no such snapshot.",
+        DeviceNotFound: "The VM has no such NIC or ISO.",
+        UserNotFound: "The user does not exist.",
+        OperationNotFound: "The operation, transfer or verification is unknown.",
+        UploadNotFound: "The upload is unknown, used or expired.",
+        RouteNotFound: "The API has no such path.",
+    }
+    Conflict {
+        AlreadyExists: "The name, address or file is taken, or the volume is already attached.",
+        ConcurrentModification: "The object changed since it was read. Read it again before you retry.",
+        OperationInProgress: "Another operation must finish first.",
+        OperationFinished: "The operation has already finished.",
+        LimitExceeded: "The maximum number of such objects or operations is reached.",
+        InsufficientSpace: "A pool or host has too little disk space.",
+        UpgradeRequired: "A node runs a version that does not support the request.",
+        InvalidVmState: "The VM's state or configuration does not allow the request.",
+        InvalidNodeState: "The node's state or role does not allow the request.",
+        InvalidVolumeState: "The state of the volume or of its replicas does not allow the request.",
+        SnapshotIncomplete: "The snapshot is unfinished, or does not cover all volumes of the VM.",
+        SnapshotUnsupported: "No reachable pool of the volume supports snapshots.",
+        NodeDown: "The request involves a node that is down.",
+        NodeDrained: "The node is drained and accepts no VMs.",
+        NodeIsWitness: "The node is a witness, which has no VMs or volumes.",
+        NodeInUse: "VMs, volumes or the cluster still depend on the node.",
+        PoolInUse: "The pool still holds replicas, or its storage belongs to something else.",
+        NoEligibleNode: "No node can take the VM or its secondary.",
+        MigrationBlocked: "A VM cannot migrate; a dry run lists the blockers.",
+        HostIncompatible: "The host lacks something that the request needs.",
+        VmUnprotected: "The VM has no secondary that could take over.",
+        HotplugFailed: "A device could not be added to or removed from the running VM.",
+        StorageFailed: "A pool, replica or snapshot could not be created or accessed.",
+        DataLossRisk: "The request would discard data without the required confirmation.",
+        NoCaKey: "No node holds the key of the cluster's CA.",
+        JoinTokenRejected: "The join token is unknown, used, expired or for another node.",
+        FaultRejected: "Fault injection is not allowed, not safe or not possible now.",
+        FailedPrecondition: "Another precondition is not met. Later versions may use a more specific code.",
+    }
+    Unavailable {
+        NoQuorum: "The node cannot reach a leader with a majority of the voters.",
+        DaemonUnreachable: "The client cannot connect to the daemon, or got no response.",
+        DaemonNotReady: "A daemon is starting, stopping or catching up with the cluster.",
+        NodeUnreachable: "Another node that the request needs does not respond.",
+        PoolUnavailable: "A pool is offline or does not respond.",
+        TooManyRequests: "The daemon serves too many uploads or consoles.",
+        Timeout: "The time limit expired.",
+    }
+    Unknown {
+        OutcomeUnknown: "The change may or may not have happened.",
+    }
+    Unauthorized {
+        Unauthenticated: "The key or session is missing or not accepted.",
+        CertificateUntrusted: "The client does not trust the node's TLS certificate.",
+    }
+    Forbidden {
+        PermissionDenied: "The user's role does not allow the request.",
+        CrossOriginRequest: "The request comes from another site.",
+    }
+    Internal {
+        Internal: "A bug or a broken host; see the daemon's log.",
+    }
 }
 
 /// The kinds of failure.
@@ -72,46 +180,28 @@ impl ErrorKind {
 }
 
 impl ApiError {
-    /// An error of any kind, without advice.
+    /// An error without subjects or advice.
     #[must_use]
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), todo: String::new() }
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { kind: code.kind(), code, subjects: Box::default(), message: message.into(), todo: String::new() }
     }
 
     /// The request itself is wrong.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Invalid, message)
-    }
-
-    /// The object does not exist.
-    #[must_use]
-    pub fn not_found(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::NotFound, message)
-    }
-
-    /// The object's state does not allow it.
-    #[must_use]
-    pub fn conflict(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Conflict, message)
-    }
-
-    /// Not now, and nothing changed.
-    #[must_use]
-    pub fn unavailable(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Unavailable, message)
+        Self::new(ErrorCode::InvalidArgument, message)
     }
 
     /// May or may not have happened.
     #[must_use]
     pub fn unknown(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Unknown, message)
+        Self::new(ErrorCode::OutcomeUnknown, message)
     }
 
     /// A defect or a broken host.
     #[must_use]
     pub fn internal(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Internal, message)
+        Self::new(ErrorCode::Internal, message)
     }
 
     /// The same with advice.
@@ -119,5 +209,71 @@ impl ApiError {
     pub fn todo(mut self, todo: impl Into<String>) -> Self {
         self.todo = todo.into();
         self
+    }
+
+    /// Replaces the subjects.
+    #[must_use]
+    pub fn about(mut self, subjects: Subjects) -> Self {
+        *self.subjects = subjects;
+        self
+    }
+
+    /// Adds an affected VM.
+    #[must_use]
+    pub fn vm(mut self, name: impl Into<String>) -> Self {
+        add(&mut self.subjects.vms, name.into());
+        self
+    }
+
+    /// Adds an affected node.
+    #[must_use]
+    pub fn node(mut self, name: impl Into<String>) -> Self {
+        add(&mut self.subjects.nodes, name.into());
+        self
+    }
+
+    /// Adds an affected volume.
+    #[must_use]
+    pub fn volume(mut self, name: impl Into<String>) -> Self {
+        add(&mut self.subjects.volumes, name.into());
+        self
+    }
+
+    /// Adds an affected pool, as `NODE:POOL`.
+    #[must_use]
+    pub fn pool(mut self, name: impl Into<String>) -> Self {
+        add(&mut self.subjects.pools, name.into());
+        self
+    }
+}
+
+fn add(names: &mut Vec<String>, name: String) {
+    if !names.contains(&name) {
+        names.push(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_error_carries_its_code_and_subjects() {
+        let error = ApiError::new(ErrorCode::VmNotFound, "no").vm("web");
+        let subjects = json!({"nodes": [], "vms": ["web"], "volumes": [], "pools": []});
+        let expected = json!({"kind": "not_found", "code": "vm_not_found", "subjects": subjects, "message": "no"});
+        assert_eq!(json!(error), expected);
+    }
+
+    #[test]
+    fn an_error_of_another_version_keeps_its_kind() {
+        let older = json!({"kind": "conflict", "message": "no"});
+        let newer = json!({"kind": "conflict", "code": "rack_full", "subjects": {"racks": ["a"]}, "message": "no"});
+        for sent in [older, newer] {
+            let error: ApiError = serde_json::from_value(sent).unwrap();
+            assert_eq!(error, ApiError { kind: ErrorKind::Conflict, ..ApiError::new(ErrorCode::Unknown, "no") });
+        }
     }
 }

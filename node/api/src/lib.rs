@@ -66,7 +66,7 @@ pub use disc::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
     SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, disc_name,
 };
-pub use error::{ApiError, ErrorKind};
+pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
 pub use hosts::{

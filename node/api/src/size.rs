@@ -1,12 +1,26 @@
 //! Amounts of bytes as people write them.
 
+/// A text that is not a valid amount of bytes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum SizeError {
+    #[error("{0} is not a size; write it as 512M, 10G or 1.5T (powers of 1024)")]
+    InvalidSize(String),
+    #[error("{0} is not an amount of memory; write it as 512M or 2G")]
+    InvalidMemory(String),
+    #[error("{0} is too large")]
+    TooLarge(String),
+    #[error("{0} is not a whole number of MiB")]
+    FractionalMib(String),
+}
+
 /// An amount of bytes: `512M`, `10g`, `1.5TiB`, `10GB`, `1,5 G`. Every unit is a power of 1024, and there is always one, for a bare number could be
 /// anything.
 ///
 /// # Errors
-/// The text is not a size; the error says so in words.
-pub fn size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text} is not a size; write it as 512M, 10G or 1.5T (powers of 1024)");
+/// The text is not a size.
+pub fn size(text: &str) -> Result<u64, SizeError> {
+    let wrong = || SizeError::InvalidSize(text.to_owned());
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.' && c != ',').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -29,21 +43,21 @@ pub fn size(text: &str) -> Result<u64, String> {
     let scale = 10u64.checked_pow(scale).ok_or_else(wrong)?;
     let bytes =
         whole.checked_mul(1 << shift).and_then(|whole| whole.checked_add(part.checked_mul(1 << shift)? / scale));
-    bytes.ok_or_else(|| format!("{text} is too large"))
+    bytes.ok_or_else(|| SizeError::TooLarge(text.to_owned()))
 }
 
 /// An amount of memory in MiB: a bare number of them, or a [`size`].
 ///
 /// # Errors
-/// The text is not an amount of memory; the error says so in words.
-pub fn memory_mib(text: &str) -> Result<u64, String> {
+/// The text is not an amount of memory.
+pub fn memory_mib(text: &str) -> Result<u64, SizeError> {
     const MIB: u64 = 1 << 20;
     if let Ok(mib) = text.trim().parse::<u64>() {
-        return if mib.checked_mul(MIB).is_some() { Ok(mib) } else { Err(format!("{text} MiB is too large")) };
+        return mib.checked_mul(MIB).map(|_| mib).ok_or_else(|| SizeError::TooLarge(format!("{text} MiB")));
     }
-    let wrong = || format!("{text} is not an amount of memory; write it as 512M or 2G");
-    let bytes = size(text).map_err(|why| if why.contains("too large") { why } else { wrong() })?;
-    if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(format!("{text} is not a whole number of MiB")) }
+    let wrong = || SizeError::InvalidMemory(text.to_owned());
+    let bytes = size(text).map_err(|why| if matches!(why, SizeError::TooLarge(_)) { why } else { wrong() })?;
+    if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(SizeError::FractionalMib(text.to_owned())) }
 }
 
 #[cfg(test)]
@@ -67,7 +81,7 @@ mod tests {
             assert_eq!(size(typed), Ok(10 << 30), "{typed}");
         }
         assert_eq!(size("1,5G"), Ok(3 << 29));
-        assert!(size("1,500G").is_err_and(|why| why.contains("1.5T")), "a thousand and a half, or one and a half?");
+        assert!(matches!(size("1,500G"), Err(SizeError::InvalidSize(_))), "a thousand and a half, or one and a half?");
     }
 
     #[test]

@@ -23,6 +23,7 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -78,11 +79,26 @@ pub enum GroupError {
     },
 }
 
+/// The controllers for limits could not be enabled.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum ControllerError {
+    #[error(
+        "VMs have no limits of their own: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \
+         systemd.unified_cgroup_hierarchy=1",
+        .0.join(" and "),
+        .1.display()
+    )]
+    Missing(Vec<&'static str>, PathBuf),
+    #[error("VMs have no limits of their own: {} does not pass its controllers on: {source}", parent.display())]
+    NotDelegated { parent: PathBuf, source: io::Error },
+}
+
 /// The groups of one daemon's VMs.
 #[derive(Debug, Clone)]
 pub struct Groups {
     node: PathBuf,
-    unlimited: Option<String>,
+    unlimited: Option<Arc<ControllerError>>,
 }
 
 /// The group of one machine. Dropping it leaves the group in place until [`end`](Group::end) or the next
@@ -129,7 +145,7 @@ impl Groups {
         if !path.join("cgroup.kill").exists() {
             return Err(GroupError::NoKill { path });
         }
-        let groups = Self { unlimited: enable(mount, &path).err(), node: path };
+        let groups = Self { unlimited: enable(mount, &path).err().map(Arc::new), node: path };
         for group in children(&groups.node).into_iter().filter(|group| !group.is_holders()) {
             // A process that the kernel cannot kill prevents only its own VM from starting ([`Groups::make`]).
             if let Err(error) = group.end() {
@@ -141,7 +157,7 @@ impl Groups {
 
     /// The reason why VMs on this host have no limits; `None` if they have.
     #[must_use]
-    pub fn unlimited(&self) -> Option<&str> {
+    pub fn unlimited(&self) -> Option<&ControllerError> {
         self.unlimited.as_deref()
     }
 
@@ -321,7 +337,7 @@ fn children(path: &Path) -> Vec<Group> {
 }
 
 /// Enables the controllers for the groups below `node`; the error is the reason for [`Groups::unlimited`].
-fn enable(mount: &Path, node: &Path) -> Result<(), String> {
+fn enable(mount: &Path, node: &Path) -> Result<(), ControllerError> {
     for parent in [mount, node] {
         // For the throttle. Without it the throttle uses the older hierarchy, or refuses.
         if let Err(error) = fs::write(parent.join("cgroup.subtree_control"), "+cpu") {
@@ -331,17 +347,11 @@ fn enable(mount: &Path, node: &Path) -> Result<(), String> {
         let missing: Vec<&str> =
             CONTROLLERS.into_iter().filter(|wanted| !there.split_whitespace().any(|name| name == *wanted)).collect();
         if !missing.is_empty() {
-            return Err(format!(
-                "VMs have no limits of their own: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \
-                 systemd.unified_cgroup_hierarchy=1",
-                missing.join(" and "),
-                mount.display()
-            ));
+            return Err(ControllerError::Missing(missing, mount.to_owned()));
         }
         let wish = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
-        fs::write(parent.join("cgroup.subtree_control"), wish).map_err(|error| {
-            format!("VMs have no limits of their own: {} does not pass its controllers on: {error}", parent.display())
-        })?;
+        fs::write(parent.join("cgroup.subtree_control"), wish)
+            .map_err(|source| ControllerError::NotDelegated { parent: parent.to_owned(), source })?;
     }
     Ok(())
 }
@@ -369,7 +379,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         fs::write(place.path().join("cgroup.controllers"), "cpu pids").unwrap();
 
-        let why = enable(place.path(), place.path()).unwrap_err();
+        let why = enable(place.path(), place.path()).unwrap_err().to_string();
 
         assert!(why.contains("memory") && !why.contains("pids"), "{why}");
     }

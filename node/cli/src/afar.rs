@@ -43,7 +43,7 @@ impl Afar {
 
     pub(super) async fn remote(self) -> Result<Remote, Failure> {
         let how = "put the key that `pollux user add` printed into ~/.config/pollux/key, or into POLLUX_KEY";
-        let wrong = |place: &str, why: String| Failure::usage(format!("{place}: {why}")).todo(how);
+        let wrong = |place: &str, why: Failure| why.context(place).todo(how);
         let (place, text) = match env::var("POLLUX_KEY") {
             Ok(key) if self.key_file.is_none() => ("POLLUX_KEY".to_owned(), key),
             Ok(_) | Err(_) => {
@@ -52,13 +52,14 @@ impl Afar {
                     .or_else(|| Some(env::home_dir()?.join(".config")));
                 let file = self.key_file.unwrap_or_else(|| config.unwrap_or_default().join("pollux/key"));
                 let place = file.display().to_string();
-                let read =
-                    fs::read(&file).map_err(|error| format!("--cluster needs a key, and this cannot be read: {error}"));
+                let read = fs::read(&file).map_err(|error| {
+                    Failure::usage(format!("--cluster needs a key, and this cannot be read: {error}"))
+                });
                 let text = read.and_then(|bytes| text::decode(&bytes)).map_err(|why| wrong(&place, why))?;
                 (place, text)
             }
         };
-        let key = text.parse::<Key>().map_err(|error| wrong(&place, error.to_string()))?;
+        let key = text.parse::<Key>().map_err(|error| wrong(&place, Failure::invalid(error)))?;
         let state =
             env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".local/state")));
         let file = state.unwrap_or_default().join(format!("pollux/revoked-{}.json", key.cluster()));

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use pollux_api::{PoolState, PoolView};
+use pollux_api::{ApiError, ErrorCode, PoolState, PoolView};
 use pollux_http::client::Client;
 
 use super::exit::{Exit, Failure};
@@ -47,8 +47,11 @@ fn chosen(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, Failure> 
 
 fn none(name: Option<&str>) -> Failure {
     match name {
-        Some(name) => Failure::new(Exit::NotFound, format!("no further node has a pool {name} that can be used"))
-            .todo("see `pollux pool list`; NODE:POOL names the pool of one node"),
+        Some(name) => {
+            ApiError::new(ErrorCode::PoolNotFound, format!("no further node has a pool {name} that can be used"))
+                .todo("see `pollux pool list`; NODE:POOL names the pool of one node")
+                .into()
+        }
         None => Failure::new(Exit::Conflict, "there is no pool for the VM's disk")
             .todo("create one with `pollux pool add NODE:NAME DIRECTORY`"),
     }

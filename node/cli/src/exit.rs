@@ -1,9 +1,9 @@
 //! Exit codes of the command line: one per kind of failure, so that a script can tell them apart. That of an operation which
 //! was followed to its end, such as a move, comes from [`conclude`](super::follow::conclude).
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
-use pollux_api::{ApiError, ErrorKind};
+use pollux_api::{ApiError, ErrorCode, ErrorKind, Subjects};
 use pollux_wire::fault::in_words;
 
 /// Every exit code there is. The table in `pollux help exit-codes` is made from it.
@@ -49,6 +49,27 @@ impl Exit {
     /// The number the process ends with.
     pub(crate) const fn code(self) -> u8 {
         self as u8
+    }
+
+    /// The reason code of a failure that has no more specific one.
+    const fn default_reason(self) -> ErrorCode {
+        match self {
+            Self::Internal => ErrorCode::Internal,
+            Self::Usage => ErrorCode::InvalidArgument,
+            Self::Conflict => ErrorCode::FailedPrecondition,
+            Self::Unknown => ErrorCode::OutcomeUnknown,
+            Self::TimedOut => ErrorCode::Timeout,
+            Self::Ok
+            | Self::NotFound
+            | Self::Unavailable
+            | Self::Failed
+            | Self::Cancelled
+            | Self::Differs
+            | Self::Broken
+            | Self::Inconclusive
+            | Self::Denied
+            | Self::Interrupted => ErrorCode::Unknown,
+        }
     }
 
     const fn meaning(self) -> &'static str {
@@ -114,17 +135,37 @@ impl From<ErrorKind> for Exit {
 #[error("{message}")]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
+    /// `Unknown` if an older daemon sent none, so the CLI itself must not depend on it.
+    pub(crate) code: ErrorCode,
+    pub(crate) subjects: Box<Subjects>,
     pub(crate) message: String,
     pub(crate) todo: String,
 }
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into(), todo: String::new() }
+        let code = exit.default_reason();
+        Self { exit, code, subjects: Box::default(), message: message.into(), todo: String::new() }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
+    }
+
+    /// A usage failure from the error of a parser.
+    pub(crate) fn invalid(error: impl std::error::Error) -> Self {
+        Self::usage(error.to_string())
+    }
+
+    /// An API error with context and another exit code. Keeps its reason code, subjects and remedy.
+    pub(crate) fn wrap(exit: Exit, context: impl Display, cause: ApiError) -> Self {
+        Self { exit, ..Self::from(cause) }.context(context)
+    }
+
+    /// Prefixes the message.
+    pub(crate) fn context(mut self, context: impl Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
+        self
     }
 
     pub(crate) fn todo(mut self, todo: impl Into<String>) -> Self {
@@ -140,7 +181,8 @@ impl Failure {
 
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
-        Self { exit: error.kind.into(), message: error.message, todo: error.todo }
+        let ApiError { kind, code, subjects, message, todo } = error;
+        Self { exit: kind.into(), code, subjects, message, todo }
     }
 }
 
@@ -184,6 +226,21 @@ mod tests {
         for kind in kinds {
             assert_eq!(ErrorKind::from_status(kind.status()), kind);
         }
+    }
+
+    #[test]
+    fn a_wrapped_error_keeps_its_code_subjects_and_remedy() {
+        let cause = ApiError::new(ErrorCode::InsufficientSpace, "full").pool("n1:fast").todo("free space");
+        let failure = Failure::wrap(Exit::Failed, "not imported", cause.clone());
+        assert_eq!((failure.exit, failure.message.as_str()), (Exit::Failed, "not imported: full"));
+        assert_eq!((failure.code, failure.subjects, failure.todo), (cause.code, cause.subjects, cause.todo));
+    }
+
+    #[test]
+    fn an_error_of_an_older_daemon_keeps_its_exit_code() {
+        let error: ApiError = serde_json::from_str(r#"{"kind":"not_found","message":"no VM"}"#).unwrap();
+        let failure = Failure::from(error);
+        assert_eq!((failure.exit, failure.code), (Exit::NotFound, ErrorCode::Unknown));
     }
 
     #[test]

@@ -196,7 +196,7 @@ async fn until_ended(client: &Client, first: OperationView, screen: &Screen) -> 
     until(first, Patience::Unlimited, look, judge).await.map_err(|unseen| {
         let (_, why) = unseen.lost();
         // Whatever the error says of itself: the operation was accepted.
-        Failure::new(Exit::TimedOut, format!("cannot follow operation {id} any more; it continues: {why}"))
+        Failure::wrap(Exit::TimedOut, format!("cannot follow operation {id} any more; it continues"), why)
             .todo(format!("try again with `pollux op watch {}`", short(&id)))
     })
 }
@@ -273,7 +273,7 @@ pub(crate) fn success(operation: &OperationView) -> Option<String> {
     ))
 }
 
-/// Parts of a pause; parts between two bars overlap.
+/// Phases of a pause. Phases joined by a bar overlap.
 pub(crate) fn parts(parts: &PauseView) -> String {
     let ms = |us: u32| format!("{}.{}", us / 1000, us % 1000 / 100);
     if (parts.stop_us, parts.save_us, parts.commit_us) == (0, 0, 0) && parts.load_us > 0 {

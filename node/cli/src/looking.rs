@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, ErrorKind};
+use pollux_api::{ApiError, ErrorCode, ErrorKind};
 use pollux_http::client::Tagged;
 use tokio::time::{self, Instant};
 
@@ -39,7 +39,7 @@ impl<V> Unseen<V> {
     pub(crate) fn lost(self) -> (V, ApiError) {
         match self {
             Self::Lost(last, error) => (last, error),
-            Self::Late(last) => (last, ApiError::unavailable("the time limit is over")),
+            Self::Late(last) => (last, ApiError::new(ErrorCode::Timeout, "the time limit is over")),
         }
     }
 }
@@ -104,10 +104,7 @@ mod tests {
         async move |_: Duration| {
             let at = next.min(told.len() - 1);
             next += 1;
-            told[at].map_err(|kind| {
-                let leaderless = kind == ErrorKind::Unavailable;
-                if leaderless { ApiError::unavailable("no leader") } else { ApiError::not_found("gone") }
-            })
+            told[at].map_err(|kind| ApiError { kind, ..ApiError::internal("no answer") })
         }
     }
 

@@ -90,7 +90,8 @@ pub(crate) fn note(text: &str) {
 
 /// A failure as a script wants it.
 pub(crate) fn described(failure: &Failure) -> serde_json::Value {
-    serde_json::json!({ "error": failure.message, "todo": failure.todo, "exit_code": failure.exit.code() })
+    let Failure { exit, code, subjects, message, todo } = failure;
+    serde_json::json!({ "error": message, "todo": todo, "exit_code": exit.code(), "code": code, "subjects": subjects })
 }
 
 /// Prints a failure on standard error.

@@ -2,9 +2,11 @@
 
 use bytesize::ByteSize;
 
+use crate::exit::Failure;
+
 /// `100MB`, `1GiB`, `800Mbit` or `10Gbit`, each optionally with `/s`: bytes per second.
-pub(crate) fn rate(text: &str) -> Result<u64, String> {
-    let help = || "give a rate with its unit, such as 100MB or 1Gbit (per second)".to_owned();
+pub(crate) fn rate(text: &str) -> Result<u64, Failure> {
+    let help = || Failure::usage("give a rate with its unit, such as 100MB or 1Gbit (per second)");
     let text = text.replace(',', ".");
     let plain = text.trim().trim_end_matches("/s").trim_end_matches("ps").trim();
     if plain.chars().all(|letter| letter.is_ascii_digit() || letter == '.') {
@@ -49,7 +51,7 @@ mod tests {
     #[test]
     fn what_could_be_meant_in_two_ways_is_refused() {
         for text in ["100", "", "fast", "10 apples", "0MB", "-5MB"] {
-            assert!(rate(text).is_err_and(|why| why.contains("unit")), "{text:?}");
+            assert!(rate(text).is_err_and(|why| why.message.contains("unit")), "{text:?}");
         }
     }
 }

@@ -69,7 +69,7 @@ fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> Failu
     }
     if let Some(near) = nearest(name, &names) {
         failure.todo = format!("did you mean {near}? See `{verb}`");
-    } else if failure.todo.is_empty() && !failure.message.contains(verb) {
+    } else if failure.todo.is_empty() {
         failure.todo = format!("see `{verb}` for the existing names");
     }
     failure
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn the_advice_names_the_nearest_or_where_to_look() {
-        let error = || ApiError::not_found("there is no VM wbe");
+        let error = || ApiError::new(pollux_api::ErrorCode::VmNotFound, "there is no VM wbe");
         assert_eq!(
             explain("wbe", "pollux vm list", vec!["web".into()], error()).todo,
             "did you mean web? See `pollux vm list`"

@@ -10,6 +10,8 @@ use std::{
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
+use crate::exit::Failure;
+
 /// Bytes read from standard input at once.
 const CHUNK_BYTES: usize = 1024;
 /// Chunks that wait to be taken; the keyboard, or the pipe, waits then.
@@ -92,7 +94,7 @@ impl Escape {
     pub(crate) const NONE: Self = Self(None);
 
     /// Reads `^]`, `ctrl-]` or `none`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, Failure> {
         if text == "none" {
             return Ok(Self(None));
         }
@@ -100,7 +102,7 @@ impl Escape {
         match key.map(|key| key.to_ascii_uppercase()).as_deref().map(str::as_bytes) {
             // What the Control key makes of `@` to `_`.
             Some([key @ b'@'..=b'_']) => Ok(Self(Some(key & 0x1f))),
-            _ => Err("write it as ^] or ctrl-a, or `none`".to_owned()),
+            _ => Err(Failure::usage("write it as ^] or ctrl-a, or `none`")),
         }
     }
 

@@ -1,22 +1,24 @@
 //! Text files as editors save them.
 
+use crate::exit::Failure;
+
 /// The text of a file: UTF-8, or UTF-16 that begins with its mark, as Windows' Notepad has saved it; without that mark.
 ///
 /// # Errors
 /// The bytes are neither; the error says so in words.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, Failure> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks(2).map(|pair| <[u8; 2]>::try_from(pair).map_or(0xDC00, unit));
         char::decode_utf16(units)
             .collect::<Result<String, _>>()
-            .map_err(|error| format!("it is broken UTF-16: {error}"))
+            .map_err(|error| Failure::usage(format!("it is broken UTF-16: {error}")))
     };
     match bytes {
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xEF, 0xBB, 0xBF, rest @ ..] | rest => {
-            let text =
-                std::str::from_utf8(rest).map_err(|error| format!("it is not UTF-8 ({error}); save it as UTF-8"))?;
+            let text = std::str::from_utf8(rest)
+                .map_err(|error| Failure::usage(format!("it is not UTF-8 ({error}); save it as UTF-8")))?;
             Ok(text.to_owned())
         }
     }
@@ -41,7 +43,7 @@ mod tests {
         for bytes in &saved {
             assert_eq!(decode(bytes).as_deref(), Ok("größe 𝄞"), "{bytes:x?}");
         }
-        assert!(decode(b"gr\xf6\xdfe").is_err_and(|why| why.contains("save it as UTF-8")), "Latin-1");
+        assert!(decode(b"gr\xf6\xdfe").is_err_and(|why| why.message.contains("save it as UTF-8")), "Latin-1");
         assert!(decode(&saved[2][..9]).is_err(), "half a letter");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_home::dir::{self, NodeFile};
 use pollux_http::server;
 use pollux_link::{BindError, Binding, Endpoint, Service};
@@ -58,7 +58,7 @@ fn is_missing(error: &io::Error) -> bool {
 /// The answer of a daemon whose host does not have its address.
 fn lacks(address: SocketAddr) -> ApiError {
     let ip = address.ip();
-    ApiError::unavailable(format!("the daemon waits for its address: no network interface of this host has {ip}")).todo(
+    ApiError::new(ErrorCode::DaemonNotReady, format!("the daemon waits for its address: no network interface of this host has {ip}")).todo(
         "see the host's addresses with `ip address`; once it has this one, the daemon goes on by itself. To give the node another address: \
          `systemctl stop pollux`, `pollux node readdress --listen ADDRESS:PORT`, `systemctl start pollux`",
     )

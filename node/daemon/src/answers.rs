@@ -4,15 +4,21 @@ use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_agent::Reach;
+use pollux_agent::{Reach, VmError};
 use pollux_api::UserView;
 use pollux_http::caller;
 use pollux_link::{Fault, Role, To};
 use pollux_pools::Volumes;
+use pollux_raft::ReadError;
 use pollux_replication::{ConsoleLog, forecast::Epochs};
 use pollux_state::id::{NodeId, VmId, VolumeId};
 use pollux_vm::convergence::Sample;
-use pollux_wire::{fault, limits::Limit, method::FORWARD_FOR, record};
+use pollux_wire::{
+    fault::{self, RemoteError},
+    limits::Limit,
+    method::FORWARD_FOR,
+    record,
+};
 
 use crate::{
     ca_key, chaos,
@@ -28,10 +34,20 @@ const CURRENT_MS_MAX: u64 = 3_000;
 /// Number of a guest's addresses that are shown; the others are counted.
 const ADDRESSES_MAX: usize = 16;
 
-/// The answer of a daemon that has no VMs yet.
-const STARTING: &str = "the daemon is starting";
-
 const OUTPUT_HELD: &str = "it has lost its secondary, and its output is held until a quorum lets it run alone";
+
+/// The failure of an RPC on the node that handles it.
+#[derive(Debug, thiserror::Error)]
+enum HandlerError {
+    #[error("the daemon is starting")]
+    Starting,
+    #[error("{0} is not in the cluster")]
+    UnknownNode(NodeId),
+    #[error("its node cannot confirm the new size: {0}")]
+    SizeUnconfirmed(#[source] ReadError),
+    #[error(transparent)]
+    Vm(#[from] VmError),
+}
 
 /// Answers another daemon, whose certificate says `role`.
 pub(super) async fn answer(daemon: &Daemon, role: Role, method: u16, body: &[u8]) -> Result<Bytes, Fault> {
@@ -44,27 +60,29 @@ pub(super) async fn answer(daemon: &Daemon, role: Role, method: u16, body: &[u8]
     if role != Role::Member && matches!(question, Question::GiveKey(_) | Question::TakeKey(_) | Question::SignPort(_)) {
         return Err(Fault::new(fault::ROLE, "only members may ask for the cluster's CA key"));
     }
-    caller::work_for(user, reply(daemon, question)).await.map_err(|text| Fault { code: fault::INTERNAL, text })
+    caller::work_for(user, reply(daemon, question))
+        .await
+        .map_err(|RemoteError(text)| Fault { code: fault::INTERNAL, text })
 }
 
 /// Answers a question, whoever asks.
-pub(super) fn reply(daemon: &Daemon, question: Question) -> BoxFuture<'_, Result<Bytes, String>> {
+pub(super) fn reply(daemon: &Daemon, question: Question) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
     Box::pin(find_out(daemon, question))
 }
 
-async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> {
+async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, RemoteError> {
     let answer = match question {
         Question::Doing(vm) => json::<ask::Doing>(&doing_here(daemon, vm)),
         Question::Log(vm, from) => {
             let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
-            record::encode(&(start, bytes), Limit::Control).map_err(|error| error.to_string())
+            for_peer(record::encode(&(start, bytes), Limit::Control))
         }
         Question::Refused => {
             let refused = daemon.endpoint.counters().refusals();
             json::<ask::Refused>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
         }
         Question::CanRun(spec) => json::<ask::CanRun>(&daemon.host.obstacles(&spec).await),
-        Question::Sample(vm, to) => json::<ask::Sample>(&sample_here(daemon, vm, to).await),
+        Question::Sample(vm, to) => json::<ask::Sample>(&for_peer(sample_here(daemon, vm, to).await)),
         Question::Pools => json::<ask::Pools>(&storage::usage_here(daemon).await),
         Question::Volume(volume) => json::<ask::Volume>(&storage::live_here(daemon, volume)),
         Question::AddPool(op, name, path) => {
@@ -74,31 +92,31 @@ async fn find_out(daemon: &Daemon, question: Question) -> Result<Bytes, String> 
         Question::Verification(op) => json::<ask::Verification>(&storage::verification_here(daemon, op)),
         Question::Compared => json::<ask::Compared>(&daemon.volumes().map(Volumes::compared).unwrap_or_default()),
         Question::Troubles => json::<ask::Troubles>(&troubles_here(daemon)),
-        Question::Rehearse(vm, to) => json::<ask::Rehearse>(&rehearse_here(daemon, vm, to).await),
-        Question::FailOver(vm, hard) => json::<ask::FailOver>(&fail_over_here(daemon, vm, hard).await),
+        Question::Rehearse(vm, to) => json::<ask::Rehearse>(&for_peer(rehearse_here(daemon, vm, to).await)),
+        Question::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(fail_over_here(daemon, vm, hard).await)),
         Question::Reach(spec) => json::<ask::Reach>(&Reach::of(&spec).await),
-        Question::Compare(vm) => json::<ask::Compare>(&compare_here(daemon, vm).await),
-        Question::GiveKey(to) => json::<ask::GiveKey>(&Box::pin(ca_key::give_here(daemon, to)).await),
-        Question::Grow(vm, volume) => json::<ask::Grow>(&grow_here(daemon, vm, volume).await),
+        Question::Compare(vm) => json::<ask::Compare>(&for_peer(compare_here(daemon, vm).await)),
+        Question::GiveKey(to) => json::<ask::GiveKey>(&for_peer(Box::pin(ca_key::give_here(daemon, to)).await)),
+        Question::Grow(vm, volume) => json::<ask::Grow>(&for_peer(grow_here(daemon, vm, volume).await)),
         Question::Plug(vm, device, comes) => {
             let way = if comes { Way::Comes } else { Way::Goes };
             json::<ask::Plug>(&plugs::change_here(daemon, vm, device, way).await)
         }
         Question::Eject(vm, disc) => json::<ask::Eject>(&plugs::change_here(daemon, vm, disc, Way::IsTaken).await),
         Question::Pin(volume, replica, moment) => {
-            let pinned = daemon.volumes().ok_or(STARTING)?.pin(volume, replica, moment).await;
-            json::<ask::Pin>(&pinned.map_err(|error| error.to_string()))
+            let pinned = for_peer(daemon.volumes().ok_or(HandlerError::Starting))?.pin(volume, replica, moment).await;
+            json::<ask::Pin>(&for_peer(pinned))
         }
         Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
         Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(remnants::here(daemon, vm)).await),
         Question::Inject(order) => json::<ask::Inject>(&chaos::begin_here(daemon, order).await),
         Question::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
-        Question::WebAuthority => json::<ask::WebAuthority>(&web_authority::certificate_here(daemon)),
-        Question::SignPort(request) => json::<ask::SignPort>(&web_authority::sign_here(daemon, &request)),
+        Question::WebAuthority => json::<ask::WebAuthority>(&for_peer(web_authority::certificate_here(daemon))),
+        Question::SignPort(request) => json::<ask::SignPort>(&for_peer(web_authority::sign_here(daemon, &request))),
         Question::Port => json::<ask::Port>(&daemon.port.lock().unwrap_or_else(PoisonError::into_inner)),
         Question::Usage => json::<ask::Usage>(&daemon.past.lock().unwrap_or_else(PoisonError::into_inner).latest()),
         Question::Past(vm) => json::<ask::Past>(&daemon.past.lock().unwrap_or_else(PoisonError::into_inner).of(vm)),
-        Question::TakeKey(key) => json::<ask::TakeKey>(&ca_key::take_here(daemon, &key)),
+        Question::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key::take_here(daemon, &key))),
     };
     answer.map(Bytes::from)
 }
@@ -177,35 +195,40 @@ pub(super) fn trouble_here(daemon: &Daemon, vm: VmId) -> Option<String> {
 }
 
 /// Samples the guest's writes and the link, for a move of a VM of this node to another.
-async fn sample_here(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<Sample, String> {
-    daemon.vms().ok_or(STARTING)?.sample(vm, &way_to(daemon, to)?).await
+async fn sample_here(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<Sample, HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.sample(vm, &way_to(daemon, to)?).await?)
 }
 
 /// Forecasts the costs of lockstep of a VM of this node with another.
-async fn rehearse_here(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<Epochs, String> {
-    daemon.vms().ok_or(STARTING)?.rehearse(vm, &way_to(daemon, to)?).await
+async fn rehearse_here(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<Epochs, HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.rehearse(vm, &way_to(daemon, to)?).await?)
 }
 
-async fn fail_over_here(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), String> {
-    daemon.vms().ok_or(STARTING)?.fail_over(vm, hard).await
+async fn fail_over_here(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.fail_over(vm, hard).await?)
 }
 
-async fn grow_here(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), String> {
+async fn grow_here(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), HandlerError> {
     // Whoever asks has seen the log say so, and this node may be behind.
     let current = daemon.consensus.linearizable(Duration::from_millis(CURRENT_MS_MAX)).await;
-    current.map_err(|error| format!("its node cannot confirm the new size: {error}"))?;
-    daemon.vms().ok_or(STARTING)?.grow_disk(vm, volume).await
+    current.map_err(HandlerError::SizeUnconfirmed)?;
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.grow_disk(vm, volume).await?)
 }
 
-async fn compare_here(daemon: &Daemon, vm: VmId) -> Result<(), String> {
-    daemon.vms().ok_or(STARTING)?.compare(vm).await
+async fn compare_here(daemon: &Daemon, vm: VmId) -> Result<(), HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.compare(vm).await?)
 }
 
-fn way_to(daemon: &Daemon, node: NodeId) -> Result<To, String> {
+fn way_to(daemon: &Daemon, node: NodeId) -> Result<To, HandlerError> {
     let address = daemon.applied().nodes.get(&node).map(|node| node.address);
-    Ok(To { node, address: address.ok_or_else(|| format!("{node} is not in the cluster"))? })
+    Ok(To { node, address: address.ok_or(HandlerError::UnknownNode(node))? })
 }
 
-fn json<Q: Ask>(answer: &Q::Answer) -> Result<Vec<u8>, String> {
-    serde_json::to_vec(answer).map_err(|error| error.to_string())
+fn json<Q: Ask>(answer: &Q::Answer) -> Result<Vec<u8>, RemoteError> {
+    for_peer(serde_json::to_vec(answer))
+}
+
+/// Unlike [`RemoteError::of`], this appends no causes to the message.
+fn for_peer<T>(result: Result<T, impl std::error::Error>) -> Result<T, RemoteError> {
+    result.map_err(|error| RemoteError(error.to_string()))
 }

@@ -7,8 +7,9 @@ use std::{
 };
 
 use pollux_agent::host_ms;
-use pollux_api::{ApiError, ErrorKind, Health, NodeView, UserRole};
+use pollux_api::{ApiError, ErrorCode, Health, NodeView, UserRole};
 use pollux_http::caller;
+use pollux_pools::HoldError;
 use pollux_raft::{Consensus, NodeHealth, ProposeError, View};
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, Refusal,
@@ -145,7 +146,8 @@ pub(super) fn reaches_hosts(daemon: &Daemon, what: &str) -> Result<(), ApiError>
         return Ok(());
     }
     let name = daemon.identity.name();
-    Err(ApiError::conflict(format!("{name} is a witness, and cannot {what}"))
+    Err(ApiError::new(ErrorCode::NodeIsWitness, format!("{name} is a witness, and cannot {what}"))
+        .node(name)
         .todo("nothing was done; run the command on a node that runs VMs (`pollux node list`)"))
 }
 
@@ -172,41 +174,48 @@ pub(super) fn down_in(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> Down {
 
 /// The refusal of a daemon that does not manage its VMs yet.
 pub(super) fn starting() -> ApiError {
-    ApiError::unavailable("the daemon is starting").todo("try again in a moment")
+    ApiError::new(ErrorCode::DaemonNotReady, "the daemon is starting").todo("try again in a moment")
 }
 
 pub(super) fn refused(refusal: &Refusal) -> ApiError {
-    let kind = match refusal {
-        Refusal::NoSuchNode(_)
-        | Refusal::NoSuchVm(_)
-        | Refusal::NoSuchOperation(_)
-        | Refusal::NoSuchPool(_)
-        | Refusal::NoSuchUser(_)
-        | Refusal::NoSuchVolume(_)
-        | Refusal::NoSuchReplica { .. } => ErrorKind::NotFound,
-        Refusal::Invalid { .. } => ErrorKind::Invalid,
-        Refusal::Founding(_)
-        | Refusal::NameTaken(_)
-        | Refusal::Token(_)
-        | Refusal::Generation { .. }
-        | Refusal::NotYours { .. }
-        | Refusal::StaleIncarnation { .. }
-        | Refusal::AnotherLife { .. }
-        | Refusal::WrongPhase { .. }
-        | Refusal::Full { .. }
-        | Refusal::Ended(_)
-        | Refusal::Removed(_)
-        | Refusal::NodeInUse { .. }
-        | Refusal::PoolInUse { .. }
-        | Refusal::VolumeGeneration { .. }
-        | Refusal::VolumeVersion { .. }
-        | Refusal::NotTheWriter { .. }
-        | Refusal::Volume { .. }
-        | Refusal::TooOld { .. }
-        | Refusal::NotYet { .. }
-        | Refusal::Fault(_) => ErrorKind::Conflict,
-    };
-    ApiError::new(kind, refusal.to_string())
+    let error = |code| ApiError::new(code, refusal.to_string());
+    match refusal {
+        // These four carry only the id of an object that was deleted after its name was resolved.
+        Refusal::NoSuchNode(_) => error(ErrorCode::NodeNotFound),
+        Refusal::NoSuchVm(_) => error(ErrorCode::VmNotFound),
+        Refusal::NoSuchPool(_) => error(ErrorCode::PoolNotFound),
+        Refusal::NoSuchVolume(_) => error(ErrorCode::VolumeNotFound),
+        Refusal::NoSuchOperation(_) => error(ErrorCode::OperationNotFound),
+        Refusal::NoSuchUser(_) => error(ErrorCode::UserNotFound),
+        Refusal::NoSuchReplica { volume, .. } => error(ErrorCode::ReplicaNotFound).volume(volume),
+        Refusal::Invalid { .. } => error(ErrorCode::InvalidArgument),
+        Refusal::Founding(_) => error(ErrorCode::FailedPrecondition),
+        Refusal::NameTaken(_) => error(ErrorCode::AlreadyExists),
+        Refusal::Token(_) => error(ErrorCode::JoinTokenRejected),
+        Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } => {
+            error(ErrorCode::ConcurrentModification).vm(vm)
+        }
+        Refusal::AnotherLife { node, .. } => error(ErrorCode::ConcurrentModification).node(node),
+        Refusal::VolumeGeneration { volume, .. } | Refusal::VolumeVersion { volume, .. } => {
+            error(ErrorCode::ConcurrentModification).volume(volume)
+        }
+        Refusal::NotYours { vm, .. } | Refusal::WrongPhase { vm, .. } => error(ErrorCode::InvalidVmState).vm(vm),
+        Refusal::Full { .. } => error(ErrorCode::LimitExceeded),
+        Refusal::Ended(_) => error(ErrorCode::OperationFinished),
+        Refusal::Removed(node) => error(ErrorCode::InvalidNodeState).node(node),
+        Refusal::NodeInUse { node, .. } => error(ErrorCode::NodeInUse).node(node),
+        Refusal::PoolInUse { pool, .. } => error(ErrorCode::PoolInUse).pool(pool),
+        Refusal::NotTheWriter { volume, .. } | Refusal::Volume { volume, .. } => {
+            error(ErrorCode::InvalidVolumeState).volume(volume)
+        }
+        Refusal::TooOld { node, .. } => error(ErrorCode::UpgradeRequired).node(node),
+        Refusal::NotYet { .. } => error(ErrorCode::UpgradeRequired),
+        Refusal::Fault(_) => error(ErrorCode::FaultRejected),
+    }
+}
+
+pub(super) fn hold_failed(error: HoldError) -> ApiError {
+    ApiError::new(ErrorCode::InvalidVolumeState, error.to_string())
 }
 
 /// An error from a part of the daemon that knows only ids.
@@ -216,12 +225,12 @@ fn in_names(state: &ClusterState, error: ApiError) -> ApiError {
 
 fn not_proposed(error: &ProposeError) -> ApiError {
     if let ProposeError::Refused { why, .. } = error {
-        ApiError::conflict(why)
+        ApiError::new(ErrorCode::FailedPrecondition, why)
     } else if error.is_unknown() {
         ApiError::unknown(format!("it is unknown whether the change was made: {error}"))
             .todo("check the state before you try again: `pollux vm show`, `pollux volume show`, `pollux op list`")
     } else {
-        ApiError::unavailable(format!("the change was not made: {error}"))
+        ApiError::new(ErrorCode::NoQuorum, format!("the change was not made: {error}"))
             .todo("see `pollux cluster status` for the cause")
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use pollux_api::{
-    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, EventView, EventsView, FailOverVm, LATELY_MAX,
+    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailOverVm, LATELY_MAX,
     LockstepPreflight, MigrateVm, NodeView, OperationView, Preflight, PreflightView, Problem, ProtectVm, ReleaseVm,
     RemoveNode, RemovedView, Runtime, StartVm, StopVm, TakeBack, TokenRequest, TokenView, VmLog, VmView, VolumeView,
     WhyView, console::Start,
@@ -99,10 +99,12 @@ impl Backend for Api {
                 || "it has had no contact with a leader since its daemon started".to_owned(),
                 |ms| format!("its last contact with a leader was {} s ago", ms / 1000),
             );
-            ApiError::unavailable(format!("no quorum: {name} cannot confirm the current state; {touched} ({error})"))
-                .todo(
-                    "add --stale to see the state at that time; see the unreachable nodes with `pollux cluster status`",
-                )
+            ApiError::new(
+                ErrorCode::NoQuorum,
+                format!("no quorum: {name} cannot confirm the current state; {touched} ({error})"),
+            )
+            .node(name)
+            .todo("add --stale to see the state at that time; see the unreachable nodes with `pollux cluster status`")
         })
     }
 
@@ -120,7 +122,8 @@ impl Backend for Api {
             state = self.applied();
             if after > state.last_event {
                 let why = format!("event {after} does not exist: the newest event is {}", state.last_event);
-                return Err(ApiError::conflict(why).todo("the cursor belongs to another cluster; start without one"));
+                return Err(ApiError::new(ErrorCode::FailedPrecondition, why)
+                    .todo("the cursor belongs to another cluster; start without one"));
             }
         }
         let status = self.consensus().status();
@@ -141,7 +144,9 @@ impl Backend for Api {
         let vm = vm_named(&state, name)?;
         let node = vm.phase.owner().map_or(vm.home, |owner| owner.node);
         let log = forward::log(&self.0, node, vm.id, from).await.ok_or_else(|| {
-            ApiError::unavailable(format!("the node that runs VM {name} does not respond"))
+            ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
+                .vm(name)
+                .node(state.node_name(node))
                 .todo(format!("for the remedy see `pollux vm why {name}`"))
         })?;
         Ok(VmLog { next: log.end(), bytes: log.bytes })
@@ -159,7 +164,7 @@ impl Backend for Api {
     async fn fill_upload(
         &self,
         id: &str,
-        content: futures::stream::BoxStream<'static, Result<bytes::Bytes, String>>,
+        content: futures::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>,
     ) -> Result<pollux_api::UploadView, ApiError> {
         self.0.uploads.fill(id, content).await
     }
@@ -229,17 +234,17 @@ impl Cluster for Api {
         pollux_state::spec::check_name("node", &request.node).map_err(|refusal| refused(&refusal))?;
         // A cluster that was founded a moment ago is about to know itself.
         if !self.has_begun(PROPOSE_MS_MAX).await {
-            return Err(ApiError::unavailable("this node has no contact with its cluster yet")
+            return Err(ApiError::new(ErrorCode::NoQuorum, "this node has no contact with its cluster yet")
                 .todo("see `pollux cluster status` for the cause"));
         }
         let state = self.state().await;
         if request.witness && state.level < WITNESS_SINCE {
-            return Err(ApiError::conflict("some nodes run a version that knows no witnesses")
+            return Err(ApiError::new(ErrorCode::UpgradeRequired, "some nodes run a version that knows no witnesses")
                 .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
         }
         let addresses: Vec<_> = state.nodes.values().filter(|node| node.authority).map(|node| node.address).collect();
         if addresses.is_empty() {
-            return Err(ApiError::conflict("no node has the cluster's CA key, so no host can join"));
+            return Err(ApiError::new(ErrorCode::NoCaKey, "no node has the cluster's CA key, so no host can join"));
         }
         let identity = &self.0.identity;
         if request.ttl_s == 0 || request.ttl_s > TOKEN_TTL_S_MAX {
@@ -302,7 +307,7 @@ impl Cluster for Api {
         if wanted.is_some_and(|home| home != *at)
             && let Some(problem) = lost_host(&state, vm_named(&state, name)?, &down_in(self.health().await.as_ref()))
         {
-            return Err(ApiError::conflict(problem.what).todo(problem.todo));
+            return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).todo(problem.todo));
         }
         let vm_there = vm_named(&state, name)?;
         if wanted.is_none() && phase.owner().is_none() && vm_there.protection == Protection::None {
@@ -312,7 +317,7 @@ impl Cluster for Api {
                 let best =
                     Scheduler::new(&state, down).place(vm_there.into(), None).and_then(|node| state.name_of(node));
                 let why = format!("VM {name} is to start on {home}, which is down");
-                return Err(ApiError::conflict(why).todo(format!(
+                return Err(ApiError::new(ErrorCode::NodeDown, why).vm(name).node(home).todo(format!(
                     "start it on another node: `pollux vm start {name} --node {}`",
                     best.unwrap_or("NODE")
                 )));
@@ -351,6 +356,7 @@ impl Cluster for Api {
         let state = self.applied();
         let operation = state.operations.get(&id).ok_or_else(|| {
             ApiError::unknown(format!("operation {id} was accepted, but is not known on this node yet"))
+                .vm(name)
                 .todo(format!("see its state with `pollux op show {id}`"))
         })?;
         Ok(self.operation_view(&state, operation).await)
@@ -450,7 +456,9 @@ impl Cluster for Api {
             self.propose(swap.into()).await?;
             return self.named_vm(name).await;
         }
-        forward::order(&self.0, owner.node, ask::FailOver(vm.id, request.hard), "hand the VM over").await?;
+        forward::order(&self.0, owner.node, ask::FailOver(vm.id, request.hard), "hand the VM over")
+            .await
+            .map_err(|error| error.vm(name))?;
         self.named_vm(name).await
     }
 
@@ -466,7 +474,9 @@ impl Cluster for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         let owner = in_lockstep(vm)?;
-        forward::order(&self.0, owner.node, ask::Compare(vm.id), "compare the copy of the VM").await?;
+        forward::order(&self.0, owner.node, ask::Compare(vm.id), "compare the copy of the VM")
+            .await
+            .map_err(|error| error.vm(name))?;
         self.named_vm(name).await
     }
 
@@ -511,7 +521,8 @@ fn in_lockstep(vm: &Vm) -> Result<Owner, ApiError> {
     let name = &vm.spec.name;
     let owner = vm.phase.owner().filter(|_| vm.pair.as_ref().is_some_and(|pair| pair.protects));
     owner.ok_or_else(|| {
-        ApiError::conflict(format!("VM {name} has no second node that could take over"))
+        ApiError::new(ErrorCode::VmUnprotected, format!("VM {name} has no second node that could take over"))
+            .vm(name)
             .todo(format!("nothing was done; `pollux vm protect {name} lockstep` gives it a second node"))
     })
 }
@@ -522,7 +533,7 @@ fn operation_named<'a>(state: &'a ClusterState, id: &str) -> Result<&'a Operatio
         (Some(operation), None) => Ok(operation),
         (Some(_), Some(_)) => Err(ApiError::invalid(format!("several operations begin with {id}"))
             .todo("give more digits of the id; see `pollux op list`")),
-        (None, _) => Err(ApiError::not_found(format!("there is no operation {id}"))
+        (None, _) => Err(ApiError::new(ErrorCode::OperationNotFound, format!("there is no operation {id}"))
             .todo("see `pollux op list` for the running and recent operations")),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, BesideView, LockstepForecast, LockstepPreflight, Obstacle};
+use pollux_api::{ApiError, BesideView, ErrorCode, LockstepForecast, LockstepPreflight, Obstacle};
 use pollux_replication::{forecast::Epochs, micros};
 use pollux_state::{
     ClusterState, VmCommand,
@@ -66,9 +66,11 @@ impl Api {
             why = why.or(Some(obstacle.what));
         }
         let (name, why) = (&vm.spec.name, why.unwrap_or_else(|| "no third node takes VMs".into()));
-        Err(ApiError::conflict(format!("VM {name} can have no other second node: {why}")).todo(format!(
-            "nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node"
-        )))
+        Err(ApiError::new(ErrorCode::NoEligibleNode, format!("VM {name} can have no other second node: {why}"))
+            .vm(name)
+            .todo(format!(
+                "nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node"
+            )))
     }
 
     /// Waits until `vm` has no second node any more, so that the next request does not meet a pair that is ending. Without
@@ -102,17 +104,16 @@ impl Api {
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
 
         let owner = vm.phase.owner().map(|owner| owner.node);
-        let told = match (owner, first) {
+        let (forecast, no_forecast) = match (owner, first) {
             // It is measured, and a forecast would need the marks of written pages that its second node lives on.
-            _ if vm.pair.is_some() => Err(measured(&state, vm)),
+            _ if vm.pair.is_some() => (None, Some(measured(&state, vm))),
             (Some(owner), Some(node)) => {
                 let told = forward::ask_owner(&self.0, owner, ask::Rehearse(vm.id, node.id)).await;
-                told.map(|epochs| Some(forecast(node, epochs)))
+                told.map_or_else(|error| (None, Some(error.to_string())), |epochs| (Some(forecast(node, epochs)), None))
             }
-            (None, Some(_)) => Err("the VM is not running".to_owned()),
-            (_, None) => Ok(None),
+            (None, Some(_)) => (None, Some("the VM is not running".to_owned())),
+            (_, None) => (None, None),
         };
-        let (forecast, no_forecast) = told.map_or_else(|why| (None, Some(why)), |forecast| (forecast, None));
         let node = owner.and_then(|owner| state.name_of(owner)).map(str::to_owned);
         Ok(LockstepPreflight { vm: name.into(), node, fits: first.is_some(), obstacles, nodes, forecast, no_forecast })
     }

@@ -1,8 +1,10 @@
 //! Copies the cluster's CA key to a second node, so that hosts can still join after the loss of the first.
 
-use pollux_api::{ApiError, NodeView};
-use pollux_link::Authority;
+use pollux_api::{ApiError, ErrorCode, NodeView};
+use pollux_link::{Authority, AuthorityError};
 use pollux_state::{id::NodeId, level::TOKEN_CLOCKS_SINCE};
+use pollux_trust::TrustError;
+use pollux_wire::fault::RemoteError;
 
 use super::forward;
 use crate::{
@@ -12,28 +14,60 @@ use crate::{
     question::{CaKey, ask},
 };
 
+/// A failure to use or copy the cluster's CA key.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CaError {
+    #[error("this node does not have the cluster's CA key")]
+    NoKey,
+    #[error("{0} is not a member: only members may have the cluster's CA key")]
+    NotMember(NodeId),
+    #[error("this node is a witness: only members may have the cluster's CA key")]
+    Witness,
+    #[error("the key belongs to the CA of another cluster")]
+    OtherCluster,
+    #[error("a certificate is for addresses, and for names that begin with that of a node")]
+    InvalidNames,
+    #[error("no node with the cluster's CA key responds")]
+    Unreachable,
+    #[error("{node}: {source}")]
+    Refused { node: String, source: RemoteError },
+    #[error(transparent)]
+    Transfer(ApiError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+}
+
 impl Api {
     /// Gives the key to the node `name`, from this node or from another that has it.
     pub(super) async fn give_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
         let state = self.state().await;
         let node = node_named(&state, name)?;
         if node.witness {
-            return Err(ApiError::conflict(format!(
-                "{name} is a witness, and only members may have the cluster's CA key"
-            ))
+            return Err(ApiError::new(
+                ErrorCode::NodeIsWitness,
+                format!("{name} is a witness, and only members may have the cluster's CA key"),
+            )
+            .node(name)
             .todo("nothing was done; give the key to a node that runs VMs"));
         }
         if self.0.is_witness() {
             let why = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
-            return Err(ApiError::conflict(why).todo("nothing was done; run this on a node that runs VMs"));
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, why)
+                .node(self.0.identity.name())
+                .todo("nothing was done; run this on a node that runs VMs"));
         }
         if !node.authority {
             if state.level < TOKEN_CLOCKS_SINCE {
-                return Err(ApiError::conflict("some nodes run a version that does not support this")
-                    .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
+                return Err(ApiError::new(
+                    ErrorCode::UpgradeRequired,
+                    "some nodes run a version that does not support this",
+                )
+                .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
             }
             let holder = state.nodes.values().find(|node| node.authority).map(|node| node.id).ok_or_else(|| {
-                ApiError::conflict("no node holds the cluster's CA key").todo(
+                ApiError::new(ErrorCode::NoCaKey, "no node holds the cluster's CA key").todo(
                     "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
                 )
             })?;
@@ -44,25 +78,25 @@ impl Api {
 }
 
 /// Sends this node's key to another node.
-pub(super) async fn give_here(daemon: &Daemon, to: NodeId) -> Result<(), String> {
+pub(super) async fn give_here(daemon: &Daemon, to: NodeId) -> Result<(), CaError> {
     if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
-        return Err(format!("{to} is not a member: only members may have the cluster's CA key"));
+        return Err(CaError::NotMember(to));
     }
-    let authority = daemon.authority.as_ref().ok_or("this node does not have the cluster's CA key")?;
+    let authority = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
     let key = ask::TakeKey(CaKey(authority.to_pem()));
-    forward::order(daemon, to, key, "store the CA key").await.map_err(|error| error.to_string())
+    forward::order(daemon, to, key, "store the CA key").await.map_err(CaError::Transfer)
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.
-pub(super) fn take_here(daemon: &Daemon, key: &CaKey) -> Result<(), String> {
+pub(super) fn take_here(daemon: &Daemon, key: &CaKey) -> Result<(), CaError> {
     if daemon.is_witness() {
-        return Err("this node is a witness: only members may have the cluster's CA key".to_owned());
+        return Err(CaError::Witness);
     }
-    let authority = Authority::from_pem(key.0.as_bytes()).map_err(|error| error.to_string())?;
+    let authority = Authority::from_pem(key.0.as_bytes())?;
     if authority.fingerprint() != daemon.identity.ca_fingerprint() {
-        return Err("the key belongs to the CA of another cluster".to_owned());
+        return Err(CaError::OtherCluster);
     }
-    authority.save(&daemon.dir.authority()).map_err(|error| error.to_string())?;
+    authority.save(&daemon.dir.authority())?;
     tracing::info!("this node has received the cluster's CA key, and uses it after the next restart of its daemon");
     Ok(())
 }

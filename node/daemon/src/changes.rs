@@ -1,8 +1,8 @@
 //! Changes of what exists, as the API sees them: requests in names become changes of the state.
 
 use pollux_api::{
-    AcceptReplica, ApiError, CreateNic, EjectDisc, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm, SetVm,
-    SetVolume, VmView, VolumeView,
+    AcceptReplica, ApiError, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm,
+    SetVm, SetVolume, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
@@ -71,7 +71,8 @@ impl Changes for Api {
         let vm = vm_named(&state, name)?;
         let address = mac_of(mac)?;
         let Some(nic) = vm.spec.nics.iter().find(|nic| nic.mac == address).cloned() else {
-            return Err(ApiError::not_found(format!("VM {name} has no network card {address}"))
+            return Err(ApiError::new(ErrorCode::DeviceNotFound, format!("VM {name} has no network card {address}"))
+                .vm(name)
                 .todo(format!("list its cards with `pollux vm show {name}`")));
         };
         self.change_device(vm, Device::Nic(nic), Way::Goes).await?;
@@ -106,7 +107,7 @@ impl Changes for Api {
         let state = self.state().await;
         let vm = vm_named(&state, name)?;
         if let Some(problem) = lost_host(&state, vm, &self.down().await) {
-            return Err(ApiError::conflict(problem.what).todo(problem.todo));
+            return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).todo(problem.todo));
         }
         self.can_start(vm, vm.next.as_deref().unwrap_or(&vm.spec)).await?;
         self.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
@@ -121,7 +122,9 @@ impl Changes for Api {
 
     async fn rename_volume(&self, name: &str, request: RenameVolume) -> Result<VolumeView, ApiError> {
         let volume = volume_named(&*self.state().await, name)?.id;
-        self.propose(VolumeCommand::RenameVolume { volume, name: request.name.clone() }.into()).await?;
+        self.propose(VolumeCommand::RenameVolume { volume, name: request.name.clone() }.into())
+            .await
+            .map_err(|error| error.volume(name))?;
         self.volume(&request.name).await
     }
 }

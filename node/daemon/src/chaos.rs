@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 use pollux_agent::host_ms;
 use pollux_api::{
-    AbortFaults, AllowFaults, ApiError, ChaosView, FaultForecast, FaultKind, FaultView, InjectFault, PermissionView,
-    Problem, ProblemCode,
+    AbortFaults, AllowFaults, ApiError, ChaosView, ErrorCode, FaultForecast, FaultKind, FaultView, InjectFault,
+    PermissionView, Problem, ProblemCode,
 };
 use pollux_http::Chaos;
 use pollux_state::{
@@ -67,8 +67,10 @@ impl Chaos for Api {
         // A node that does not answer is a problem of the cluster already.
         let asked = ask::CanBreak(order(&state, target, &request, permission)?);
         let answer = forward::ask(&self.0, target.node.id, asked).await;
-        told.impossible =
-            answer.and_then(Result::err).map(|why| Problem::new(ProblemCode::FaultImpossible, why.message, why.todo));
+        told.impossible = answer.and_then(Result::err).map(|why| Problem {
+            subjects: *why.subjects,
+            ..Problem::new(ProblemCode::FaultImpossible, why.message, why.todo)
+        });
         Ok(told)
     }
 
@@ -123,7 +125,7 @@ fn nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeSet<NodeId>
     let labelled = |node: &&Node| !labels.is_empty() && labels.iter().all(|label| node.labels.contains(label));
     let labelled: BTreeSet<NodeId> = state.nodes.values().filter(labelled).map(|node| node.id).collect();
     if labelled.is_empty() && !labels.is_empty() {
-        return Err(ApiError::not_found(format!("no node is labelled {}", labels.join(" and ")))
+        return Err(ApiError::new(ErrorCode::NodeNotFound, format!("no node is labelled {}", labels.join(" and ")))
             .todo("see `pollux node show`; label one with `pollux node set NODE --label LABEL`"));
     }
     let named = nodes.iter().map(|name| node_named(state, name).map(|node| node.id));

@@ -1,6 +1,6 @@
 //! Checks a host for everything that a node needs, without a cluster and without a daemon.
 
-use std::{env, path::Path};
+use std::{env, fmt::Display, path::Path};
 
 use pollux_agent::{
     platform::Platform,
@@ -33,11 +33,11 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     let group = format!("pollux-check-{}", std::process::id());
     let host = QemuHost::start(qemu.to_owned(), firmware, Users::default(), &group, None)?;
     let facts = facts::gather(&host, false).await;
-    let uefi = host.uefi(false).map(str::to_owned).map_err(str::to_owned);
+    let uefi = host.uefi(false);
     let swtpm = host.test_swtpm().await;
     host.close();
     let mut all =
-        findings(&facts, qemu, &uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref()));
+        findings(&facts, qemu, uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref()));
     all.extend(swtpm.err().map(|error| CheckView {
         what: TPM.into(),
         state: CheckState::Optional,
@@ -62,7 +62,12 @@ fn on_path(program: &str, path: &std::ffi::OsStr) -> bool {
     env::split_paths(path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(program).is_file())
 }
 
-fn findings(facts: &Facts, qemu: &Path, uefi: &Result<String, String>, has: impl Fn(&str) -> bool) -> Vec<CheckView> {
+fn findings(
+    facts: &Facts,
+    qemu: &Path,
+    uefi: Result<&str, impl Display>,
+    has: impl Fn(&str) -> bool,
+) -> Vec<CheckView> {
     let view = |what: &str, state, found: String, todo: String| CheckView { what: what.into(), state, found, todo };
     let fine = |what, found| view(what, CheckState::Ok, found, String::new());
     let mut all = vec![fine("kernel", format!("Linux {}", facts.kernel))];
@@ -96,8 +101,8 @@ fn findings(facts: &Facts, qemu: &Path, uefi: &Result<String, String>, has: impl
         fine("bridges", facts.bridges.join(", "))
     });
     all.push(match uefi {
-        Ok(build) => fine("UEFI", build.clone()),
-        Err(why) => view("UEFI", CheckState::Optional, why.clone(), "apt install ovmf".to_owned()),
+        Ok(build) => fine("UEFI", build.to_owned()),
+        Err(why) => view("UEFI", CheckState::Optional, why.to_string(), "apt install ovmf".to_owned()),
     });
     for (program, purpose, state, package) in PROGRAMS {
         if !has(program) {
@@ -112,8 +117,8 @@ fn findings(facts: &Facts, qemu: &Path, uefi: &Result<String, String>, has: impl
 mod tests {
     use super::*;
 
-    fn found(facts: &Facts, uefi: Result<String, String>, has: bool) -> Vec<(String, CheckState)> {
-        let all = findings(facts, Path::new("/usr/bin/qemu"), &uefi, |_| has);
+    fn found(facts: &Facts, uefi: Result<&str, &str>, has: bool) -> Vec<(String, CheckState)> {
+        let all = findings(facts, Path::new("/usr/bin/qemu"), uefi, |_| has);
         assert!(all.iter().all(|view| view.state != CheckState::Ok || view.todo.is_empty()), "{all:?}");
         all.into_iter().filter(|view| view.state != CheckState::Ok).map(|view| (view.what, view.state)).collect()
     }
@@ -121,7 +126,7 @@ mod tests {
     #[test]
     fn a_host_is_told_what_it_lacks() {
         let bare = Facts::default().with_lack(FENCE, "VMs with network cards cannot run here");
-        let lacks = found(&bare, Err("there is no UEFI firmware".to_owned()), false);
+        let lacks = found(&bare, Err("there is no UEFI firmware"), false);
         for needed in ["QEMU", "guests", "finding devices"] {
             assert!(lacks.contains(&(needed.to_owned(), CheckState::Missing)), "{needed}: {lacks:?}");
         }
@@ -138,6 +143,6 @@ mod tests {
             bridges: vec!["br0".into()],
             ..Facts::default()
         };
-        assert_eq!(found(&whole, Ok("2022.11".to_owned()), true), []);
+        assert_eq!(found(&whole, Ok("2022.11"), true), []);
     }
 }

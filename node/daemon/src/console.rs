@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures::SinkExt;
 use pollux_agent::{CONSOLES_MAX, ConsolePort, host::Typed};
 use pollux_api::{
-    ApiError,
+    ApiError, ErrorCode,
     console::{Heard, News, OUTPUT_BYTES_MAX, Start},
 };
 use pollux_http::console::{self, Duplex};
@@ -81,8 +81,13 @@ pub(super) async fn open(
     }
     let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
     let unreachable = |why: String| {
-        ApiError::unavailable(format!("the console of VM {} is on {name}, which does not respond: {why}", vm.spec.name))
-            .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
+        ApiError::new(
+            ErrorCode::NodeUnreachable,
+            format!("the console of VM {} is on {name}, which does not respond: {why}", vm.spec.name),
+        )
+        .vm(&vm.spec.name)
+        .node(&name)
+        .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
     };
     let address = state.nodes.get(&node).ok_or_else(|| unreachable("the node is not in the cluster".into()))?.address;
     let header = record::encode(&call, Limit::Control).map_err(|error| ApiError::internal(error.to_string()))?;

@@ -82,7 +82,8 @@ impl Api {
         let then = try_out(&self.0, state, &small.iter().map(SmallVolume::create).collect::<Vec<_>>())?;
         let mut tried = spec.clone();
         tried.disks.extend(small.iter().filter_map(|small| small.disk_in(&then)));
-        try_out(&self.0, &then, [&Command::CreateVm { spec: tried, home, desired }])?;
+        try_out(&self.0, &then, [&Command::CreateVm { spec: tried, home, desired }])
+            .map_err(|error| error.vm(&name))?;
         Ok(NewVm { spec, small, home, desired, place, protection })
     }
 
@@ -127,7 +128,7 @@ impl Api {
             };
             placed.await.map_err(|mut error| {
                 error.message = format!("VM {name} was created, but without its placement rules: {}", error.message);
-                error.todo(format!("set the placement rules again with `pollux vm place {name}`"))
+                error.vm(name).todo(format!("set the placement rules again with `pollux vm place {name}`"))
             })?;
         }
         if protection == pollux_api::Protection::None {
@@ -136,7 +137,7 @@ impl Api {
         self.protect_vm(name, ProtectVm { protection, ..ProtectVm::default() }).await.map_err(|mut error| {
             error.message = format!("VM {name} was created, but is not protected: {}", error.message);
             let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
-            error.todo(format!("try again with `pollux vm protect {name} {kind}`"))
+            error.vm(name).todo(format!("try again with `pollux vm protect {name} {kind}`"))
         })
     }
 

@@ -16,6 +16,7 @@ use pollux_link::{Authority, Endpoint, Identity, Role};
 use pollux_pools::Volumes;
 use pollux_raft::Consensus;
 use pollux_state::{ClusterState, id::NodeId};
+use pollux_wire::fault::RemoteError;
 use tokio::sync::watch;
 
 use super::{
@@ -24,11 +25,8 @@ use super::{
     question::Question,
 };
 
-/// The first reason why the port for users is shut.
-pub(super) const NO_USERS: &str = "the cluster has no users";
-
 /// A function that answers a question about the daemon's node.
-pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, String>>;
+pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
 
 /// The shared state of a running daemon.
 pub(super) struct Daemon {
@@ -48,7 +46,7 @@ pub(super) struct Daemon {
     pub(super) transfers: Transfers,
     pub(super) uploads: Uploads,
     /// The address of its port for users, or the reason why that is shut.
-    pub(super) port: Mutex<Result<SocketAddr, String>>,
+    pub(super) port: Mutex<Result<SocketAddr, RemoteError>>,
     pub(super) verifications: Verifications,
     /// Its fault on purpose, if it has one.
     pub(super) faults: Faults,

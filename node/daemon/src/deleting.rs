@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use pollux_api::{ApiError, DeleteVm, VmView};
+use pollux_api::{ApiError, DeleteVm, ErrorCode, VmView};
 use pollux_http::caller::carry;
 use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
 
@@ -37,6 +37,7 @@ impl Api {
         let deleted = self.worker()?.finish(carry(deleting)).await;
         let unheard = || {
             ApiError::unknown(format!("the daemon is stopping; it is unknown what is deleted of VM {name}"))
+                .vm(name)
                 .todo("check with `pollux vm list` and `pollux volume list`")
         };
         deleted.ok_or_else(unheard)??;
@@ -51,7 +52,10 @@ impl Api {
             return Ok(());
         }
         let why = format!("the VM is deleted, but these volumes are not: {}", left.join(", "));
-        Err(ApiError::conflict(why).todo("`pollux volume delete` says why, volume by volume"))
+        Err(left
+            .into_iter()
+            .fold(ApiError::new(ErrorCode::InvalidVolumeState, why), ApiError::volume)
+            .todo("`pollux volume delete` says why, volume by volume"))
     }
 }
 
@@ -67,5 +71,7 @@ fn is_meant(vm: &str, volumes: &[&Volume], named: &str) -> Result<(), ApiError> 
         _ => names.iter().copied().collect::<Vec<_>>().join(", "),
     };
     let why = format!("VM {vm} has other volumes than you named: {}, not {}", list(&has), list(&named));
-    Err(ApiError::conflict(why).todo(format!("nothing was deleted; check them with `pollux vm show {vm}`")))
+    Err(ApiError::new(ErrorCode::DataLossRisk, why)
+        .vm(vm)
+        .todo(format!("nothing was deleted; check them with `pollux vm show {vm}`")))
 }

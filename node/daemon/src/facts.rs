@@ -7,6 +7,15 @@ use pollux_state::{level::LEVEL, node::Facts};
 /// Name of the deficiency of a host that cannot hold back a guest's frames.
 pub(super) const FENCE: &str = "fence";
 
+/// The reason why this host cannot run VMs with NICs.
+#[derive(Debug, thiserror::Error)]
+enum NicError {
+    #[error(transparent)]
+    Fence(#[from] pollux_net::FenceError),
+    #[error("{}", pollux_wire::fault::in_words(.0))]
+    Wire(#[from] pollux_net::WireError),
+}
+
 /// Examines the host. Facts that cannot be determined stay empty, with a message in the daemon's log.
 pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
     let bridges = rtnl::run(pollux_net::bridges).await.unwrap_or_else(|error| {
@@ -25,10 +34,10 @@ pub(super) async fn gather(host: &dyn Platform, authority: bool) -> Facts {
     host.examine(facts.with_authority(authority).with_level(LEVEL)).await
 }
 
-/// Tries the kernel's fence and a wire, without a trace. The error is for people.
-async fn can_have_cards() -> Result<(), String> {
-    pollux_net::Fence::preflight().await.map_err(|error| error.to_string())?;
-    let wire = pollux_net::Wire::open(true).await.map_err(|error| pollux_wire::fault::in_words(&error))?;
+/// Tries the kernel's fence and a wire, without a trace.
+async fn can_have_cards() -> Result<(), NicError> {
+    pollux_net::Fence::preflight().await?;
+    let wire = pollux_net::Wire::open(true).await?;
     rtnl::run(move || drop(wire)).await;
     Ok(())
 }

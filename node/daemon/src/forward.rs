@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pollux_agent::Reach;
-use pollux_api::{ApiError, FaultView, VerificationView};
+use pollux_api::{ApiError, ErrorCode, FaultView, VerificationView};
 use pollux_http::caller;
 use pollux_link::{CallError, Class, To};
 use pollux_replication::ConsoleLog;
@@ -15,6 +15,7 @@ use pollux_state::{
     vm::{Device, VmSpec},
 };
 use pollux_wire::{
+    fault::RemoteError,
     limits::Limit,
     method::{FORWARD, FORWARD_FOR},
     record,
@@ -26,19 +27,31 @@ use crate::{
     question::{Ask, FaultOrder, Question, Repeat, Taken, Taking, Way, ask},
 };
 
+/// The failure of an RPC to the node that runs a VM.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RpcError {
+    #[error("the node that runs the VM does not respond")]
+    NoResponse,
+    #[error(transparent)]
+    Transport(#[from] Silence),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+}
+
 /// Asks `node`, which may be this one; `None` when it does not answer in time.
 pub(super) async fn ask<Q: Ask>(daemon: &Daemon, node: NodeId, question: Q) -> Option<Q::Answer> {
     serde_json::from_slice(&heard(daemon, node, question.question()).await?).ok()
 }
 
 /// Asks the node that runs a VM for something that it may not be able to tell.
-pub(super) async fn ask_owner<T, Q: Ask<Answer = Result<T, String>>>(
+pub(super) async fn ask_owner<T, Q: Ask<Answer = Result<T, RemoteError>>>(
     daemon: &Daemon,
     node: NodeId,
     question: Q,
-) -> Result<T, String> {
-    let told = ask(daemon, node, question).await;
-    told.unwrap_or_else(|| Err("the node that runs the VM does not respond".to_owned()))
+) -> Result<T, RpcError> {
+    Ok(ask(daemon, node, question).await.ok_or(RpcError::NoResponse)??)
 }
 
 /// Asks `node` what a guest wrote to its console from place `from` on.
@@ -59,7 +72,7 @@ pub(super) async fn reach(daemon: &Daemon, node: NodeId, spec: &VmSpec) -> Reach
 }
 
 /// Has `node` do something about a VM in lockstep, as far as it can.
-pub(super) async fn order<Q: Ask<Answer = Result<(), String>>>(
+pub(super) async fn order<Q: Ask<Answer = Result<(), RemoteError>>>(
     daemon: &Daemon,
     node: NodeId,
     question: Q,
@@ -71,8 +84,10 @@ pub(super) async fn order<Q: Ask<Answer = Result<(), String>>>(
         if_silent: "see `pollux vm list` for the current state",
     };
     let told = have(daemon, node, question, order).await?;
-    told.map_err(|why| {
-        ApiError::conflict(why).todo("nothing was done; see the state of the protection with `pollux vm show`")
+    told.map_err(|RemoteError(why)| {
+        ApiError::new(ErrorCode::FailedPrecondition, why)
+            .node(daemon.name_of(node))
+            .todo("nothing was done; see the state of the protection with `pollux vm show`")
     })
 }
 
@@ -96,14 +111,16 @@ async fn have<Q: Ask>(
     let of = daemon.name_of(node);
     let answer = put(daemon, node, question.question()).await.map_err(|silence| match silence {
         Silence::NotAsked(why) => {
-            ApiError::unavailable(format!("the daemon of {of} cannot be reached: {why}")).todo(if_unreached)
+            ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {of} cannot be reached: {why}"))
+                .node(&of)
+                .todo(if_unreached)
         }
         Silence::Unknown(why) => {
-            ApiError::unknown(format!("{of} was asked to {what}, but did not respond: {why}")).todo(if_silent)
+            ApiError::unknown(format!("{of} was asked to {what}, but did not respond: {why}")).node(&of).todo(if_silent)
         }
     })?;
     serde_json::from_slice(&answer)
-        .map_err(|error| ApiError::internal(format!("{of} sent an answer that does not decode: {error}")))
+        .map_err(|error| ApiError::internal(format!("{of} sent an answer that does not decode: {error}")).node(&of))
 }
 
 /// Has `node` make a directory of its own a pool. Returns the pool, and the place in the log from which on it is known.
@@ -137,11 +154,9 @@ pub(super) async fn verify(
 }
 
 /// Has `node` tell the guest of a VM that a volume of it has grown.
-pub(super) async fn grow(daemon: &Daemon, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), String> {
-    match put(daemon, node, ask::Grow(vm, volume).question()).await {
-        Ok(answer) => serde_json::from_slice(&answer).map_err(|error| error.to_string())?,
-        Err(Silence::NotAsked(why) | Silence::Unknown(why)) => Err(why),
-    }
+pub(super) async fn grow(daemon: &Daemon, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), RpcError> {
+    let answer = put(daemon, node, ask::Grow(vm, volume).question()).await?;
+    Ok(serde_json::from_slice::<<ask::Grow as Ask>::Answer>(&answer)??)
 }
 
 /// Has `node` give a VM that it runs another device, or take one from it. Returns the place in the log from which on it is so.
@@ -178,19 +193,19 @@ pub(super) async fn inject(daemon: &Daemon, node: NodeId, fault: FaultOrder) -> 
 }
 
 /// There is no answer.
-enum Silence {
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Silence {
     /// It surely was not asked.
+    #[error("{0}")]
     NotAsked(String),
     /// It may have been.
+    #[error("{0}")]
     Unknown(String),
 }
 
 /// The same for those who only look.
 async fn heard(daemon: &Daemon, node: NodeId, question: Question) -> Option<Bytes> {
-    let silent = |silence| {
-        let (Silence::NotAsked(error) | Silence::Unknown(error)) = silence;
-        tracing::debug!(%node, %error, "a daemon did not answer");
-    };
+    let silent = |error: Silence| tracing::debug!(%node, %error, "a daemon did not answer");
     put(daemon, node, question).await.map_err(silent).ok()
 }
 
@@ -200,7 +215,8 @@ async fn put(daemon: &Daemon, node: NodeId, question: Question) -> Result<Bytes,
     let deadline = Duration::from_millis(ms_max);
     if node == daemon.identity.node() {
         let answered = tokio::time::timeout(deadline, (daemon.reply)(daemon, question)).await;
-        answered.unwrap_or_else(|_| Err("no answer in time".to_owned())).map_err(Silence::Unknown)
+        let answer = answered.map_err(|_| Silence::Unknown("no answer in time".to_owned()))?;
+        answer.map_err(|RemoteError(why)| Silence::Unknown(why))
     } else {
         let address = daemon.applied().nodes.get(&node).map(|node| node.address);
         let address = address.ok_or_else(|| Silence::NotAsked(format!("{node} is not in the cluster")))?;

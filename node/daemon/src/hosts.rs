@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{
-    ApiError, Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, HealingView, LabelNode, MigrateVm,
-    NodeView, PlaceVm, SetHealing, VmView,
+    ApiError, Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, ErrorCode, HealingView, LabelNode,
+    MigrateVm, NodeView, PlaceVm, SetHealing, Subjects, VmView,
 };
 use pollux_http::{Cluster as _, Hosts};
 use pollux_state::{
@@ -51,14 +51,17 @@ pub(super) fn home_of_new(
             let takes = |node: &&Node| !scheduler.misfits(guest, node).iter().any(unfit);
             let home = here.or_else(|| state.hosts().filter(takes).max_by_key(|node| scheduler.left_mib(node)));
             home.map(|node| node.id).ok_or_else(|| {
-                ApiError::conflict("no node can take the VM: all that run VMs are down, drained or without QEMU")
-                    .todo("see `pollux node list`, and start one, or take one back: `pollux node undrain NODE`")
+                ApiError::new(
+                    ErrorCode::NoEligibleNode,
+                    "no node can take the VM: all that run VMs are down, drained or without QEMU",
+                )
+                .todo("see `pollux node list`, and start one, or take one back: `pollux node undrain NODE`")
             })
         }
-        None => Err(ApiError::conflict(format!(
-            "no node matches the placement rules: {}",
-            scheduler.why_nowhere(guest, None)
-        ))
+        None => Err(ApiError::new(
+            ErrorCode::NoEligibleNode,
+            format!("no node matches the placement rules: {}", scheduler.why_nowhere(guest, None)),
+        )
         .todo("nothing was created; relax the rules, or label a node to match them (`pollux node set`)")),
     }
 }
@@ -82,10 +85,11 @@ pub(super) fn placement(state: &ClusterState, request: PlaceVm) -> Result<Placem
 
 impl Checker<'_> {
     /// The node to which `vm` would move, or the obstacle.
-    pub(super) async fn place_for(self, scheduler: &Scheduler<'_>, vm: &Vm, from: NodeId) -> Result<NodeId, String> {
+    pub(super) async fn place_for(self, scheduler: &Scheduler<'_>, vm: &Vm, from: NodeId) -> Result<NodeId, ApiError> {
+        let no_target = |why: String| ApiError::new(ErrorCode::NoEligibleNode, why).vm(&vm.spec.name);
         if vm.phase.owner().is_none() {
             let best = scheduler.place(vm.into(), Some(from));
-            return best.ok_or_else(|| scheduler.why_nowhere(vm.into(), Some(from)));
+            return best.ok_or_else(|| no_target(scheduler.why_nowhere(vm.into(), Some(from))));
         }
         let mut why = None;
         let nodes = scheduler.ranked_live(vm, from).into_iter().filter_map(|to| self.state.nodes.get(&to));
@@ -97,7 +101,7 @@ impl Checker<'_> {
                 Some(obstacle) => why = why.or(Some(obstacle.what)),
             }
         }
-        Err(why.unwrap_or_else(|| scheduler.why_nowhere_live(vm, from)))
+        Err(no_target(why.unwrap_or_else(|| scheduler.why_nowhere_live(vm, from))))
     }
 
     /// The effect of a drain of `node` on `vm`, whose second node it is, or becomes by a change of places, and the replicas that move for that.
@@ -134,13 +138,16 @@ impl Api {
         if vms.is_empty() {
             return Ok(());
         }
+        let subjects = Subjects { nodes: vec![name.to_owned()], vms: vms.clone(), ..Subjects::default() };
         if !plan.todo.is_empty() {
             let vms = named("VM", vms.iter().map(String::as_str));
-            return Err(ApiError::conflict(format!("{name} is down, and cannot move {vms} away")).todo(plan.todo));
+            return Err(ApiError::new(ErrorCode::NodeDown, format!("{name} is down, and cannot move {vms} away"))
+                .about(subjects)
+                .todo(plan.todo));
         }
         let flags: Vec<String> = vms.iter().map(|vm| format!("--without {vm}")).collect();
         let what = format!("{name} cannot be drained now: {}", reasons.join("; "));
-        Err(ApiError::conflict(what).todo(format!(
+        Err(ApiError::new(ErrorCode::MigrationBlocked, what).about(subjects).todo(format!(
             "nothing was started; remove the cause, stop the VM, or drain only the others: `pollux node drain {name} {}`",
             flags.join(" ")
         )))
@@ -167,7 +174,7 @@ impl Hosts for Api {
                 scheduler.put(vm, to);
                 seconded.extend(state.changes_places(vm, to).then_some(vm));
             }
-            let (to, why_not) = to.map_or_else(|why| (None, Some(why)), |to| (state.name_of(to), None));
+            let (to, why_not) = to.map_or_else(|error| (None, Some(error.message)), |to| (state.name_of(to), None));
             let live = vm.phase.owner().is_some();
             steps.push(DrainStep { vm: vm.spec.name.clone(), to: to.map(str::to_owned), live, why_not });
         }

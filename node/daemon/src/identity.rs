@@ -5,8 +5,8 @@
 //! `/etc/machine-id` alone.
 
 use bytes::Bytes;
-use pollux_disk::{Operation, Outcome, Piece, perform};
-use pollux_pools::Volumes;
+use pollux_disk::{DiskError, Operation, Outcome, Piece, perform};
+use pollux_pools::{HoldError, Volumes};
 use pollux_seed::{
     cidata::{self, DISK_BYTES},
     network_config, user_data,
@@ -23,6 +23,23 @@ use serde_json::{Map, Value, json};
 const UNUSED: u64 = 4;
 /// Generations that each further snapshot adds: for the end of the one before it, and for itself.
 const OF_SNAPSHOT: u64 = 2;
+
+/// A failure to rewrite the cloud-init disk of a clone.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SeedError {
+    #[error("the daemon is stopping")]
+    Stopping,
+    #[error("unexpected answer to a read")]
+    UnexpectedOutcome,
+    #[error("cannot change the disk for cloud-init: {0}")]
+    Rewrite(#[from] std::io::Error),
+    #[error(transparent)]
+    Size(#[from] std::num::TryFromIntError),
+    #[error(transparent)]
+    Hold(#[from] HoldError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+}
 
 /// The identity of a new VM.
 #[derive(Debug, Clone)]
@@ -55,14 +72,14 @@ impl Identity {
         state: &ClusterState,
         spec: &VmSpec,
         volumes: &Volumes,
-    ) -> Result<Option<Vec<String>>, String> {
+    ) -> Result<Option<Vec<String>>, SeedError> {
         let disks = disks_to_look_at(state, spec);
         let here = volumes.clone();
         let written = volumes.finish(Box::pin(async move { self.write(&disks, &here).await })).await;
-        written.unwrap_or_else(|| Err("the daemon is stopping".to_owned()))
+        written.unwrap_or(Err(SeedError::Stopping))
     }
 
-    async fn write(&self, disks: &[VolumeId], volumes: &Volumes) -> Result<Option<Vec<String>>, String> {
+    async fn write(&self, disks: &[VolumeId], volumes: &Volumes) -> Result<Option<Vec<String>>, SeedError> {
         let mut given = None;
         for disk in disks {
             let mut held = volumes.hold(*disk, Purpose::Import).await?;
@@ -76,11 +93,11 @@ impl Identity {
         Ok(given)
     }
 
-    async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, String> {
-        let bytes = u32::try_from(DISK_BYTES).map_err(|error| error.to_string())?;
+    async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, SeedError> {
+        let bytes = u32::try_from(DISK_BYTES)?;
         let read = perform(disk, Operation::Read { offset: 0, bytes }).await;
-        let Outcome::Read(pieces) = read.map_err(|error| error.to_string())? else {
-            return Err("unexpected answer to a read".to_owned());
+        let Outcome::Read(pieces) = read? else {
+            return Err(SeedError::UnexpectedOutcome);
         };
         let mut content = Vec::with_capacity(DISK_BYTES);
         for piece in pieces {
@@ -89,11 +106,10 @@ impl Identity {
                 Piece::Zeroes(bytes) => content.resize(content.len() + bytes as usize, 0),
             }
         }
-        let written =
-            self.put_into(&content).map_err(|error| format!("cannot change the disk for cloud-init: {error}"))?;
+        let written = self.put_into(&content)?;
         let Some((content, left_out)) = written else { return Ok(None) };
         let write = Operation::Write { offset: 0, data: Bytes::from(content), durable: true };
-        perform(disk, write).await.map(|_| Some(left_out)).map_err(|error| error.to_string())
+        perform(disk, write).await.map(|_| Some(left_out)).map_err(SeedError::Disk)
     }
 
     /// Such a disk with this identity, and the names of the instructions that it has no more. `None`: it is not one that `vm create --image` made.

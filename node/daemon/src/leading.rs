@@ -15,6 +15,7 @@ use pollux_state::{
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
+use pollux_wire::fault::BoxError;
 
 use super::{beside, forward};
 use crate::{
@@ -40,8 +41,8 @@ impl Daemon for Api {
         api::proposal(&self.0, self.0.minter().mint(), command)
     }
 
-    async fn change(&self, command: Command) -> Result<(), String> {
-        self.propose(command).await.map(drop).map_err(|error| error.message)
+    async fn change(&self, command: Command) -> Result<(), BoxError> {
+        self.propose(command).await.map(drop).map_err(BoxError::from)
     }
 
     async fn read_state(&self) -> Arc<ClusterState> {
@@ -84,11 +85,11 @@ impl Daemon for Api {
         scheduler: &Scheduler<'_>,
         vm: &Vm,
         from: NodeId,
-    ) -> Result<NodeId, String> {
-        self.checker(state, health).place_for(scheduler, vm, from).await
+    ) -> Result<NodeId, BoxError> {
+        self.checker(state, health).place_for(scheduler, vm, from).await.map_err(BoxError::from)
     }
 
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), String> {
-        self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(|error| error.message)
+    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError> {
+        self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from)
     }
 }

@@ -10,6 +10,7 @@ use pollux_state::{
     Applied, Outcome, Proposal, View,
     id::{Generation, NodeId, VmId},
 };
+use pollux_wire::fault::BoxError;
 use tokio::{sync::watch, time::Instant};
 
 use crate::metrics::{self, Proposed};
@@ -39,12 +40,12 @@ impl Log for ClusterLog {
         applied
     }
 
-    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, String> {
-        self.0.lease(vms, deadline).await
+    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError> {
+        Ok(self.0.lease(vms, deadline).await?)
     }
 
-    async fn catch_up(&self, deadline: Duration) -> Result<(), String> {
-        self.0.linearizable(deadline).await.map(drop).map_err(|error| error.to_string())
+    async fn catch_up(&self, deadline: Duration) -> Result<(), BoxError> {
+        self.0.linearizable(deadline).await.map(drop).map_err(BoxError::from)
     }
 }
 

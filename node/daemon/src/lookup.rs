@@ -1,13 +1,14 @@
 //! Objects by the names that users give.
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{ClusterState, id::NodeId, node::Node, vm::Vm};
 
 /// The node of this name, unless it is to be empty.
 pub(super) fn takes_vms(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
     let node = host_named(state, name)?;
     if node.drain.is_some() {
-        return Err(ApiError::conflict(format!("node {name} is drained, and takes no VMs"))
+        return Err(ApiError::new(ErrorCode::NodeDrained, format!("node {name} is drained, and takes no VMs"))
+            .node(name)
             .todo(format!("choose another node, or take it back: `pollux node undrain {name}`")));
     }
     Ok(node.id)
@@ -15,7 +16,11 @@ pub(super) fn takes_vms(state: &ClusterState, name: &str) -> Result<NodeId, ApiE
 
 pub(super) fn vm_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
     let names = || state.vms.values().map(|vm| vm.spec.name.as_str());
-    state.vms.values().find(|vm| vm.spec.name == name).ok_or_else(|| no_such("VM", name, names(), "pollux vm list"))
+    state
+        .vms
+        .values()
+        .find(|vm| vm.spec.name == name)
+        .ok_or_else(|| no_such(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
 }
 
 pub(super) fn node_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
@@ -24,26 +29,36 @@ pub(super) fn node_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a 
         .nodes
         .values()
         .find(|node| node.name == name)
-        .ok_or_else(|| no_such("node", name, names(), "pollux node list"))
+        .ok_or_else(|| no_such(ErrorCode::NodeNotFound, "node", name, names(), "pollux node list").node(name))
 }
 
 /// The node of this name, if it can have VMs and volumes.
 pub(super) fn host_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
     let node = node_named(state, name)?;
     if node.witness {
-        return Err(ApiError::conflict(format!("node {name} is a witness: it votes, and has neither VMs nor volumes"))
-            .todo("nothing was done; choose another node (`pollux node list`)"));
+        return Err(ApiError::new(
+            ErrorCode::NodeIsWitness,
+            format!("node {name} is a witness: it votes, and has neither VMs nor volumes"),
+        )
+        .node(name)
+        .todo("nothing was done; choose another node (`pollux node list`)"));
     }
     Ok(node)
 }
 
-pub(super) fn no_such<'a>(what: &str, name: &str, names: impl Iterator<Item = &'a str>, list: &str) -> ApiError {
+pub(super) fn no_such<'a>(
+    code: ErrorCode,
+    what: &str,
+    name: &str,
+    names: impl Iterator<Item = &'a str>,
+    list: &str,
+) -> ApiError {
     let near = names.filter(|known| distance(known, name) <= 2).min_by_key(|known| distance(known, name));
     let todo = match near {
         Some(near) => format!("did you mean {near}? See `{list}`"),
         None => format!("see `{list}` for the existing names"),
     };
-    ApiError::not_found(format!("there is no {what} called {name}")).todo(todo)
+    ApiError::new(code, format!("there is no {what} called {name}")).todo(todo)
 }
 
 /// Edit distance (Levenshtein): how many letters two names differ by.
@@ -60,4 +75,18 @@ fn distance(a: &str, b: &str) -> usize {
         }
     }
     row[b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_not_found_error_names_the_missing_object() {
+        let state = ClusterState::default();
+        let (vm, node) = (vm_named(&state, "web").unwrap_err(), takes_vms(&state, "n9").unwrap_err());
+        assert_eq!((vm.code, node.code), (ErrorCode::VmNotFound, ErrorCode::NodeNotFound));
+        assert_eq!(vm.subjects.vms, ["web"]);
+        assert_eq!(node.subjects.nodes, ["n9"]);
+    }
 }

@@ -1,6 +1,4 @@
-//! Names of objects within a sentence, and a sentence that is understood.
-
-use pollux_mirror::Failure;
+//! Names of objects within a sentence.
 
 /// Number of names in a sentence; the others are counted.
 const NAMED_MAX: usize = 5;
@@ -16,11 +14,6 @@ pub(super) fn named<'a>(what: &str, names: impl IntoIterator<Item = &'a str>) ->
         (all, more) => format!("{} and {more} more", all.join(", ")),
     };
     format!("{what}s {list}")
-}
-
-/// True if the reason why a replica failed is that its pool is full. Reasons travel as text, in the log and between daemons of any version.
-pub(super) fn is_full(why: &str) -> bool {
-    why.contains(&Failure::NoSpace.to_string())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pollux_agent::{MTU, NETWORK, VLAN, host::PlugError};
-use pollux_api::{ApiError, ErrorKind};
+use pollux_api::{ApiError, ErrorCode, ErrorKind};
 use pollux_http::caller::carry;
 use pollux_state::{
     ClusterState, Command, VmCommand,
@@ -30,10 +30,12 @@ impl Api {
     /// Gives a VM another device, or takes one from it.
     pub(super) async fn change_device(&self, vm: &Vm, device: Device, way: Way) -> Result<(), ApiError> {
         if let Some(owner) = vm.phase.owner() {
-            let index = forward::plug(&self.0, owner.node, vm.id, device, way).await?;
+            let index = forward::plug(&self.0, owner.node, vm.id, device, way)
+                .await
+                .map_err(|error| error.vm(&vm.spec.name))?;
             self.caught_up(index).await;
         } else {
-            tell(&self.0, vm.id, device, way == Way::Comes).await?;
+            tell(&self.0, vm.id, device, way == Way::Comes).await.map_err(|error| error.vm(&vm.spec.name))?;
         }
         Ok(())
     }
@@ -54,7 +56,7 @@ pub(super) async fn change_here(daemon: &Daemon, vm: VmId, device: Device, way: 
     };
     // Whoever waits may be gone, and the log must learn what the guest has.
     let changed = volumes.finish(carry(Box::pin(changed))).await;
-    changed.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))
+    changed.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
 async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
@@ -71,7 +73,7 @@ async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError
         Err(PlugError::Without(why)) => match take_back(daemon, id, device).await {
             Ok(_) => {
                 let why = format!("VM {name} did not get it: {why}");
-                return Err(ApiError::conflict(why).todo("nothing was changed"));
+                return Err(ApiError::new(ErrorCode::HotplugFailed, why).vm(name).todo("nothing was changed"));
             }
             Err(error) => {
                 tracing::warn!(vm = name, %error, "a device that the guest does not have stays in the log");
@@ -82,6 +84,7 @@ async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError
         Err(PlugError::Unknown(why)) => why,
     };
     Err(ApiError::unknown(format!("VM {name} has it, but its guest may not see it yet: {why}"))
+        .vm(name)
         .todo(format!("the guest has it after its next start: `pollux vm restart {name}`")))
 }
 
@@ -104,8 +107,13 @@ async fn both_can_have(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiEr
         };
         if let Some(why) = against {
             let (name, node) = (&vm.spec.name, state.name_of(node).unwrap_or_default());
-            return Err(ApiError::conflict(format!("VM {name} did not get it, because of {node}: {why}"))
-                .todo("nothing was changed"));
+            return Err(ApiError::new(
+                ErrorCode::HotplugFailed,
+                format!("VM {name} did not get it, because of {node}: {why}"),
+            )
+            .vm(name)
+            .node(node)
+            .todo("nothing was changed"));
         }
     }
     Ok(())
@@ -140,12 +148,14 @@ async fn let_go(daemon: &Daemon, id: VmId, device: Device, way: Way) -> Result<u
     let vms = daemon.vms().ok_or_else(starting)?;
     vms.unplug(id, vm.spec.clone(), device.clone(), way == Way::IsTaken).await.map_err(|why| {
         let name = &vm.spec.name;
-        ApiError::conflict(format!("VM {name} still has it: {why}")).todo(match (&device, way) {
-            (Device::Disc(..), Way::Goes) => {
-                format!("unmount it in the guest, or take it anyway: `pollux vm eject {name} --force`")
-            }
-            _ => format!("try again when the guest is ready, or stop VM {name} first"),
-        })
+        ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has it: {why}")).vm(name).todo(
+            match (&device, way) {
+                (Device::Disc(..), Way::Goes) => {
+                    format!("unmount it in the guest, or take it anyway: `pollux vm eject {name} --force`")
+                }
+                _ => format!("try again when the guest is ready, or stop VM {name} first"),
+            },
+        )
     })?;
     take_back(daemon, id, device).await
 }
@@ -163,10 +173,12 @@ async fn take_back(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, Api
         let lacks_it = refitted.is_ok();
         let told = match refitted {
             Ok(()) => say(daemon, unplug).await,
-            Err(why) => {
-                Err(ApiError::conflict(format!("the guest of VM {} has let go of it, but {why}", vm.spec.name))
-                    .todo("run the command again"))
-            }
+            Err(why) => Err(ApiError::new(
+                ErrorCode::HotplugFailed,
+                format!("the guest of VM {} has let go of it, but {why}", vm.spec.name),
+            )
+            .vm(&vm.spec.name)
+            .todo("run the command again")),
         };
         if told.is_ok() || attempts.next().is_none() || !has_other_pair(daemon, vm).await {
             if lacks_it && told.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict) {
@@ -235,9 +247,9 @@ fn command(daemon: &Daemon, vm: &Vm, device: Device, comes: bool) -> Command {
 }
 
 fn gone() -> ApiError {
-    ApiError::not_found("the VM was deleted meanwhile")
+    ApiError::new(ErrorCode::VmNotFound, "the VM was deleted meanwhile")
 }
 
 fn restarting() -> ApiError {
-    ApiError::unavailable("the daemon of its node is being restarted").todo("try again in a moment")
+    ApiError::new(ErrorCode::DaemonNotReady, "the daemon of its node is being restarted").todo("try again in a moment")
 }

@@ -8,21 +8,43 @@ use std::{
     time::Duration,
 };
 
+use pollux_api::ApiError;
 use pollux_home::dir;
 use pollux_http::port::{self, ServerConfig};
-use pollux_trust::Credential;
+use pollux_trust::{Credential, TrustError};
+use pollux_wire::fault::{BoxError, RemoteError};
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::web_authority::{self, NAMES_MAX};
-use crate::{
-    api::Api,
-    daemon::{Daemon, NO_USERS},
-};
+use crate::{api::Api, daemon::Daemon};
 
 /// Pause before another attempt to open the port, and between two looks at its certificate.
 const AGAIN: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_secs(60);
+
+/// The reason why the HTTPS port is closed, or keeps its old certificate.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PortError {
+    #[error("this node is set to serve no users")]
+    Disabled,
+    #[error("the cluster has no users")]
+    NoUsers,
+    #[error("cannot listen on {0}: {1}; POLLUX_WEB gives it another address")]
+    Listen(SocketAddr, #[source] io::Error),
+    #[error(transparent)]
+    LocalAddress(io::Error),
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, #[source] io::Error),
+    #[error("{0} and {1} cannot be used: {2}")]
+    InvalidPem(PathBuf, PathBuf, #[source] TrustError),
+    #[error("{0} cannot be used: {1}")]
+    InvalidCredential(PathBuf, #[source] TrustError),
+    #[error("it has no certificate yet: {0}")]
+    NoCertificate(#[source] BoxError),
+    #[error(transparent)]
+    Authority(#[from] ApiError),
+}
 
 /// The port of a node for users.
 #[derive(Debug, Clone)]
@@ -34,12 +56,13 @@ pub struct PortSettings {
 }
 
 /// Notes the address of the port, or the reason why it is shut.
-fn tell(daemon: &Daemon, now: Result<SocketAddr, String>) {
+fn tell(daemon: &Daemon, now: Result<SocketAddr, PortError>) {
+    let now = now.map_err(|error| RemoteError(error.to_string()));
     let mut told = daemon.port.lock().unwrap_or_else(PoisonError::into_inner);
     if *told != now {
         match &now {
             Ok(address) => tracing::info!(%address, "the port for users is open"),
-            Err(why) => tracing::info!(why, "the port for users is shut"),
+            Err(why) => tracing::info!(%why, "the port for users is shut"),
         }
         *told = now;
     }
@@ -48,7 +71,7 @@ fn tell(daemon: &Daemon, now: Result<SocketAddr, String>) {
 /// Runs until `stop` is cancelled.
 pub(super) async fn keep(daemon: &Arc<Daemon>, settings: Option<&PortSettings>, stop: &CancellationToken) {
     let Some(settings) = settings.filter(|_| !daemon.is_witness()) else {
-        return tell(daemon, Err("this node is set to serve no users".into()));
+        return tell(daemon, Err(PortError::Disabled));
     };
     while stop.run_until_cancelled(until_users(daemon, true)).await.is_some() {
         let shut = stop.child_token();
@@ -57,7 +80,7 @@ pub(super) async fn keep(daemon: &Arc<Daemon>, settings: Option<&PortSettings>, 
             shut.cancel();
         };
         tokio::join!(Box::pin(serve(daemon, settings, &shut)), last_user_goes);
-        tell(daemon, Err(NO_USERS.into()));
+        tell(daemon, Err(PortError::NoUsers));
     }
 }
 
@@ -72,7 +95,7 @@ async fn until_users(daemon: &Daemon, are_there: bool) {
 async fn serve(daemon: &Arc<Daemon>, settings: &PortSettings, shut: &CancellationToken) {
     let open = async {
         loop {
-            let opened = async { Ok::<_, String>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
+            let opened = async { Ok::<_, PortError>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
             match Box::pin(opened).await {
                 Ok(opened) => return opened,
                 Err(why) => tell(daemon, Err(why)),
@@ -81,14 +104,14 @@ async fn serve(daemon: &Arc<Daemon>, settings: &PortSettings, shut: &Cancellatio
         }
     };
     let Some((first, listener)) = shut.run_until_cancelled(open).await else { return };
-    tell(daemon, listener.local_addr().map_err(|error| error.to_string()));
+    tell(daemon, listener.local_addr().map_err(PortError::LocalAddress));
     let (renewed, current) = watch::channel(first);
     let renew = async {
         loop {
             sleep(LOOK).await;
             match Box::pin(tls(daemon, settings)).await {
                 Ok(next) => drop(renewed.send_replace(next)),
-                Err(why) => tracing::warn!(why, "the port for users keeps its certificate"),
+                Err(why) => tracing::warn!(%why, "the port for users keeps its certificate"),
             }
         }
     };
@@ -98,7 +121,7 @@ async fn serve(daemon: &Arc<Daemon>, settings: &PortSettings, shut: &Cancellatio
     );
 }
 
-async fn bind(address: SocketAddr) -> Result<TcpListener, String> {
+async fn bind(address: SocketAddr) -> Result<TcpListener, PortError> {
     let bound = match TcpListener::bind(address).await {
         // A host without IPv6.
         Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != io::ErrorKind::AddrInUse => {
@@ -106,18 +129,17 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, String> {
         }
         bound => bound,
     };
-    bound.map_err(|error| format!("cannot listen on {address}: {error}; POLLUX_WEB gives it another address"))
+    bound.map_err(|error| PortError::Listen(address, error))
 }
 
-async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfig>, String> {
+async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfig>, PortError> {
     if let Some((chain, key)) = &settings.certificate {
-        let read = async |path: &PathBuf| {
-            tokio::fs::read(path).await.map_err(|error| format!("cannot read {}: {error}", path.display()))
-        };
+        let read =
+            async |path: &PathBuf| tokio::fs::read(path).await.map_err(|error| PortError::Read(path.clone(), error));
         let config = pollux_trust::server_config_of_pem(&read(chain).await?, &read(key).await?);
-        return config.map_err(|error| format!("{} and {} cannot be used: {error}", chain.display(), key.display()));
+        return config.map_err(|error| PortError::InvalidPem(chain.clone(), key.clone(), error));
     }
-    let authority = web_authority::certificate(daemon).await.map_err(|error| error.message)?;
+    let authority = web_authority::certificate(daemon).await?;
     let (path, names, now) = (daemon.dir.credential(), names(daemon).await, Duration::from_millis(daemon.wall.now()));
     let kept = tokio::fs::read(&path).await.ok().and_then(|bytes| serde_json::from_slice::<Credential>(&bytes).ok());
     let credential = match kept {
@@ -133,12 +155,12 @@ async fn tls(daemon: &Daemon, settings: &PortSettings) -> Result<Arc<ServerConfi
                 new
             }
             Err(why) => {
-                tracing::warn!(why, "the port for users gets no new certificate");
-                kept.ok_or_else(|| format!("it has no certificate yet: {why}"))?
+                tracing::warn!(%why, "the port for users gets no new certificate");
+                kept.ok_or(PortError::NoCertificate(why))?
             }
         },
     };
-    pollux_trust::server_config(&credential).map_err(|error| format!("{} cannot be used: {error}", path.display()))
+    pollux_trust::server_config(&credential).map_err(|error| PortError::InvalidCredential(path, error))
 }
 
 /// The names and addresses by which people reach this host.

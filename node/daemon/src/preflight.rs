@@ -4,7 +4,7 @@
 //! The log answers some checks. Those that depend on the target's host are answered by its daemon, as of now.
 
 use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
-use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ForecastView, Obstacle, TargetView};
+use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, ForecastView, Obstacle, TargetView};
 use pollux_leader::Health;
 use pollux_raft::{LogHealth, Verdict};
 use pollux_state::{
@@ -62,7 +62,7 @@ impl Checker<'_> {
         let message = format!("VM {} cannot move to {}: {}", vm.spec.name, to.name, reasons.join("; "));
         let name = &vm.spec.name;
         let lost = lost_host(self.state, vm, &down_in(self.health.as_ref()));
-        Err(ApiError::conflict(message).todo(match lost {
+        Err(ApiError::new(ErrorCode::MigrationBlocked, message).vm(name).node(&to.name).todo(match lost {
             Some(lost) => lost.todo,
             None => format!("nothing was started; list the possible targets with `pollux vm migrate {name} --dry-run`"),
         }))
@@ -152,7 +152,7 @@ impl Checker<'_> {
                 forecast.total_ms += held_back_ms + devices_ms;
                 view.forecast = Some(forecast);
             }
-            Err(why) => view.no_forecast = Some(why),
+            Err(why) => view.no_forecast = Some(why.to_string()),
         }
         view
     }
@@ -214,7 +214,9 @@ fn unless(daemon: &Daemon, spec: &VmSpec, on: NodeId, found: &[Obstacle], count:
     let Some((_, todo)) = against.first() else { return Ok(()) };
     let why = against.iter().map(|(what, _)| *what).collect::<Vec<_>>().join("; ");
     let (name, node) = (&spec.name, daemon.name_of(on));
-    Err(ApiError::conflict(format!("VM {name} cannot run on {node}: {why}"))
+    Err(ApiError::new(ErrorCode::HostIncompatible, format!("VM {name} cannot run on {node}: {why}"))
+        .vm(name)
+        .node(node)
         .todo(format!("nothing was changed; {todo}")))
 }
 

@@ -17,10 +17,7 @@ use pollux_state::{
     vm::{Desired, Phase, Protection, StopCause, Vm},
 };
 
-use super::{
-    dead_hosts,
-    names::{is_full, named},
-};
+use super::{dead_hosts, names::named};
 use crate::{
     api::{Down, down_among},
     question::Troubles,
@@ -340,7 +337,7 @@ fn of_memory(state: &ClusterState) -> impl Iterator<Item = Problem> {
 pub(super) fn of_guests(state: &ClusterState, told: Troubles) -> Vec<Problem> {
     let named = |(vm, why): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), why));
     let waits = |(name, why): (&str, String)| {
-        let todo = if is_full(&why) {
+        let todo = if pollux_state::frozen::is_pool_full(&why) {
             "make room in the pool, or move the volume to one that has some (`pollux pool list`, `pollux volume move --help`)"
         } else {
             "repair the cause"

@@ -16,6 +16,7 @@ use pollux_state::{
     vm::{Device, VmSpec},
 };
 use pollux_vm::convergence::Sample;
+use pollux_wire::fault::RemoteError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Longest time for another daemon to answer, in milliseconds. A user waits for it.
@@ -95,7 +96,7 @@ questions! {
     /// Why could you not run such a VM now?
     CanRun(spec: VmSpec) -> Vec<Obstacle>, CHECK_MS_MAX, Again;
     /// What would a move of this VM from you to that node meet?
-    Sample(vm: VmId, to: NodeId) -> Result<Sample, String>, SAMPLE_MS_MAX, Again;
+    Sample(vm: VmId, to: NodeId) -> Result<Sample, RemoteError>, SAMPLE_MS_MAX, Again;
     /// What do your pools have and hold?
     Pools -> Vec<PoolUsage>, ANSWER_MS_MAX, Again;
     /// How is this volume, which you use?
@@ -113,23 +114,23 @@ questions! {
     /// and why?
     Troubles -> Troubles, ANSWER_MS_MAX, Again;
     /// Forecast the costs of lockstep of this VM, which you run, with that node.
-    Rehearse(vm: VmId, with: NodeId) -> Result<Epochs, String>, SAMPLE_MS_MAX, Again;
+    Rehearse(vm: VmId, with: NodeId) -> Result<Epochs, RemoteError>, SAMPLE_MS_MAX, Again;
     /// Have the second node of this VM go on with it; by killing the guest's process, or as you let go of it.
-    FailOver(vm: VmId, hard: bool) -> Result<(), String>, ANSWER_MS_MAX, Never;
+    FailOver(vm: VmId, hard: bool) -> Result<(), RemoteError>, ANSWER_MS_MAX, Never;
     /// Have the copy of the second node of this VM compared.
-    Compare(vm: VmId) -> Result<(), String>, ANSWER_MS_MAX, Again;
+    Compare(vm: VmId) -> Result<(), RemoteError>, ANSWER_MS_MAX, Again;
     /// Would such a VM be heard outside of your host?
     Reach(spec: VmSpec) -> Reach, ANSWER_MS_MAX, Again;
     /// Hand the cluster's CA key to this node.
-    GiveKey(to: NodeId) -> Result<(), String>, CHECK_MS_MAX, Again;
+    GiveKey(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
     /// Keep it.
-    TakeKey(key: CaKey) -> Result<(), String>, ANSWER_MS_MAX, Again;
+    TakeKey(key: CaKey) -> Result<(), RemoteError>, ANSWER_MS_MAX, Again;
     /// Make a certificate of the authority for the nodes' ports.
-    WebAuthority -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
+    WebAuthority -> Result<Vec<u8>, RemoteError>, ANSWER_MS_MAX, Again;
     /// Sign a certificate for a port.
-    SignPort(request: pollux_trust::Request) -> Result<Vec<u8>, String>, ANSWER_MS_MAX, Again;
+    SignPort(request: pollux_trust::Request) -> Result<Vec<u8>, RemoteError>, ANSWER_MS_MAX, Again;
     /// The address of your port for users, or the reason why it is shut.
-    Port -> Result<std::net::SocketAddr, String>, ANSWER_MS_MAX, Again;
+    Port -> Result<std::net::SocketAddr, RemoteError>, ANSWER_MS_MAX, Again;
     /// The latest usage of your host and of its guests.
     Usage -> Option<crate::past::Interval>, ANSWER_MS_MAX, Again;
     /// The last hour of the usage of this guest at your host, or else of the host itself.
@@ -137,9 +138,9 @@ questions! {
     /// Take a snapshot of the disks of this VM, which you run.
     Snapshot(taking: Taking) -> Result<Taken, ApiError>, SNAPSHOT_MS_MAX, Never;
     /// This volume of a VM that you run has grown: tell the guest.
-    Grow(vm: VmId, volume: VolumeId) -> Result<(), String>, GROW_MS_MAX, Again;
+    Grow(vm: VmId, volume: VolumeId) -> Result<(), RemoteError>, GROW_MS_MAX, Again;
     /// Preserve the current content of this replica for the snapshot of that moment.
-    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), String>, PIN_MS_MAX, Again;
+    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), RemoteError>, PIN_MS_MAX, Again;
     /// Give this VM, which you run, another device; or, if `false`, take it away. Answered with the place in the log from which on it is so.
     Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Take this disc from the VM, also if its guest has locked the tray. Answered in the same way.

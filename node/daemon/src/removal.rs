@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_api::{ApiError, Lost, ReleaseVm, RemoveNode, RemovedView, VmView};
+use pollux_api::{ApiError, ErrorCode, Lost, ReleaseVm, RemoveNode, RemovedView, VmView};
 use pollux_home::dir::{self, Dir, NodeFile};
 use pollux_raft::{Forgotten, Removal, Verdict};
 use pollux_state::{
@@ -46,7 +46,10 @@ impl Api {
         let node = node_named(&state, name)?;
         self.keeps_the_authority(&state, node).await?;
         let heir = heir(&state, node.id, self.0.identity.node())
-            .ok_or_else(|| ApiError::conflict(format!("{name} is the last node of the cluster that runs VMs; to end the cluster, stop its daemon and delete its state directory")))?;
+            .ok_or_else(|| {
+            let why = format!("{name} is the last node of the cluster that runs VMs; to end the cluster, stop its daemon and delete its state directory");
+            ApiError::new(ErrorCode::NodeInUse, why).node(name)
+        })?;
         let mut view = RemovedView { node: node.name.clone(), id: node.id.0, ..RemovedView::default() };
         let (after_life, lost) = (Incarnation(request.incarnation), request.lost.is_some());
         let command = Command::RemoveNode { node: node.id, after: after_life, heir, lost };
@@ -75,7 +78,7 @@ impl Api {
             return Ok(());
         }
         let why = format!("only {} has the cluster's CA key: without it no host could join any more", node.name);
-        Err(ApiError::conflict(why)
+        Err(ApiError::new(ErrorCode::NodeInUse, why).node(&node.name)
             .todo("copy the key to another node first: `pollux cluster share-key --with NODE`, then restart that node's daemon"))
     }
 
@@ -93,9 +96,9 @@ impl Api {
             state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node)).collect();
         if let Some(unseen) = owned.iter().find(|vm| seen.get(&vm.spec.name) != Some(&vm.generation.0)) {
             let why = format!("VM {} has changed since you looked; nothing was done", unseen.spec.name);
-            return Err(
-                ApiError::conflict(why).todo("check the VMs again with `pollux vm list`, then repeat the command")
-            );
+            return Err(ApiError::new(ErrorCode::ConcurrentModification, why)
+                .vm(&unseen.spec.name)
+                .todo("check the VMs again with `pollux vm list`, then repeat the command"));
         }
         let steps: Vec<(&str, bool, Command)> = owned
             .into_iter()
@@ -158,19 +161,27 @@ impl Api {
         let name = state.name_of(node).unwrap_or_default();
         let health = self.health().await;
         let Some(health) = health.as_ref().and_then(|all| all.get(&node)) else {
-            return Err(ApiError::unavailable(format!("it is unknown whether {name} is lost, and its data is kept"))
-                .todo("try again in a moment; see `pollux cluster status`"));
+            return Err(ApiError::new(
+                ErrorCode::NoQuorum,
+                format!("it is unknown whether {name} is lost, and its data is kept"),
+            )
+            .node(name)
+            .todo("try again in a moment; see `pollux cluster status`"));
         };
         match health.verdict {
             Verdict::Down if health.silent_ms >= LOST_AFTER_MS => Ok(()),
-            Verdict::Alive => {
-                Err(ApiError::conflict(format!("{name} is alive: nothing of its data has to be given up"))
-                    .todo(format!("move its volumes away, then remove it without --lost: `pollux node remove {name}`")))
-            }
+            Verdict::Alive => Err(ApiError::new(
+                ErrorCode::InvalidNodeState,
+                format!("{name} is alive: nothing of its data has to be given up"),
+            )
+            .node(name)
+            .todo(format!("move its volumes away, then remove it without --lost: `pollux node remove {name}`"))),
             Verdict::Suspect | Verdict::Down => {
                 let why =
                     format!("{name} has been silent for {} s only, and its data is kept", health.silent_ms / 1000);
-                Err(ApiError::conflict(why).todo("try again in a moment, if its host is lost"))
+                Err(ApiError::new(ErrorCode::InvalidNodeState, why)
+                    .node(name)
+                    .todo("try again in a moment, if its host is lost"))
             }
         }
     }
@@ -183,8 +194,10 @@ fn keeps_data(state: &ClusterState, node: NodeId) -> Result<(), ApiError> {
         return Ok(());
     }
     let name = state.name_of(node).unwrap_or_default();
-    Err(ApiError::conflict(format!("only {name} has all of {only}; nothing was done"))
-        .todo(format!("bring {name} back. {}", dead_hosts::if_lost(state, node, name))))
+    let error = ApiError::new(ErrorCode::DataLossRisk, format!("only {name} has all of {only}; nothing was done"))
+        .node(name)
+        .todo(format!("bring {name} back. {}", dead_hosts::if_lost(state, node, name)));
+    Err(storage::only_on(state, node).fold(error, |error, volume| error.volume(&volume.name)))
 }
 
 /// The new home for stopped VMs of `node`: the operator's node `here`, or else the oldest host that has started.

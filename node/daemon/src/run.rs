@@ -26,6 +26,7 @@ use pollux_raft::{Config, Consensus, Store};
 use pollux_replication::Budget;
 use pollux_state::{Proposal, id::Owner};
 use pollux_vm::{Limits, View};
+use pollux_wire::fault::RemoteError;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -41,7 +42,7 @@ use super::{
 use crate::{
     answers,
     api::Api,
-    daemon::{Daemon, NO_USERS},
+    daemon::Daemon,
     error::RunError,
     jobs::{Faults, Transfers, Uploads, Verifications},
     log::ClusterLog,
@@ -420,7 +421,7 @@ async fn begin(
         },
         transfers: Transfers::default(),
         uploads: Uploads::new(dir.uploads()),
-        port: Err(NO_USERS.to_owned()).into(),
+        port: Err(RemoteError::of(port::PortError::NoUsers)).into(),
         verifications: Verifications::default(),
         faults: Faults::default(),
         reset_by: config.reset_by.clone(),

@@ -13,7 +13,7 @@ mod serving;
 
 use std::sync::Arc;
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_http::console::Duplex;
 use pollux_link::{RecvStream, SendStream};
 use pollux_state::vm::Vm;
@@ -30,7 +30,7 @@ pub(super) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, Api
     reaches_hosts(daemon, "open the screen of a VM")?;
     if !following::has_screen(vm) {
         let name = &vm.spec.name;
-        return Err(ApiError::conflict(format!("VM {name} has no screen")).todo(format!(
+        return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} has no screen")).vm(name).todo(format!(
             "use its serial console, `pollux vm console {name}`; or run `pollux vm set {name} --screen yes`, and restart it"
         )));
     }

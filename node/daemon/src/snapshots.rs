@@ -4,7 +4,7 @@ mod taking;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pollux_api::{ApiError, CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
+use pollux_api::{ApiError, CloneSnapshot, ClonedView, ErrorCode, SnapshotRef, SnapshotView, SnapshotVolume, Subjects};
 use pollux_http::{Backend as _, Snapshots, caller::carry};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
@@ -41,8 +41,11 @@ impl Snapshots for Api {
         self.current().await?;
         let state = self.applied();
         if state.level < SNAPSHOTS_SINCE {
-            return Err(ApiError::conflict("some nodes run an older version, which takes no snapshots")
-                .todo("upgrade them first: `pollux cluster status` names them"));
+            return Err(ApiError::new(
+                ErrorCode::UpgradeRequired,
+                "some nodes run an older version, which takes no snapshots",
+            )
+            .todo("upgrade them first: `pollux cluster status` names them"));
         }
         let (vm, volumes) = target(&state, &request)?;
         if let Ok(parts) = parts(&state, &request) {
@@ -56,9 +59,13 @@ impl Snapshots for Api {
         let (vm, volumes) = (vm.map(|vm| vm.id), volumes.iter().map(|volume| volume.id).collect());
         let taking = Taking { vm: owner.and(vm), volumes, label: request.name.clone(), pools };
         let taken = match owner {
-            Some(owner) => forward::take_snapshot(&self.0, owner.node, taking).await?,
-            None => take(&self.0, taking).await?,
+            Some(owner) => forward::take_snapshot(&self.0, owner.node, taking).await,
+            None => take(&self.0, taking).await,
         };
+        let taken = taken.map_err(|error| {
+            let error = request.vm.iter().fold(error, ApiError::vm);
+            request.volume.iter().fold(error, ApiError::volume)
+        })?;
         self.caught_up(taken.index).await;
         let mut view = view_of(&self.applied(), &request)?;
         if owner.is_some() {
@@ -82,8 +89,12 @@ impl Snapshots for Api {
         let (vm, volumes) = target(&state, &request)?;
         if let Some(vm) = vm.filter(|vm| vm.desired == Desired::Running || !matches!(vm.phase, Phase::Stopped { .. })) {
             let name = &vm.spec.name;
-            return Err(ApiError::conflict(format!("VM {name} runs; its disks cannot change under it"))
-                .todo(format!("run `pollux vm stop {name}` first")));
+            return Err(ApiError::new(
+                ErrorCode::InvalidVmState,
+                format!("VM {name} runs; its disks cannot change under it"),
+            )
+            .vm(name)
+            .todo(format!("run `pollux vm stop {name}` first")));
         }
         let parts = whole(&state, &request, &volumes)?;
         let able = self.able(&state, &parts).await?;
@@ -117,7 +128,8 @@ impl Api {
         if let Some(vm) = vm
             && state.vms.values().any(|other| other.spec.name == request.to)
         {
-            return Err(ApiError::conflict(format!("there is a VM {} already", request.to))
+            return Err(ApiError::new(ErrorCode::AlreadyExists, format!("there is a VM {} already", request.to))
+                .vm(&request.to)
                 .todo(format!("choose another name for the copy of {}", vm.spec.name)));
         }
         if vm.is_some_and(|vm| !identity::disks_to_look_at(&state, &vm.spec).is_empty()) {
@@ -175,7 +187,7 @@ impl Api {
                     volume.name,
                     places.join(" and ")
                 );
-                return Err(ApiError::conflict(why).todo(format!(
+                return Err(ApiError::new(ErrorCode::SnapshotUnsupported, why).volume(&volume.name).todo(format!(
                     "move one of its replicas to a pool on XFS or btrfs, such as a whole device, while its VM runs: `pollux volume move {} \
                      --from {} --to NODE:POOL`",
                     volume.name,
@@ -190,7 +202,8 @@ impl Api {
     async fn are_made(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
         let state = until_cloned(&self.0, volumes).await;
         let Some(why) = volumes.iter().find_map(|id| state.why_not_ready(*id)) else { return Ok(()) };
-        Err(ApiError::unavailable(format!("the volumes are not made yet: {why}")).todo("see `pollux volume list`"))
+        Err(ApiError::new(ErrorCode::Timeout, format!("the volumes are not made yet: {why}"))
+            .todo("see `pollux volume list`"))
     }
 
     /// Creates a VM that is the copy of another. Its guest learns of its new identity if it has a disk for cloud-init: then this returns the names of the
@@ -198,7 +211,10 @@ impl Api {
     async fn create_copy(&self, of: &Vm, spec: VmSpec, again: bool) -> Result<Option<Vec<String>>, ApiError> {
         let volumes = self.0.volumes().ok_or_else(starting)?;
         let identity = Identity::of(&spec, &of.spec, again, self.0.wall.now());
-        let told = identity.give(&self.applied(), &spec, volumes).await.map_err(ApiError::conflict)?;
+        let told = identity
+            .give(&self.applied(), &spec, volumes)
+            .await
+            .map_err(|error| ApiError::new(ErrorCode::StorageFailed, error.to_string()).vm(&spec.name))?;
         let (home, desired) = (of.home, Desired::Stopped { force: false });
         self.propose(Command::CreateVm { spec, home, desired }).await?;
         Ok(told)
@@ -247,6 +263,10 @@ fn moment(volume: &Volume) -> Option<&Snapshot> {
     volume.snapshot.as_ref()
 }
 
+fn subjects(of: &SnapshotRef) -> Subjects {
+    Subjects { vms: Vec::from_iter(of.vm.clone()), volumes: Vec::from_iter(of.volume.clone()), ..Subjects::default() }
+}
+
 /// The VM, if a VM was named, and the volumes that a snapshot of it is of.
 fn target<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<(Option<&'a Vm>, Vec<&'a Volume>), ApiError> {
     match (&of.vm, &of.volume) {
@@ -256,7 +276,8 @@ fn target<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<(Option<&'a V
             let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Disc(_)));
             let volumes: Vec<&Volume> = own.filter_map(|disk| state.volumes.get(&disk.volume)).collect();
             if volumes.is_empty() {
-                return Err(ApiError::conflict(format!("VM {} has no volumes", vm.spec.name))
+                return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {} has no volumes", vm.spec.name))
+                    .vm(&vm.spec.name)
                     .todo("a snapshot is of disks; the guest's memory is not in it"));
             }
             Ok((Some(vm), volumes))
@@ -282,9 +303,9 @@ fn parts<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<Vec<&'a Volume
             .vm
             .as_ref()
             .map_or_else(|| format!("volume {}", of.volume.as_deref().unwrap_or_default()), |vm| format!("VM {vm}"));
-        return Err(
-            ApiError::not_found(format!("{whose} has no snapshot {}", of.name)).todo("see `pollux snapshot list`")
-        );
+        return Err(ApiError::new(ErrorCode::SnapshotNotFound, format!("{whose} has no snapshot {}", of.name))
+            .about(subjects(of))
+            .todo("see `pollux snapshot list`"));
     }
     Ok(parts)
 }
@@ -298,14 +319,14 @@ fn whole<'a>(state: &'a ClusterState, of: &SnapshotRef, volumes: &[&Volume]) -> 
         let part = parts.iter().find(|part| moment(part).is_some_and(|snapshot| snapshot.of == volume.id));
         part.copied().ok_or_else(|| {
             let why = format!("volume {} has no snapshot {}: the VM got it later", volume.name, of.name);
-            ApiError::conflict(why).todo(one_by_one)
+            ApiError::new(ErrorCode::SnapshotIncomplete, why).about(subjects(of)).volume(&volume.name).todo(one_by_one)
         })
     };
     let all = volumes.iter().map(part).collect::<Result<Vec<&Volume>, ApiError>>()?;
     let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(moment(part)?.moment)).collect();
     if moments.len() > 1 {
         let why = format!("snapshots {} of its volumes were taken at different times", of.name);
-        return Err(ApiError::conflict(why).todo(one_by_one));
+        return Err(ApiError::new(ErrorCode::SnapshotIncomplete, why).about(subjects(of)).todo(one_by_one));
     }
     Ok(all)
 }
@@ -320,9 +341,12 @@ fn finished(of: &SnapshotRef, parts: &[&Volume]) -> Result<(), ApiError> {
         (None, volume) => ("volume", "--volume ", volume.as_deref().unwrap_or_default()),
     };
     let label = &of.name;
-    Err(ApiError::conflict(format!("snapshot {label} of {whose} {name} is being taken, or was never finished")).todo(
-        format!("try again in a moment; if it stays so, delete it: `pollux snapshot delete {flag}{name} {label}`"),
-    ))
+    Err(ApiError::new(
+        ErrorCode::SnapshotIncomplete,
+        format!("snapshot {label} of {whose} {name} is being taken, or was never finished"),
+    )
+    .about(subjects(of))
+    .todo(format!("try again in a moment; if it stays so, delete it: `pollux snapshot delete {flag}{name} {label}`")))
 }
 
 fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiError> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, sync::PoisonError};
 
 use futures::future::join_all;
 use pollux_agent::host::Used;
-use pollux_api::{ApiError, Usage, UsageView};
+use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
 use pollux_http::Figures;
 use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -85,8 +85,12 @@ impl Figures for Api {
         let node = host_named(&self.applied(), name)?.id;
         let told = forward::ask(&self.0, node, ask::Past(None)).await;
         told.ok_or_else(|| {
-            ApiError::unavailable(format!("{name} does not tell its usage: it is down, or runs an older version"))
-                .todo(format!("see `pollux node show {name}`"))
+            ApiError::new(
+                ErrorCode::NodeUnreachable,
+                format!("{name} does not tell its usage: it is down, or runs an older version"),
+            )
+            .node(name)
+            .todo(format!("see `pollux node show {name}`"))
         })
     }
 

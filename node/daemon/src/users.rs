@@ -88,18 +88,20 @@ impl Api {
     }
 
     async fn port_of(&self, state: &ClusterState, node: &Node) -> PortView {
-        let open = match state.level {
-            ..USERS_SINCE => Err("some nodes run a version that knows no users".to_owned()),
-            _ => forward::ask(&self.0, node.id, ask::Port)
-                .await
-                .unwrap_or_else(|| Err("the node does not respond".into())),
+        let (address, shut) = match state.level {
+            ..USERS_SINCE => (None, Some("some nodes run a version that knows no users".to_owned())),
+            _ => match forward::ask(&self.0, node.id, ask::Port).await {
+                Some(Ok(address)) => (Some(address), None),
+                Some(Err(error)) => (None, Some(error.0)),
+                None => (None, Some("the node does not respond".to_owned())),
+            },
         };
-        let url = open.as_ref().ok().copied().map(|mut address| {
+        let url = address.map(|mut address| {
             if address.ip().is_unspecified() {
                 address.set_ip(node.address.ip());
             }
             format!("https://{address}")
         });
-        PortView { node: node.name.clone(), url, shut: open.err() }
+        PortView { node: node.name.clone(), url, shut }
     }
 }

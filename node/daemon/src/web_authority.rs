@@ -2,13 +2,15 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_state::AccessCommand;
 use pollux_trust::{Authority, Request, Revocations};
+use pollux_wire::fault::{BoxError, RemoteError};
 
 use super::forward;
 use crate::{
     api::{caught_up, propose},
+    ca_key::CaError,
     daemon::Daemon,
     question::{Ask, ask},
 };
@@ -20,7 +22,7 @@ pub(super) const NAMES_MAX: usize = 32;
 pub(super) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
     if daemon.applied().access.authority.is_empty() {
         let certificate = ask_holders(daemon, || ask::WebAuthority).await.map_err(|why| {
-            ApiError::unavailable(why)
+            ApiError::new(ErrorCode::NodeUnreachable, why.to_string())
                 .todo("start a node that has it; `pollux cluster share-key` gives it to a second one")
         })?;
         let (_, index) =
@@ -28,8 +30,9 @@ pub(super) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
         caught_up(daemon, index).await;
     }
     let certificate = Some(daemon.applied().access.authority.clone()).filter(|it| !it.is_empty());
-    certificate
-        .ok_or_else(|| ApiError::unavailable("this node is behind the cluster's log").todo("try again in a moment"))
+    certificate.ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "this node is behind the cluster's log").todo("try again in a moment")
+    })
 }
 
 /// The certificates of removed nodes.
@@ -40,42 +43,42 @@ pub(super) fn revocations(daemon: &Daemon) -> Revocations {
 }
 
 /// Has it sign a certificate.
-pub(super) async fn sign(daemon: &Daemon, request: Request) -> Result<Vec<u8>, String> {
-    ask_holders(daemon, || ask::SignPort(request.clone())).await
+pub(super) async fn sign(daemon: &Daemon, request: Request) -> Result<Vec<u8>, BoxError> {
+    Ok(ask_holders(daemon, || ask::SignPort(request.clone())).await?)
 }
 
-async fn ask_holders<Q: Ask<Answer = Result<Vec<u8>, String>>>(
+async fn ask_holders<Q: Ask<Answer = Result<Vec<u8>, RemoteError>>>(
     daemon: &Daemon,
     question: impl Fn() -> Q,
-) -> Result<Vec<u8>, String> {
-    let (state, mut why) = (daemon.applied(), "no node with the cluster's CA key responds".to_owned());
+) -> Result<Vec<u8>, CaError> {
+    let (state, mut why) = (daemon.applied(), CaError::Unreachable);
     for holder in state.nodes.values().filter(|node| node.authority) {
         match forward::ask(daemon, holder.id, question()).await {
             Some(Ok(answer)) => return Ok(answer),
-            Some(Err(refused)) => why = format!("{}: {refused}", holder.name),
+            Some(Err(source)) => why = CaError::Refused { node: holder.name.clone(), source },
             None => {}
         }
     }
     Err(why)
 }
 
-fn here(daemon: &Daemon) -> Result<Authority, String> {
-    let ca = daemon.authority.as_ref().ok_or("this node does not have the cluster's CA key")?;
-    let secret = ca.secret_for("the ports for users").map_err(|error| error.to_string())?;
-    Authority::of(&ca.cluster().to_string(), secret).map_err(|error| error.to_string())
+fn here(daemon: &Daemon) -> Result<Authority, CaError> {
+    let ca = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
+    let secret = ca.secret_for("the ports for users")?;
+    Authority::of(&ca.cluster().to_string(), secret).map_err(CaError::Trust)
 }
 
-pub(super) fn certificate_here(daemon: &Daemon) -> Result<Vec<u8>, String> {
-    here(daemon)?.certificate().map_err(|error| error.to_string())
+pub(super) fn certificate_here(daemon: &Daemon) -> Result<Vec<u8>, CaError> {
+    here(daemon)?.certificate().map_err(CaError::Trust)
 }
 
-pub(super) fn sign_here(daemon: &Daemon, request: &Request) -> Result<Vec<u8>, String> {
+pub(super) fn sign_here(daemon: &Daemon, request: &Request) -> Result<Vec<u8>, CaError> {
     let state = daemon.applied();
     let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
     if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| may_be_named(&nodes, name)) {
-        return Err("a certificate is for addresses, and for names that begin with that of a node".to_owned());
+        return Err(CaError::InvalidNames);
     }
-    here(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(|error| error.to_string())
+    here(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(CaError::Trust)
 }
 
 /// Browsers that trust the authority believe it about any site, so it signs no name that a node makes up.

@@ -17,7 +17,7 @@ use axum::{
 };
 use futures::future::BoxFuture;
 use pollux_api::{
-    AGE_HEADER, AGE_UNKNOWN, ApiError, CLONE_MS_MAX, REQUEST_MS_MAX, WAIT_MS_MAX,
+    AGE_HEADER, AGE_UNKNOWN, ApiError, CLONE_MS_MAX, ErrorCode, REQUEST_MS_MAX, WAIT_MS_MAX,
     request::{self, ReadQuery},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -201,7 +201,7 @@ impl Asked {
 /// A read that ends in time.
 pub(crate) async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     time::timeout(Duration::from_millis(REQUEST_MS_MAX), work).await.unwrap_or_else(|_| {
-        Err(ApiError::unavailable(format!("no answer within {} s", REQUEST_MS_MAX / 1000))
+        Err(ApiError::new(ErrorCode::Timeout, format!("no answer within {} s", REQUEST_MS_MAX / 1000))
             .todo("see `pollux cluster status` for the cause"))
     })
 }

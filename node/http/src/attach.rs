@@ -13,7 +13,7 @@ use axum::{
 };
 use futures::{SinkExt, StreamExt};
 use hyper_util::rt::TokioIo;
-use pollux_api::{ApiError, CONSOLES_MAX};
+use pollux_api::{ApiError, CONSOLES_MAX, ErrorCode};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::OwnedSemaphorePermit,
@@ -49,8 +49,11 @@ pub(crate) async fn attach(
         return Err(ApiError::invalid(why).into());
     }
     let place = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
-        ApiError::unavailable(format!("{CONSOLES_MAX} consoles are already attached through this daemon"))
-            .todo("detach one of them, or use another node")
+        ApiError::new(
+            ErrorCode::TooManyRequests,
+            format!("{CONSOLES_MAX} consoles are already attached through this daemon"),
+        )
+        .todo("detach one of them, or use another node")
     })?;
     let mut console = read(opening).await?;
     let tasks = context.tasks.clone();

@@ -82,7 +82,7 @@ pub trait Backend: Verbs {
     async fn fill_upload(
         &self,
         id: &str,
-        content: BoxStream<'static, Result<Bytes, String>>,
+        content: BoxStream<'static, std::io::Result<Bytes>>,
     ) -> Result<UploadView, ApiError>;
 
     /// The user whose key has this hash, as far as this node knows.

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_api::{ApiError, ErrorKind, UserRole, UserView};
+use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
 
 /// Interval at which the rights behind an open console are looked at.
 const LOOK: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ pub fn carry<F: Future>(work: F) -> impl Future<Output = F::Output> {
 /// Refuses a user with less than this role, who wants to do `what`.
 ///
 /// # Errors
-/// [`ErrorKind::Forbidden`].
+/// [`ErrorCode::PermissionDenied`].
 pub fn needs(least: UserRole, what: &str) -> Result<(), ApiError> {
     current().map_or(Ok(()), |user| may(&user, least, what))
 }
@@ -39,8 +39,11 @@ pub(crate) fn may(UserView { name, role, .. }: &UserView, least: UserRole, what:
     if *role >= least {
         return Ok(());
     }
-    Err(ApiError::new(ErrorKind::Forbidden, format!("user {name} has the role {role}, and needs {least} to {what}"))
-        .todo(format!("an admin can change that: `pollux user set {name} --role {least}`")))
+    Err(ApiError::new(
+        ErrorCode::PermissionDenied,
+        format!("user {name} has the role {role}, and needs {least} to {what}"),
+    )
+    .todo(format!("an admin can change that: `pollux user set {name} --role {least}`")))
 }
 
 /// Tells whether the user of a connection that lasts has lost the right to it. By default that never happens.

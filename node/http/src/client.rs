@@ -19,8 +19,8 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    AGE_HEADER, ANSWER_BYTES_MAX, ApiError, DeleteVolume, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
-    SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
+    AGE_HEADER, ANSWER_BYTES_MAX, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER,
+    REQUEST_MS_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
     console::{Heard, PROTOCOL, Start},
     request::segment,
 };
@@ -275,7 +275,7 @@ impl Client {
         let upgraded = time::timeout(patience, upgrade(stream, request))
             .await
             .map_err(|_| self.no_answer(false, "no answer in time"))?
-            .map_err(|error| self.no_answer(false, &error))?;
+            .map_err(|error| self.no_answer(false, error))?;
         upgraded.map_err(|reply| self.refusal(path, &reply))
     }
 
@@ -293,7 +293,7 @@ impl Client {
         let request = request.body(Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)));
         let request =
             request.map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
-        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_answer(false, &error))?;
+        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_answer(false, error))?;
         if reply.status.is_success() { parse(&reply) } else { Err(self.refusal(&path, &reply)) }
     }
 
@@ -348,7 +348,7 @@ impl Client {
         let reply = time::timeout(patience, exchange(stream, request))
             .await
             .map_err(|_| self.no_answer(changes, "no answer in time"))?
-            .map_err(|error| self.no_answer(changes, &error))?;
+            .map_err(|error| self.no_answer(changes, error))?;
         if content {
             *self.age.lock().unwrap_or_else(PoisonError::into_inner) = age_of(&reply.headers);
         }
@@ -383,28 +383,37 @@ impl Client {
         }
         serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
             let kind = ErrorKind::from_status(reply.status.as_u16());
-            ApiError::new(kind, format!("{} answered {path} with {}", self.place(), reply.status))
-                .todo(if self.is_afar() { proxy_advice(reply.status) } else { "" })
+            let message = format!("{} answered {path} with {}", self.place(), reply.status);
+            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(if self.is_afar() {
+                proxy_advice(reply.status)
+            } else {
+                ""
+            })
         })
     }
 
     fn no_daemon(&self, error: &io::Error) -> ApiError {
         let socket = self.socket.display();
         if error.kind() == io::ErrorKind::PermissionDenied {
-            return ApiError::unavailable(format!("no permission to use the daemon's socket {socket}"))
-                .todo("run this as root, or as a member of the group `pollux`");
+            return ApiError::new(
+                ErrorCode::DaemonUnreachable,
+                format!("no permission to use the daemon's socket {socket}"),
+            )
+            .todo("run this as root, or as a member of the group `pollux`");
         }
-        ApiError::unavailable(format!("no daemon answers on {socket}: {error}")).todo((self.advice)())
+        ApiError::new(ErrorCode::DaemonUnreachable, format!("no daemon answers on {socket}: {error}"))
+            .todo((self.advice)())
     }
 
     /// The request went out, the answer did not come.
-    fn no_answer(&self, changes: bool, why: &str) -> ApiError {
+    fn no_answer(&self, changes: bool, why: impl std::fmt::Display) -> ApiError {
         let message = format!("the daemon on {} accepted the request, but did not respond: {why}", self.place());
         if changes {
             ApiError::unknown(format!("{message}; the change may or may not have happened"))
                 .todo("check the state (`pollux vm show`, `pollux op list`) before you try again")
         } else {
-            ApiError::unavailable(message).todo("check that the daemon runs, and read its log; then try again")
+            ApiError::new(ErrorCode::DaemonUnreachable, message)
+                .todo("check that the daemon runs, and read its log; then try again")
         }
     }
 }
@@ -475,16 +484,25 @@ impl Attachment {
     }
 }
 
+/// A request that got no complete response.
+#[derive(Debug, thiserror::Error)]
+enum HttpError {
+    #[error(transparent)]
+    Connection(#[from] hyper::Error),
+    #[error(transparent)]
+    Body(axum::BoxError),
+}
+
 /// A request that turns the connection into something else; the answer if the server would not.
-async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, Reply>, String> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, Reply>, HttpError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut answer = pin!(async move {
-        let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let answer = sender.send_request(request).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(answer).await.map(Ok).map_err(|error| error.to_string());
+            return hyper::upgrade::on(answer).await.map(Ok).map_err(HttpError::Connection);
         }
         let (head, body) = answer.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
         Ok(Err(Reply { status: head.status, headers: head.headers, body: body.to_bytes() }))
     });
     tokio::select! {
@@ -495,11 +513,11 @@ async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Resu
 }
 
 /// Drive the connection and the request on it together: there is nothing to leave behind when the answer is there.
-async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Reply, String> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Reply, HttpError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut answer = pin!(async move {
-        let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
         Ok(Reply { status: head.status, headers: head.headers, body: body.to_bytes() })
     });
     tokio::select! {

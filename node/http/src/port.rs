@@ -89,7 +89,7 @@ async fn connection(
             // Bytes that were not read would take the answer with them.
             let _ = stream.try_read(&mut [0; 4096]);
             stream.write_all(NO_TLS).await?;
-            return Err(std::io::Error::other("it does not speak TLS"));
+            return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "it does not speak TLS"));
         }
         tls.accept(stream).await
     };

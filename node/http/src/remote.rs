@@ -16,7 +16,7 @@ use hyper::{
     header::{AUTHORIZATION, HOST, HeaderValue},
     http::request::Builder,
 };
-use pollux_api::{ApiError, ErrorKind, WEB_PORT};
+use pollux_api::{ApiError, ErrorCode, WEB_PORT};
 use pollux_trust::{Key, Revocations};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
@@ -43,16 +43,26 @@ pub struct Address {
     port: u16,
 }
 
+/// A text that is not the address of a node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum AddressError {
+    #[error("{0:?} is no address like https://n1.example.org:{port}", port = WEB_PORT)]
+    Malformed(String),
+    #[error("{0} does not begin with https://: a key travels over TLS only")]
+    NotHttps(String),
+}
+
 impl FromStr for Address {
-    type Err = String;
+    type Err = AddressError;
 
     /// Takes `https://HOST:PORT`, with or without the beginning and the port.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, AddressError> {
         let text = text.trim();
         if let Ok(address) = text.parse::<Ipv6Addr>() {
             return Ok(Self { host: format!("[{address}]"), port: WEB_PORT });
         }
-        let wrong = || format!("{text:?} is no address like https://n1.example.org:{WEB_PORT}");
+        let wrong = || AddressError::Malformed(text.to_owned());
         let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let uri: Uri = whole.parse().map_err(|_| wrong())?;
         let authority =
@@ -63,7 +73,7 @@ impl FromStr for Address {
         };
         match uri.scheme_str() {
             Some("https") => Ok(Self { host: authority.host().to_owned(), port }),
-            Some(_) | None => Err(format!("{text} does not begin with https://: a key travels over TLS only")),
+            Some(_) | None => Err(AddressError::NotHttps(text.to_owned())),
         }
     }
 }
@@ -208,7 +218,7 @@ fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
     });
     let todo = match invalid {
         None => {
-            return ApiError::unavailable(format!("no node answers: {reasons}"))
+            return ApiError::new(ErrorCode::DaemonUnreachable, format!("no node answers: {reasons}"))
                 .todo("give several nodes, as in --cluster n1,n2; on a host, `pollux user ports` says which are open");
         }
         Some(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
@@ -229,7 +239,7 @@ fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
         Some(_) => "check this machine's clock, and the certificate (`openssl s_client -connect HOST:PORT`)",
     };
     let message = format!("the key was not sent, because the node is not known to be of its cluster: {reasons}");
-    ApiError::new(ErrorKind::Unauthorized, message).todo(todo)
+    ApiError::new(ErrorCode::CertificateUntrusted, message).todo(todo)
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use axum::{
 };
 use futures::StreamExt;
 use pollux_api::{
-    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, EventsView, LOG_NEXT_HEADER, SCREEN_PROTOCOL,
-    UserRole, VmLog,
+    ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsView, LOG_NEXT_HEADER,
+    SCREEN_PROTOCOL, UserRole, VmLog,
     console::PROTOCOL,
     request::{ConsoleQuery, ReadQuery, SeenGeneration},
 };
@@ -207,7 +207,7 @@ fn served() -> Router<Context> {
 pub(crate) fn metrics_only(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
-        .fallback(async || Refused(ApiError::not_found("only /metrics is served here")))
+        .fallback(async || Refused(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
         .method_not_allowed_fallback(no_such_method)
         .with_state(Context { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
 }
@@ -260,9 +260,12 @@ async fn delete_volume(
 }
 
 async fn fill_upload(State(context): State<Context>, Path(id): Path<String>, request: Request) -> Answer {
-    let content = request.into_body().into_data_stream().map(|piece| piece.map_err(|error| error.to_string()));
+    let content = request.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other));
     let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
-    json(StatusCode::OK, &filled.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))?)
+    json(
+        StatusCode::OK,
+        &filled.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))?,
+    )
 }
 
 async fn vm_log(asked: Asked, Path(name): Path<String>) -> Answer {
@@ -295,10 +298,13 @@ async fn screen(State(context): State<Context>, Path(name): Path<String>, reques
 async fn no_such_path(request: Request) -> Refused {
     let path = request.uri().path();
     Refused(if path.starts_with("/v1/") {
-        ApiError::not_found(format!("the API has no path {path}"))
+        ApiError::new(ErrorCode::RouteNotFound, format!("the API has no path {path}"))
     } else {
-        ApiError::not_found(format!("this daemon serves version 1 of the API (/v1/...), not {path}"))
-            .todo("use the `pollux` of the same version as the daemon")
+        ApiError::new(
+            ErrorCode::RouteNotFound,
+            format!("this daemon serves version 1 of the API (/v1/...), not {path}"),
+        )
+        .todo("use the `pollux` of the same version as the daemon")
     })
 }
 

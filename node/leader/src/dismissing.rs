@@ -75,7 +75,7 @@ async fn send(daemon: &dyn Daemon, vm: &Vm, moves: Vec<Along>) -> bool {
     for Along { volume, from, pool, version } in moves {
         let begin = VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms: 0, version, bandwidth: None };
         if let Err(error) = daemon.change(Command::Volume(begin)).await {
-            tracing::info!(vm = vm.spec.name, error, "a replica does not leave the drained second node yet");
+            tracing::info!(vm = vm.spec.name, %error, "a replica does not leave the drained second node yet");
             return false;
         }
     }

@@ -13,6 +13,7 @@ use pollux_state::{
     placement::{Scheduler, in_order},
     vm::{Desired, Phase, Protection, Vm},
 };
+use pollux_wire::fault::BoxError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{Daemon, restarting};
@@ -69,7 +70,7 @@ pub(crate) async fn run(daemon: &dyn Daemon) {
         for node in state.nodes.values().filter(|node| is_overdue(&state, node, now)) {
             let wish = DrainWish { over: node.drain.as_ref().map(|drain| drain.op), ..DrainWish::default() };
             if let Err(error) = daemon.change(Command::DrainNode { node: node.id, drain: Some(wish) }).await {
-                tracing::info!(node = node.name, error, "the end of the drain's time limit is not in the log yet");
+                tracing::info!(node = node.name, %error, "the end of the drain's time limit is not in the log yet");
             }
         }
         for node in drained {
@@ -140,7 +141,7 @@ async fn empty(daemon: &dyn Daemon, state: &ClusterState, node: NodeId, vms: Vec
         let attempt = waiting.entry(vm.id).or_insert(Attempt { times: 0, again: now, sent: false });
         match sent {
             Ok(()) => attempt.sent = true,
-            Err(why) => attempt.failed(vm, &why),
+            Err(why) => attempt.failed(vm, &why.to_string()),
         }
     }
 }
@@ -151,7 +152,7 @@ fn last_move(state: &ClusterState, vm: &Vm) -> Option<String> {
     if let OperationResult::Failed { reason } = result { Some(reason) } else { Some("its move was cancelled".into()) }
 }
 
-async fn send(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, to: NodeId) -> Result<(), String> {
+async fn send(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, to: NodeId) -> Result<(), BoxError> {
     if vm.phase.owner().is_none() {
         // Somebody may have stopped it meanwhile.
         let state = daemon.read_state().await;

@@ -34,6 +34,7 @@ use pollux_state::{
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
+use pollux_wire::fault::BoxError;
 
 /// The leader's view of the nodes' health. `None`: the leader could not be asked.
 pub type Health = Option<BTreeMap<NodeId, NodeHealth>>;
@@ -53,8 +54,8 @@ pub trait Daemon: Send + Sync {
     /// A command as a proposal of its node, under a fresh id.
     fn proposal(&self, command: Command) -> Proposal;
 
-    /// Puts a command to the log as a user's request would, and waits until its node shows the effect. The error is in words.
-    async fn change(&self, command: Command) -> Result<(), String>;
+    /// Puts a command to the log as a user's request would, and waits until its node shows the effect.
+    async fn change(&self, command: Command) -> Result<(), BoxError>;
 
     /// The state, current if a quorum can be had.
     async fn read_state(&self) -> Arc<ClusterState>;
@@ -91,10 +92,10 @@ pub trait Daemon: Send + Sync {
         scheduler: &Scheduler<'_>,
         vm: &Vm,
         from: NodeId,
-    ) -> Result<NodeId, String>;
+    ) -> Result<NodeId, BoxError>;
 
     /// Begins a live migration, by the names of the VM and the node.
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), String>;
+    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError>;
 }
 
 /// Does the leader's work whenever `daemon`'s node leads. Never returns.

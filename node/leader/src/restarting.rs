@@ -266,11 +266,12 @@ async fn put_on(daemon: &dyn Daemon, state: &ClusterState, vm: &Vm, heard: &Hear
     let noticed_ms = silent_since.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
     let silence = Silence { noticed_ms, ..Silence::default() };
     let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
-    let told =
-        daemon.consensus().propose(daemon.proposal(command), RESTART_MAX).await.map_err(|error| error.to_string());
-    let told = told.and_then(|applied| applied.outcome.done().map_err(|refusal| refusal.to_string()));
-    if let Err(why) = &told {
-        tracing::info!(vm = vm.spec.name, why, "the VM could not restart on another node yet");
-    }
-    told.is_ok()
+    let why = match daemon.consensus().propose(daemon.proposal(command), RESTART_MAX).await.map(|it| it.outcome.done())
+    {
+        Ok(Ok(_)) => return true,
+        Ok(Err(refusal)) => refusal.to_string(),
+        Err(error) => error.to_string(),
+    };
+    tracing::info!(vm = vm.spec.name, why, "the VM could not restart on another node yet");
+    false
 }

@@ -11,6 +11,18 @@ use crate::{
     seal::Seal,
 };
 
+/// The reason why a piece was not compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum CompareError {
+    #[error("a replica did not send its digest in time")]
+    DigestTimeout,
+    #[error("requests of the guest there took too long")]
+    GuestBusy,
+    #[error("no in-sync replica sent its digest")]
+    NoDigest,
+}
+
 /// An event for the mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
@@ -196,8 +208,8 @@ pub enum Effect {
         /// The range, in bytes.
         range: Range<u64>,
         /// Members that differ from the authority; or, if the authority is not in the set, from another member, and
-        /// then nothing is repaired. The error is the reason why the piece was not compared, for people.
-        outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        /// then nothing is repaired.
+        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
         /// The digest that counts, if the piece was compared.
         digest: Option<Digest>,
     },

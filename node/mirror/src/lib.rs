@@ -51,7 +51,7 @@ mod seal;
 mod tail;
 
 pub use ahead::Ahead;
-pub use event::{Effect, Event, Over, ReplicaStatus, Status};
+pub use event::{CompareError, Effect, Event, Over, ReplicaStatus, Status};
 pub use grains::{EXTENT_BYTES, Extents, GRAIN_BYTES, Grains};
 pub use marks::{Marks, MarksError, Record};
 pub use mirror::{Limits, Mirror};

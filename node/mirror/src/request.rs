@@ -3,7 +3,7 @@
 use alloc::string::String;
 use core::ops::Range;
 
-use pollux_wire::id::ReplicaId;
+use pollux_wire::{frozen::POOL_FULL, id::ReplicaId};
 
 use crate::{
     grains::{Extents, Grains},
@@ -120,7 +120,7 @@ pub type Answer = Result<(), Failure>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// The replica's pool is full.
-    #[error("the pool is full")]
+    #[error("{POOL_FULL}")]
     NoSpace,
     /// Its storage or the connection failed.
     #[error("{0}")]

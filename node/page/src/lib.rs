@@ -44,13 +44,17 @@ pub enum Page<'a> {
     Host(&'a str, &'a [Usage]),
 }
 
-/// A whole page for a user. The error is a page, too: there is nothing of that name.
+/// The HTML of the page for a missing object.
+#[derive(Debug)]
+pub struct NotFound(pub String);
+
+/// A whole page for a user.
 ///
 /// # Errors
-/// See above.
-pub fn render(page: Page<'_>, overview: &Overview, user: &UserView) -> Result<String, String> {
+/// No VM or host has that name.
+pub fn render(page: Page<'_>, overview: &Overview, user: &UserView) -> Result<String, NotFound> {
     let scene = Scene { overview, user };
-    let missing = |kind, name: &str| frame::around(scene, "Not found", &frame::missing(kind, name));
+    let missing = |kind, name: &str| NotFound(frame::around(scene, "Not found", &frame::missing(kind, name)));
     match page {
         Page::Home => Ok(frame::around(scene, "Cluster", &home::home(scene))),
         Page::Events => Ok(frame::around(scene, "Events", &home::events(scene))),

@@ -3,7 +3,7 @@
 use std::{io, path::Path};
 
 use async_trait::async_trait;
-use pollux_api::{ApiError, CheckView, ErrorKind};
+use pollux_api::{ApiError, CheckView, ErrorCode};
 use pollux_cli::{Daemon, Run};
 use pollux_daemon::{self as daemon, RecoverError, RunConfig, RunError, ScrubSettings, Users};
 use pollux_home::recovery::{RecoveryPlan, RecoveryReport, TakeReport};
@@ -66,9 +66,9 @@ fn config(socket: &Path, verb: Run) -> RunConfig {
 }
 
 fn ended(error: &RunError) -> ApiError {
-    let kind = match error {
-        RunError::NoNode(_) => ErrorKind::NotFound,
-        RunError::Refused(_) | RunError::Removed { .. } | RunError::Forgot { .. } => ErrorKind::Conflict,
+    let code = match error {
+        RunError::NoNode(_) => ErrorCode::NodeNotFound,
+        RunError::Refused(_) | RunError::Removed { .. } | RunError::Forgot { .. } => ErrorCode::FailedPrecondition,
         RunError::Dir(_)
         | RunError::Identity(_)
         | RunError::Authority(_)
@@ -79,25 +79,25 @@ fn ended(error: &RunError) -> ApiError {
         | RunError::Host(_)
         | RunError::Api(_)
         | RunError::Metrics(_)
-        | RunError::Io { .. } => ErrorKind::Internal,
+        | RunError::Io { .. } => ErrorCode::Internal,
     };
-    ApiError::new(kind, in_words(error))
+    ApiError::new(code, in_words(error))
 }
 
 fn not_recovered(error: &RecoverError) -> ApiError {
-    let kind = match error {
-        RecoverError::NoNode(_) | RecoverError::NoLog(_) | RecoverError::NoSuchNode { .. } => ErrorKind::NotFound,
-        RecoverError::Itself(_) | RecoverError::NotOurs { .. } => ErrorKind::Invalid,
+    let code = match error {
+        RecoverError::NoNode(_) | RecoverError::NoLog(_) | RecoverError::NoSuchNode { .. } => ErrorCode::NodeNotFound,
+        RecoverError::Itself(_) | RecoverError::NotOurs { .. } => ErrorCode::InvalidArgument,
         RecoverError::Dir(_)
         | RecoverError::Alive { .. }
         | RecoverError::KnowsMore { .. }
         | RecoverError::Unheard { .. }
         | RecoverError::Forgot(..)
         | RecoverError::Needless { .. }
-        | RecoverError::Refused(_) => ErrorKind::Conflict,
+        | RecoverError::Refused(_) => ErrorCode::FailedPrecondition,
         RecoverError::Identity(_) | RecoverError::Authority(_) | RecoverError::Log(_) | RecoverError::Bind(_) => {
-            ErrorKind::Internal
+            ErrorCode::Internal
         }
     };
-    ApiError::new(kind, in_words(error))
+    ApiError::new(code, in_words(error))
 }

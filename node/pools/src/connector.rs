@@ -13,9 +13,10 @@ use pollux_state::{
     id::{Generation, ReplicaId, VolumeId},
 };
 use pollux_volume::{Claim, Opened, Reached, Remote, ReplicaClient, ReplicaConnector, SetChange};
+use pollux_wire::fault::BoxError;
 use tokio::sync::oneshot;
 
-use super::Volumes;
+use super::{Volumes, door::ConnectError};
 
 /// Maximum time to begin a session, in milliseconds, including the wait for requests of an older one.
 const OPEN_MS_MAX: u64 = 5_000;
@@ -31,7 +32,7 @@ pub(super) struct VolumeConnector {
 }
 
 impl ReplicaConnector for VolumeConnector {
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, String>> {
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>> {
         let volumes = self.volumes.clone();
         // It may have grown since it came into use.
         let size = volumes.state().volumes.get(&self.volume).map_or(self.size, |it| it.stored_bytes());
@@ -39,7 +40,7 @@ impl ReplicaConnector for VolumeConnector {
         let epoch = self.epoch;
         Box::pin(async move {
             let opening = tokio::time::timeout(Duration::from_millis(OPEN_MS_MAX), volumes.reach(claim, epoch));
-            opening.await.unwrap_or_else(|_| Err(format!("no answer for {OPEN_MS_MAX} ms")))
+            opening.await.unwrap_or(Err(ConnectError::Timeout(OPEN_MS_MAX))).map_err(BoxError::from)
         })
     }
 
@@ -94,27 +95,25 @@ impl ReplicaConnector for VolumeConnector {
 }
 
 impl Volumes {
-    async fn reach(&self, claim: Claim, epoch: Option<u64>) -> Result<Reached, String> {
+    async fn reach(&self, claim: Claim, epoch: Option<u64>) -> Result<Reached, ConnectError> {
         let epoch = epoch.filter(|_| !protections::is_off(Protection::Undoing));
         let state = self.state();
         let node = state.volumes.get(&claim.volume).and_then(|it| state.node_of_replica(it, claim.replica));
-        let node = node.ok_or_else(|| format!("{} is gone", claim.replica))?;
+        let node = node.ok_or(ConnectError::ReplicaNotFound(claim.replica))?;
         let rewind = state.volumes.get(&claim.volume).and_then(|it| it.rewind.as_ref());
         // With an epoch, a replica of this node can still be rewound from memory.
         if rewind.is_some_and(|it| it.ahead.contains(&claim.replica)) && epoch.is_none() {
-            return Err("it has writes that a failover has undone on another replica".to_owned());
+            return Err(ConnectError::Diverged);
         }
         if state.volumes.get(&claim.volume).is_some_and(|it| !it.set.contains(&claim.replica)) {
             fault_points::at(fault_points::Place::VolumeReach).await;
         }
         if node == self.0.me.node {
             let place = self.place(&state, &claim).await?;
-            let opened = self.0.registry.open_as_of(&claim, &place, epoch).await;
-            return opened.map(reached).map_err(|refusal| refusal.to_string());
+            return Ok(reached(self.0.registry.open_as_of(&claim, &place, epoch).await?));
         }
-        let address = state.nodes.get(&node).map(|node| node.address).ok_or_else(|| format!("{node} is gone"))?;
-        let opened = Remote::open(&self.0.endpoint, &To { node, address }, &claim).await;
-        opened.map(reached).map_err(|error| error.to_string())
+        let address = state.nodes.get(&node).map(|node| node.address).ok_or(ConnectError::NodeNotFound(node))?;
+        Ok(reached(Remote::open(&self.0.endpoint, &To { node, address }, &claim).await?))
     }
 
     /// Proposes a command until the log has answered.

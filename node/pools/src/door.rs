@@ -1,80 +1,111 @@
 //! Admits sessions with this node's replicas, by the right to write in the state that this node has applied.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use pollux_disk::EngineKind;
 use pollux_state::{
     ClusterState,
-    id::{NodeId, Owner},
+    id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
 };
 use pollux_volume::{Claim, Door, Place};
+use pollux_wire::fault::BoxError;
 
-use super::{Volumes, name_of};
+use super::{PoolFault, Volumes, name_of};
 
 /// Maximum time to wait for a pool that is being opened, in milliseconds, as after a start of the daemon. Less than the
 /// other node waits.
 const POOL_MS_MAX: u64 = 3_000;
 
+/// The reason why a session with a replica was not opened.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    #[error("it is {0} that asks, and for {1}")]
+    WrongNode(NodeId, Owner),
+    #[error("{0} is not in the cluster")]
+    VolumeNotFound(VolumeId),
+    #[error("{0} is gone")]
+    ReplicaNotFound(ReplicaId),
+    #[error("{0} is gone")]
+    NodeNotFound(NodeId),
+    #[error("{} may write volume {volume} at generation {current}, not {owner} at {generation}",
+        .writer.map_or_else(|| "nobody".to_owned(), |it| it.to_string()))]
+    NotWriter { volume: String, writer: Option<Owner>, current: Generation, owner: Owner, generation: Generation },
+    #[error("replicas of volume {0} have {1} bytes, not {2}")]
+    WrongSize(String, u64, u64),
+    #[error("{0} is not of volume {1}")]
+    WrongVolume(ReplicaId, String),
+    #[error("the replica of volume {0} in {1} does not exist yet")]
+    NotCreated(String, String),
+    #[error("the replica of volume {0} in {1} cannot be used: {2}")]
+    Failed(String, String, String),
+    #[error("the replica of volume {0} is in {1}, not on this node")]
+    NotLocal(String, String),
+    #[error("it has writes that a failover has undone on another replica")]
+    Diverged,
+    #[error("no answer for {0} ms")]
+    Timeout(u64),
+    #[error(transparent)]
+    Pool(#[from] Arc<PoolFault>),
+    #[error(transparent)]
+    PoolFull(#[from] pollux_volume::PoolFull),
+    #[error(transparent)]
+    Refused(#[from] pollux_volume::Refusal),
+    #[error(transparent)]
+    Remote(#[from] pollux_volume::RemoteError),
+}
+
 #[async_trait]
 impl Door for Volumes {
-    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, String> {
+    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, BoxError> {
         if claim.owner.node != from {
-            return Err(format!("it is {from} that asks, and for {}", claim.owner));
+            return Err(ConnectError::WrongNode(from, claim.owner).into());
         }
         // The writer may learn of its right before this node does. Nobody else is admitted meanwhile.
         let known = |state: &ClusterState| {
             state.volumes.get(&claim.volume).is_some_and(|volume| volume.generation >= claim.generation)
         };
         let state = self.caught_up(known).await;
-        self.place(&state, claim).await
+        Ok(self.place(&state, claim).await?)
     }
 }
 
 impl Volumes {
     /// The place of the claim's replica, if the state gives the claim's owner the right to it.
-    pub(super) async fn place(&self, state: &ClusterState, claim: &Claim) -> Result<Place, String> {
+    pub(super) async fn place(&self, state: &ClusterState, claim: &Claim) -> Result<Place, ConnectError> {
         let Claim { volume: id, replica, generation, owner, size, .. } = *claim;
-        let volume = state.volumes.get(&id).ok_or_else(|| format!("{id} is not in the cluster"))?;
+        let volume = state.volumes.get(&id).ok_or(ConnectError::VolumeNotFound(id))?;
+        let name = || volume.name.clone();
         let writer = state.writer(volume);
         if volume.generation != generation || writer != Some(owner) {
-            let writer = writer.map_or_else(|| "nobody".to_owned(), |writer: Owner| writer.to_string());
-            return Err(format!(
-                "{writer} may write volume {} at generation {}, not {owner} at {generation}",
-                volume.name, volume.generation
-            ));
+            return Err(ConnectError::NotWriter {
+                volume: name(),
+                writer,
+                current: volume.generation,
+                owner,
+                generation,
+            });
         }
         let stored = volume.stored_bytes();
         if stored != size {
-            return Err(format!("replicas of volume {} have {stored} bytes, not {size}", volume.name));
+            return Err(ConnectError::WrongSize(name(), stored, size));
         }
-        let of = volume.replicas.get(&replica).ok_or_else(|| format!("{replica} is not of volume {}", volume.name))?;
+        let of = volume.replicas.get(&replica).ok_or_else(|| ConnectError::WrongVolume(replica, name()))?;
         if !of.made {
-            return Err(format!(
-                "the replica of volume {} in {} does not exist yet",
-                volume.name,
-                state.place_of(of.pool)
-            ));
+            return Err(ConnectError::NotCreated(name(), state.place_of(of.pool)));
         }
         // The log would not take it into the set. This node keeps checking it.
         if let Some(why) = of.failed.as_ref().filter(|_| !volume.set.contains(&replica)) {
-            return Err(format!(
-                "the replica of volume {} in {} cannot be used: {why}",
-                volume.name,
-                state.place_of(of.pool)
-            ));
+            return Err(ConnectError::Failed(name(), state.place_of(of.pool), why.clone()));
         }
         let pool = state.pools.get(&of.pool).filter(|pool| pool.node == self.0.me.node);
-        let place =
-            || format!("the replica of volume {} is in {}, not on this node", volume.name, state.place_of(of.pool));
-        let pool = pool.ok_or_else(place)?;
-        let pool = self.0.pools.get(pool, Duration::from_millis(POOL_MS_MAX)).await;
-        let pool = pool.map_err(|fault| fault.to_string())?;
+        let pool = pool.ok_or_else(|| ConnectError::NotLocal(name(), state.place_of(of.pool)))?;
+        let pool = self.0.pools.get(pool, Duration::from_millis(POOL_MS_MAX)).await?;
         // Whoever is in the set is always admitted: it may be all that there is of the volume.
         if !volume.set.contains(&replica)
-            && let Some(why) = self.0.registry.waits_for_room(replica, &pool).await
+            && let Some(full) = self.0.registry.waits_for_room(replica, &pool).await
         {
-            return Err(why);
+            return Err(full.into());
         }
         let rewind = volume.rewind.as_ref().filter(|it| it.replica == replica).map(|it| it.generation);
         Ok(Place { pool, name: name_of(id, replica), engine: EngineKind::default(), rewind })

@@ -1,6 +1,6 @@
 //! Work on a volume that no VM uses: this node holds it meanwhile, fenced like a guest's owner.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use pollux_mirror::Limits;
 use pollux_state::{
@@ -8,7 +8,7 @@ use pollux_state::{
     id::{Generation, VolumeId},
     volume::Purpose,
 };
-use pollux_volume::{Volume, VolumeHandle};
+use pollux_volume::{StartError, Volume, VolumeHandle};
 use tokio::sync::oneshot;
 
 use super::Volumes;
@@ -16,6 +16,30 @@ use super::Volumes;
 /// Maximum time to bring the replicas to a clean end, in milliseconds. Otherwise their logs have to show where they may
 /// differ.
 const FINISH_MS_MAX: u64 = 2_000;
+
+/// The reason why a volume was not held or released. The state turns the ids in a cause into names; such a cause is
+/// not a `source`, or it would be reported again with ids.
+#[derive(thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum HoldError {
+    #[error("{}", .1.in_names(&ToString::to_string(.0)))]
+    Refused(Box<Refusal>, Arc<ClusterState>),
+    #[error("{}", .1.in_names(&ToString::to_string(.0)))]
+    Start(StartError, Arc<ClusterState>),
+    #[error("unexpected answer to the request for a volume: {0:?}")]
+    Unexpected(Box<Outcome>),
+    #[error("{0} is not in the cluster any more")]
+    NotFound(VolumeId),
+    #[error("the daemon is stopping")]
+    Stopping,
+}
+
+// A derived one would print the whole cluster state.
+impl fmt::Debug for HoldError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
 
 /// A volume that this node holds. If this is dropped, this incarnation of the daemon keeps holding the volume;
 /// [`Held::release`] gives it up.
@@ -49,7 +73,7 @@ impl Held {
     ///
     /// # Errors
     /// The refusal of the log, in the words of its users: another node has the volume by now.
-    pub async fn release(self, done: bool) -> Result<(), String> {
+    pub async fn release(self, done: bool) -> Result<(), HoldError> {
         let Self { volumes, id, generation, mut disk, handle: _ } = self;
         // Records that all replicas are equal, if they are, so that the next user has nothing to copy.
         disk.finish(Duration::from_millis(FINISH_MS_MAX)).await;
@@ -57,7 +81,7 @@ impl Held {
         drop(disk);
         let dropped =
             volumes.propose(Command::Volume(VolumeCommand::DropVolume { volume: id, expect: generation, done })).await;
-        dropped.done().map(drop).map_err(|refusal| volumes.state().in_names(&refusal.to_string()))
+        dropped.done().map(drop).map_err(|refusal| HoldError::Refused(Box::new(refusal), volumes.state()))
     }
 }
 
@@ -66,15 +90,15 @@ impl Volumes {
     ///
     /// # Errors
     /// The log refuses, or too few replicas can be reached.
-    pub async fn hold(&self, id: VolumeId, purpose: Purpose) -> Result<Held, String> {
+    pub async fn hold(&self, id: VolumeId, purpose: Purpose) -> Result<Held, HoldError> {
         let outcome = self.take(id, purpose).await?.done();
-        let outcome = outcome.map_err(|refusal| self.state().in_names(&refusal.to_string()))?;
+        let outcome = outcome.map_err(|refusal| HoldError::Refused(Box::new(refusal), self.state()))?;
         let Outcome::Owned(generation) = outcome else {
-            return Err(format!("unexpected answer to the request for a volume: {outcome:?}"));
+            return Err(HoldError::Unexpected(Box::new(outcome)));
         };
         // The leader applies the entry first.
         let state = self.state_since(id, generation).await?;
-        let it = state.volumes.get(&id).filter(|it| it.generation == generation).ok_or_else(|| gone(id))?;
+        let it = state.volumes.get(&id).filter(|it| it.generation == generation).ok_or(HoldError::NotFound(id))?;
         match self.begin(&state, it, None, Limits::default()).await {
             Ok((disk, handle)) => Ok(Held { volumes: self.clone(), id, generation, disk, handle }),
             Err(error) => {
@@ -84,19 +108,19 @@ impl Volumes {
                     done: false,
                 }))
                 .await;
-                Err(state.in_names(&error.to_string()))
+                Err(HoldError::Start(error, Arc::clone(&state)))
             }
         }
     }
 
     /// Requests the right to a volume. One that was in other hands since this node last heard of it, for example to fill
     /// a new replica, is requested as it is by then.
-    async fn take(&self, id: VolumeId, purpose: Purpose) -> Result<Outcome, String> {
+    async fn take(&self, id: VolumeId, purpose: Purpose) -> Result<Outcome, HoldError> {
         let incarnation = self.0.me.incarnation;
         let mut known = Generation::default();
         loop {
             let state = self.state_since(id, known).await?;
-            let expect = state.volumes.get(&id).map(|it| it.generation).ok_or_else(|| gone(id))?;
+            let expect = state.volumes.get(&id).map(|it| it.generation).ok_or(HoldError::NotFound(id))?;
             let command = Command::Volume(VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose });
             let outcome = self.propose(command).await;
             let Outcome::Refused(Refusal::VolumeGeneration { current, .. }) = &outcome else { return Ok(outcome) };
@@ -108,10 +132,10 @@ impl Volumes {
     }
 
     /// The state in which this node knows of this generation of a volume, or of a later one, or that the volume is gone.
-    async fn state_since(&self, id: VolumeId, generation: Generation) -> Result<Arc<ClusterState>, String> {
+    async fn state_since(&self, id: VolumeId, generation: Generation) -> Result<Arc<ClusterState>, HoldError> {
         let mut applied = self.0.consensus.watch();
         let known = applied.wait_for(|view| view.state.volumes.get(&id).is_none_or(|it| it.generation >= generation));
-        Ok(known.await.map_err(|_| "the daemon is stopping".to_owned())?.state.clone())
+        Ok(known.await.map_err(|_| HoldError::Stopping)?.state.clone())
     }
 
     /// Runs `work`, which ends with the daemon at the latest.
@@ -128,8 +152,4 @@ impl Volumes {
         });
         told.await.ok()
     }
-}
-
-fn gone(id: VolumeId) -> String {
-    format!("{id} is not in the cluster any more")
 }

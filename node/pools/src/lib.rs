@@ -60,7 +60,7 @@ use self::{connector::VolumeConnector, pools::Pools, scrub::Scrubs, turns::Turns
 
 pub use clones::CloneError;
 pub use device::DeviceFault;
-pub use hold::Held;
+pub use hold::{Held, HoldError};
 pub use pools::PoolFault;
 pub use scrub::{Compared, Differing, ScrubSettings};
 pub use usage::{PoolUsage, Space};

@@ -11,7 +11,7 @@ use pollux_hooks::{
 use pollux_state::{ClusterState, Command, id::VolumeId, level::REWINDS_SINCE, volume::Volume};
 use pollux_volume::{Claim, Handover};
 
-use super::{Volumes, steward::as_of_epoch};
+use super::{Volumes, door::ConnectError, steward::as_of_epoch};
 
 impl Volumes {
     /// If this fails, the volumes are rewound one by one from memory: a full pool must not cost the guest its takeover.
@@ -24,12 +24,12 @@ impl Volumes {
         }
         let prepared = claims.iter().map(|(claim, epoch)| async {
             let place = self.place(state, claim).await?;
-            self.0.registry.prepare_rewind(claim, &place, *epoch).await.map_err(|refusal| refusal.to_string())
+            self.0.registry.prepare_rewind(claim, &place, *epoch).await.map_err(ConnectError::Refused)
         });
-        match futures::future::join_all(prepared).await.into_iter().collect::<Result<Vec<bool>, String>>() {
+        match futures::future::join_all(prepared).await.into_iter().collect::<Result<Vec<bool>, _>>() {
             Ok(has_writes) if has_writes.contains(&true) => {}
             Ok(_) => return,
-            Err(why) => return tracing::warn!(why, "cannot store undo journals; rewinding the volumes one by one"),
+            Err(why) => return tracing::warn!(%why, "cannot store undo journals; rewinding the volumes one by one"),
         }
         let replicas = claims.iter().map(|(claim, _)| (claim.volume, claim.generation, claim.replica)).collect();
         let entry = self.commit(Command::RewindVolumes { replicas }).await;

@@ -286,7 +286,7 @@ impl Volumes {
             Ok(held) => held,
             // Somebody else has taken it, or its replicas cannot be reached. The next round checks it again.
             Err(why) => {
-                return tracing::info!(volume = %id, why, "a volume cannot be opened for its move or comparison");
+                return tracing::info!(volume = %id, %why, "a volume cannot be opened for its move or comparison");
             }
         };
         let generation = held.generation();
@@ -313,7 +313,7 @@ impl Volumes {
             () = working => {}
         }
         if let Err(why) = held.release(true).await {
-            tracing::debug!(volume = %id, why, "another node took over a volume during its move or comparison");
+            tracing::debug!(volume = %id, %why, "another node took over a volume during its move or comparison");
         }
     }
 }

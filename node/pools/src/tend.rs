@@ -1,21 +1,45 @@
 //! Makes the replicas in this node's pools match the log.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
-use pollux_disk::{CreateError, EngineKind};
-use pollux_mirror::Failure;
+use pollux_disk::{CreateError, DeleteError, EngineKind, GrowError, PoolError};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     id::{PoolId, ReplicaId, VolumeId},
 };
 use pollux_volume::Place;
 
-use super::{Volumes, name_of, named, news};
+use super::{CloneError, PoolFault, Volumes, name_of, named, news};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const AGAIN_MS: u64 = 10_000;
 /// Maximum time to open a pool, in milliseconds. After that, it counts as unusable.
 const OPENING_MS_MAX: u64 = 10_000;
+
+/// A failed operation on a pool of this node.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StorageError {
+    #[error("{0} is not in {1}")]
+    Missing(String, PathBuf),
+    #[error("it is out of use: {0}")]
+    Failed(String),
+    #[error("{0} has not responded for {1} ms")]
+    Timeout(String, u64),
+    #[error(transparent)]
+    Open(#[from] Arc<PoolFault>),
+    #[error(transparent)]
+    Read(#[from] PoolError),
+    #[error(transparent)]
+    Create(#[from] CloneError),
+    #[error(transparent)]
+    Grow(#[from] GrowError),
+    #[error(transparent)]
+    Delete(#[from] DeleteError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Permit(#[from] tokio::sync::AcquireError),
+}
 
 /// A replica of this node, as the log has it.
 #[derive(Debug, Clone)]
@@ -29,7 +53,7 @@ struct Wanted {
     /// It could not be used at this node's last attempt.
     failed: bool,
     /// Its place, or the reason why there is none. `None`: not known yet, because its pool is being opened.
-    place: Option<Result<Place, String>>,
+    place: Option<Result<Place, Arc<PoolFault>>>,
 }
 
 impl Volumes {
@@ -102,7 +126,7 @@ impl Volumes {
                 let place = match self.0.pools.try_get(pool) {
                     Ok(pool) => Some(Ok(Place { pool, name, engine: EngineKind::default(), rewind: None })),
                     Err(fault) if fault.is_new(Duration::from_millis(OPENING_MS_MAX)) => None,
-                    Err(fault) => Some(Err(fault.to_string())),
+                    Err(fault) => Some(Err(fault)),
                 };
                 let (size, made, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
                 let copies = replica.copies.filter(|_| !made);
@@ -120,15 +144,13 @@ impl Volumes {
             Ok(place) => {
                 let volumes = self.clone();
                 blocking(move || match copies {
-                    Some(source) => {
-                        volumes.clone_replica(volume, replica, source, &place).map_err(|error| error.to_string())
-                    }
+                    Some(source) => Ok(volumes.clone_replica(volume, replica, source, &place)?),
                     None if made => grow(&place, size),
                     None => make(&place, size),
                 })
                 .await
             }
-            Err(why) => Err(why),
+            Err(fault) => Err(fault.into()),
         };
         match done {
             Ok(()) if made && !failed => true,
@@ -141,7 +163,8 @@ impl Volumes {
                     Outcome::Done
                 )
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::error!(%volume, %replica, reason, "a replica of this node cannot be used");
                 if told.insert((replica, reason.clone())) {
                     self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;
@@ -180,15 +203,15 @@ impl Volumes {
             let listed = {
                 let pool = pool.clone();
                 blocking(move || {
-                    pool.sweep().map_err(|error| error.to_string())?;
-                    pool.list().map_err(|error| error.to_string())
+                    pool.sweep()?;
+                    Ok(pool.list()?)
                 })
                 .await
             };
             let found = match listed {
                 Ok(found) => found,
                 Err(error) => {
-                    tracing::error!(pool = %pool.path().display(), error, "a pool cannot be read");
+                    tracing::error!(pool = %pool.path().display(), %error, "a pool cannot be read");
                     whole = false;
                     continue;
                 }
@@ -201,10 +224,10 @@ impl Volumes {
                 }
                 self.0.registry.end(replica, "the replica was removed").await;
                 let (pool, of) = (pool.clone(), name.clone());
-                match blocking(move || pool.delete(&of).map_err(|error| error.to_string())).await {
+                match blocking(move || Ok(pool.delete(&of)?)).await {
                     Ok(()) => tracing::info!(name, "a replica was removed"),
                     Err(error) => {
-                        tracing::error!(name, error, "cannot delete a removed replica");
+                        tracing::error!(name, %error, "cannot delete a removed replica");
                         whole = false;
                     }
                 }
@@ -216,33 +239,33 @@ impl Volumes {
 
 /// Makes a replica. One that exists already was made by an earlier incarnation, which ended before it could report
 /// that.
-fn make(place: &Place, size: u64) -> Result<(), String> {
+fn make(place: &Place, size: u64) -> Result<(), StorageError> {
     match place.make(size) {
         Ok(()) => Ok(()),
         Err(CreateError::Exists { .. }) => grow(place, size),
-        Err(CreateError::NoSpace { .. }) => Err(Failure::NoSpace.to_string()),
-        Err(error) => Err(error.to_string()),
+        // The conversion gives a full pool its frozen text.
+        Err(error) => Err(StorageError::Create(error.into())),
     }
 }
 
 /// Extends a replica to the size of its volume. Never makes a missing one: an empty replica would pass for a complete
 /// one.
-fn grow(place: &Place, size: u64) -> Result<(), String> {
-    let found = place
-        .pool
-        .find(&place.name)
-        .ok_or_else(|| format!("{} is not in {}", place.name, place.pool.path().display()))?;
+fn grow(place: &Place, size: u64) -> Result<(), StorageError> {
+    let missing = || StorageError::Missing(place.name.clone(), place.pool.path().to_owned());
+    let found = place.pool.find(&place.name).ok_or_else(missing)?;
     if let Some(why) = &found.failed {
-        return Err(format!("it is out of use: {why}"));
+        return Err(StorageError::Failed(why.clone()));
     }
     // Nobody writes to the new part of a volume before its replicas have it.
     if found.size < size {
-        place.pool.grow(&place.name, size).map_err(|error| error.to_string())?;
+        place.pool.grow(&place.name, size)?;
     }
     Ok(())
 }
 
 /// Runs `work` on a thread that may block, away from the threads on which everything else runs.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    tokio::task::spawn_blocking(work).await?
 }

@@ -7,10 +7,11 @@ use std::{
 
 use pollux_disk::{Found, Pool};
 use pollux_state::id::{PoolId, ReplicaId};
+use pollux_wire::fault::RemoteError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::Volumes;
+use super::{Volumes, tend::StorageError};
 
 /// Limits the number of pools that are examined at the same time: each occupies a thread for as long as its storage
 /// hangs.
@@ -39,7 +40,7 @@ pub struct PoolUsage {
     /// The pool.
     pub pool: PoolId,
     /// Its space, or the reason why it cannot be used.
-    pub space: Result<Space, String>,
+    pub space: Result<Space, RemoteError>,
 }
 
 /// The space in a pool.
@@ -87,27 +88,25 @@ impl Volumes {
         let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
         let looks = ours.map(|pool| async {
             let look = tokio::time::timeout(Duration::from_millis(LOOK_MS_MAX), self.look_at(pool.clone()));
-            let space =
-                look.await.unwrap_or_else(|_| Err(format!("{} has not responded for {LOOK_MS_MAX} ms", pool.path)));
-            PoolUsage { pool: pool.id, space }
+            let space = look.await.unwrap_or_else(|_| Err(StorageError::Timeout(pool.path.clone(), LOOK_MS_MAX)));
+            PoolUsage { pool: pool.id, space: space.map_err(|error| RemoteError(error.to_string())) }
         });
         futures::future::join_all(looks).await
     }
 
-    async fn look_at(&self, pool: pollux_state::volume::Pool) -> Result<Space, String> {
+    async fn look_at(&self, pool: pollux_state::volume::Pool) -> Result<Space, StorageError> {
         let (this, id) = (self.clone(), pool.id);
         let copies = self
             .state()
             .volumes
             .values()
             .any(|volume| volume.replicas.values().any(|replica| replica.pool == id && replica.copies.is_some()));
-        let opened = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await;
-        let pool = opened.map_err(|fault| fault.to_string())?;
-        let turn = LOOKS.acquire().await.map_err(|error| error.to_string())?;
+        let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
+        let turn = LOOKS.acquire().await?;
         let look = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            let usage = pool.usage().map_err(|error| error.to_string())?;
-            let found = pool.list().map_err(|error| error.to_string())?;
+            let usage = pool.usage()?;
+            let found = pool.list()?;
             let mut used = found.iter().map(|found| found.allocated).fold(0, u64::saturating_add);
             if copies {
                 // What the file system reports is the most that it can be, and all that is known of a large pool.
@@ -125,7 +124,7 @@ impl Volumes {
                 replicas: replicas.collect(),
             })
         });
-        look.await.unwrap_or_else(|error| Err(error.to_string()))
+        look.await?
     }
 
     /// Bytes that the sizes of these replicas count more than once, measured now or a moment ago. Waits for the storage.

@@ -17,7 +17,7 @@ use pollux_state::{
 };
 use pollux_volume::{Comparison, VolumeHandle};
 
-use super::{Volumes, news, turns::Comparer};
+use super::{HoldError, Volumes, news, turns::Comparer};
 
 /// Maximum number of rounds in a comparison: pieces that could not be read, or not in time, are compared again.
 pub(super) const ROUNDS_MAX: u32 = 10;
@@ -49,7 +49,7 @@ pub struct Verified {
 }
 
 /// The reason why replicas were not compared.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum Unverified {
     /// The volume does not exist any more.
     #[error("{0} is not in the cluster any more")]
@@ -83,8 +83,8 @@ pub enum Unverified {
         volume: String,
     },
     /// The volume cannot be held, for this reason.
-    #[error("{0}")]
-    NotHeld(String),
+    #[error(transparent)]
+    NotHeld(#[from] HoldError),
     /// The VM moved, stopped or started too often.
     #[error(
         "the comparison of volume {volume} was interrupted {ATTEMPTS_MAX} times, because its VM moved, stopped or started"
@@ -174,7 +174,7 @@ impl Volumes {
         repair: bool,
         told: &impl Fn(VerifyStep, &Comparison),
     ) -> Result<Option<Verified>, Unverified> {
-        let mut held = self.hold(id, Purpose::Verify).await.map_err(Unverified::NotHeld)?;
+        let mut held = self.hold(id, Purpose::Verify).await?;
         let (handle, generation) = (held.handle(), held.generation());
         let state = self.state();
         let mut nothing = Vec::new();
@@ -186,7 +186,7 @@ impl Volumes {
             None => Ok(None),
         };
         if let Err(why) = held.release(true).await {
-            tracing::debug!(volume = %id, why, "another node took over a volume during its comparison");
+            tracing::debug!(volume = %id, %why, "another node took over a volume during its comparison");
         }
         verified
     }

@@ -26,8 +26,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
-    Machine, QmpError, SaveError, blocks::Blocks, launch::MEMORY_ID, places, qmp::Pending, state::STATE_DEADLINE,
-    virtio,
+    Machine, QmpError, RamBlockError, SaveError, blocks::Blocks, launch::MEMORY_ID, places, qmp::Pending,
+    state::STATE_DEADLINE, virtio,
 };
 
 /// QEMU's command for the devices alone.
@@ -38,6 +38,26 @@ const HEADER_BYTES: usize = 8;
 const DIFFERENT_BYTES_MAX: usize = 64;
 /// Maximum size of QEMU's own blocks of memory, all together. Beyond it each checkpoint is a whole state.
 const BLOCKS_BYTES_MAX: u64 = 64 << 20;
+
+/// The devices of a machine could not be saved alone.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum CheckpointError {
+    #[error("they are larger than {DEVICE_STATE_BYTES_MAX} bytes")]
+    DevicesTooLarge,
+    #[error("QEMU has more than {BLOCKS_BYTES_MAX} bytes of memory of its own")]
+    BlocksTooLarge,
+    #[error("QEMU saves the devices alone in another form")]
+    Format,
+    #[error("QEMU did not take a file")]
+    FileRejected,
+    #[error(transparent)]
+    RamBlock(#[from] RamBlockError),
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// The means to save the devices of one machine alone.
 #[derive(Debug, Default)]
@@ -161,7 +181,7 @@ impl Machine {
         *way = match self.learn(&whole, file).await {
             Ok(rest) => Way::Devices(rest),
             Err(why) => {
-                tracing::info!(vm = self.name(), why, "each checkpoint saves the whole device state");
+                tracing::info!(vm = self.name(), %why, "each checkpoint saves the whole device state");
                 Way::Whole
             }
         };
@@ -172,14 +192,14 @@ impl Machine {
     ///
     /// # Errors
     /// QEMU cannot save its devices alone.
-    pub async fn being_set_up(&self) -> io::Result<Vec<String>> {
+    pub async fn being_set_up(&self) -> Result<Vec<String>, CheckpointError> {
         let mut checkpoints = self.checkpoints.lock().await;
         let _one_at_a_time = self.state_lock.lock().await;
         Ok(virtio::being_set_up(&self.save_devices_anew(&mut checkpoints.file).await?))
     }
 
     /// Joins the beginning of the last whole state and the current devices. `None`: QEMU's own memory has changed too.
-    async fn save_again(&self, file: &mut Option<SharedFile>, rest: &Rest) -> io::Result<Option<Bytes>> {
+    async fn save_again(&self, file: &mut Option<SharedFile>, rest: &Rest) -> Result<Option<Bytes>, CheckpointError> {
         let _one_at_a_time = self.state_lock.lock().await;
         let saving = self.save_devices(file);
         // Compare while QEMU saves.
@@ -195,7 +215,7 @@ impl Machine {
     }
 
     /// Lets QEMU save the state of its devices, even if it was asked to in an earlier pause.
-    async fn save_devices_anew(&self, file: &mut Option<SharedFile>) -> io::Result<Vec<u8>> {
+    async fn save_devices_anew(&self, file: &mut Option<SharedFile>) -> Result<Vec<u8>, CheckpointError> {
         if let Some(file) = file {
             file.is_ready().await?;
         }
@@ -203,20 +223,20 @@ impl Machine {
     }
 
     /// Lets QEMU save the state of its devices, unless [`Self::stop_to_save`] has asked for that.
-    async fn save_devices(&self, file: &mut Option<SharedFile>) -> io::Result<Vec<u8>> {
+    async fn save_devices(&self, file: &mut Option<SharedFile>) -> Result<Vec<u8>, CheckpointError> {
         let into = match file {
             Some(file) => file,
             None => file.insert(self.lend_file().await?),
         };
         if into.asked.is_none() {
-            self.settle().await.map_err(io::Error::other)?;
+            self.settle().await?;
             into.place.seek(SeekFrom::Start(0))?;
-            into.asked = Some(self.saves.begin(SAVE_DEVICES, into.order(), None).map_err(io::Error::other)?);
+            into.asked = Some(self.saves.begin(SAVE_DEVICES, into.order(), None)?);
         }
         into.answered().await?;
         let length = usize::try_from(into.place.stream_position()?).unwrap_or(usize::MAX);
         if length > DEVICE_STATE_BYTES_MAX {
-            return Err(io::Error::other(format!("they are larger than {DEVICE_STATE_BYTES_MAX} bytes")));
+            return Err(CheckpointError::DevicesTooLarge);
         }
         let mut saved = vec![0; length];
         into.file.read_exact_at(&mut saved, 0)?;
@@ -225,52 +245,51 @@ impl Machine {
 
     /// Compares a whole state that was just saved with a save of the devices alone, to learn whether the next
     /// checkpoint needs only those.
-    async fn learn(&self, whole: &Bytes, file: &mut Option<SharedFile>) -> Result<Rest, String> {
+    async fn learn(&self, whole: &Bytes, file: &mut Option<SharedFile>) -> Result<Rest, CheckpointError> {
         let _one_at_a_time = self.state_lock.lock().await;
         let (memory, mut places) = places::of(self.qmp(), self.child().pid()).await?;
         // A state in an unknown form has kept its picture.
         let video = self.video().filter(|_| Blocks::of(whole).is_some());
         places.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
         if places.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
-            return Err(format!("QEMU has more than {BLOCKS_BYTES_MAX} bytes of memory of its own"));
+            return Err(CheckpointError::BlocksTooLarge);
         }
         let blocks = places.into_iter().map(|place| Block::read(&memory, place.address, place.bytes));
-        let blocks =
-            blocks.collect::<Result<_, _>>().map_err(|error| format!("QEMU's memory cannot be read: {error}"))?;
-        let devices = self.save_devices_anew(file).await.map_err(|error| error.to_string())?;
-        let beginning = beginning(whole, &devices).ok_or("QEMU saves the devices alone in another form")?;
+        let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
+        let devices = self.save_devices_anew(file).await?;
+        let beginning = beginning(whole, &devices).ok_or(CheckpointError::Format)?;
         Ok(Rest { memory, blocks, beginning: whole.slice(..beginning) })
     }
 
     /// Gives QEMU a file to write to, for good.
-    async fn lend_file(&self) -> io::Result<SharedFile> {
-        let file = File::from(memfd_create("pollux-checkpoint", MemfdFlags::CLOEXEC)?);
+    async fn lend_file(&self) -> Result<SharedFile, CheckpointError> {
+        let file = File::from(memfd_create("pollux-checkpoint", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
         // QEMU accepts only a descriptor with exactly the access it needs.
         let own = format!("/proc/self/fd/{}", file.as_raw_fd());
         let place = File::options().write(true).open(own)?;
         let lent = place.try_clone()?.into();
-        let mut pending = self.qmp().begin("add-fd", json!({}), Some(lent)).map_err(io::Error::other)?;
-        let set = pending.wait(STATE_DEADLINE).await.map_err(io::Error::other)?;
-        let set = set["fdset-id"].as_u64().ok_or_else(|| io::Error::other("QEMU did not take a file"))?;
+        let mut pending = self.qmp().begin("add-fd", json!({}), Some(lent))?;
+        let set = pending.wait(STATE_DEADLINE).await?;
+        let set = set["fdset-id"].as_u64().ok_or(CheckpointError::FileRejected)?;
         Ok(SharedFile { file, place, name: format!("/dev/fdset/{set}"), asked: None })
     }
 }
 
 impl SharedFile {
     /// Waits for an outstanding write, and makes QEMU write from the beginning.
-    async fn is_ready(&mut self) -> io::Result<()> {
+    async fn is_ready(&mut self) -> Result<(), CheckpointError> {
         self.answered().await?;
-        self.place.seek(SeekFrom::Start(0)).map(drop)
+        Ok(self.place.rewind()?)
     }
 
     /// Waits until QEMU has written what it was asked for. A write whose caller has gone stays outstanding.
-    async fn answered(&mut self) -> io::Result<()> {
+    async fn answered(&mut self) -> Result<(), CheckpointError> {
         let Some(asked) = &mut self.asked else { return Ok(()) };
         let answer = asked.wait(STATE_DEADLINE).await;
         if !matches!(answer, Err(QmpError::Slow { .. })) {
             self.asked = None;
         }
-        answer.map(drop).map_err(io::Error::other)
+        Ok(answer.map(drop)?)
     }
 
     /// The arguments of the command to write to it.

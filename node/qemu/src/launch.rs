@@ -162,48 +162,78 @@ pub(crate) struct Inherited<'a> {
     pub(crate) boot: &'a OpenBoot,
 }
 
+/// A [`Launch`] is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum LaunchError {
+    #[error("{what} `{value}` must consist of letters, digits and `{extra}`")]
+    Characters { what: &'static str, value: String, extra: &'static str },
+    #[error("the QEMU binary `{}` must be an absolute path", .0.display())]
+    RelativeBinary(PathBuf),
+    #[error("`{0}` is no UUID like 7d444840-9dc0-41d1-b245-5ffdce74fad2")]
+    Uuid(String),
+    #[error("it needs at least one virtual CPU")]
+    NoVcpus,
+    #[error("{0} bytes of memory are not whole MiB")]
+    MemorySize(u64),
+    #[error("its memory file does not have {bytes} bytes: {file_bytes:?}")]
+    MemoryFile { bytes: u64, file_bytes: rustix::io::Result<i64> },
+    #[error("{0} network cards are more than {NICS_MAX}")]
+    TooManyNics(usize),
+    #[error("`{0}` is no network card address like 52:54:00:12:34:56")]
+    Mac(String),
+    #[error("{0} disks are more than {DISKS_MAX}")]
+    TooManyDisks(usize),
+    #[error("the serial number `{0}` is longer than {SERIAL_MAX} bytes")]
+    SerialTooLong(String),
+    #[error("its devices are at {places:?}, and not each at a place of its own below {max}")]
+    Slots { places: Vec<usize>, max: usize },
+    #[error("it is to boot from its first disk and has none")]
+    NoBootDisk,
+}
+
 impl Launch {
-    /// Checks the definition before anything is started; the error names the fault.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let plain = |what: &str, value: &str, extra: &str| {
+    /// Checks the definition before anything is started.
+    pub(crate) fn check(&self) -> Result<(), LaunchError> {
+        let plain = |what: &'static str, value: &str, extra: &'static str| {
             let fine = |c: char| c.is_ascii_alphanumeric() || extra.contains(c);
             if value.is_empty() || !value.chars().all(fine) {
-                return Err(format!("{what} `{value}` must consist of letters, digits and `{extra}`"));
+                return Err(LaunchError::Characters { what, value: value.to_owned(), extra });
             }
             Ok(())
         };
         plain("the machine type", &self.machine, "-._")?;
         plain("the CPU model", &self.cpu, "-._,+=")?;
         if !self.binary.is_absolute() {
-            return Err(format!("the QEMU binary `{}` must be an absolute path", self.binary.display()));
+            return Err(LaunchError::RelativeBinary(self.binary.clone()));
         }
         if let Some(uuid) = self.uuid.as_ref().filter(|uuid| !is_uuid(uuid)) {
-            return Err(format!("`{uuid}` is no UUID like 7d444840-9dc0-41d1-b245-5ffdce74fad2"));
+            return Err(LaunchError::Uuid(uuid.clone()));
         }
         if self.vcpus == 0 {
-            return Err("it needs at least one virtual CPU".to_owned());
+            return Err(LaunchError::NoVcpus);
         }
         if self.memory_bytes == 0 || !self.memory_bytes.is_multiple_of(MEMORY_UNIT) {
-            return Err(format!("{} bytes of memory are not whole MiB", self.memory_bytes));
+            return Err(LaunchError::MemorySize(self.memory_bytes));
         }
         let file_bytes = rustix::fs::fstat(&self.memory).map(|file| file.st_size);
         let bytes = self.memory_bytes + if self.screen { VIDEO_BYTES } else { 0 };
         if file_bytes != Ok(bytes.cast_signed()) {
-            return Err(format!("its memory file does not have {bytes} bytes: {file_bytes:?}"));
+            return Err(LaunchError::MemoryFile { bytes, file_bytes });
         }
         if self.nics.len() > NICS_MAX {
-            return Err(format!("{} network cards are more than {NICS_MAX}", self.nics.len()));
+            return Err(LaunchError::TooManyNics(self.nics.len()));
         }
         if let Some(nic) = self.nics.iter().find(|nic| !is_mac(&nic.mac)) {
-            return Err(format!("`{}` is no network card address like 52:54:00:12:34:56", nic.mac));
+            return Err(LaunchError::Mac(nic.mac.clone()));
         }
         if self.disks.len() > DISKS_MAX {
-            return Err(format!("{} disks are more than {DISKS_MAX}", self.disks.len()));
+            return Err(LaunchError::TooManyDisks(self.disks.len()));
         }
         for disk in &self.disks {
             plain("the serial number", &disk.serial, "-_.")?;
             if disk.serial.len() > SERIAL_MAX {
-                return Err(format!("the serial number `{}` is longer than {SERIAL_MAX} bytes", disk.serial));
+                return Err(LaunchError::SerialTooLong(disk.serial.clone()));
             }
         }
         let places = [
@@ -216,11 +246,11 @@ impl Launch {
         ];
         for (max, places) in places {
             if places.iter().enumerate().any(|(number, at)| *at >= max || places[..number].contains(at)) {
-                return Err(format!("its devices are at {places:?}, and not each at a place of its own below {max}"));
+                return Err(LaunchError::Slots { places, max });
             }
         }
         if self.boot == Boot::Disk && self.disks.is_empty() {
-            return Err("it is to boot from its first disk and has none".to_owned());
+            return Err(LaunchError::NoBootDisk);
         }
         Ok(())
     }

@@ -233,7 +233,7 @@ impl Machine {
         };
         let video = if screen { Some(VideoMemory::find(&qmp, child.pid()).await) } else { None };
         if let Some(Err(why)) = &video {
-            tracing::info!(vm = name, why, "each device state has all of its video memory");
+            tracing::info!(vm = name, %why, "each device state has all of its video memory");
         }
         Ok(Self {
             pictures: Pictures::default(),

@@ -1,13 +1,29 @@
 //! The places of QEMU's blocks of memory in its process.
 
-use std::{fs::File, time::Duration};
+use std::{fs::File, io, time::Duration};
 
 use serde_json::json;
 
-use crate::Qmp;
+use crate::{Qmp, QmpError};
 
 /// Time within which QEMU must list them.
 const DEADLINE: Duration = Duration::from_secs(30);
+
+/// A block of QEMU's memory could not be found or read.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum RamBlockError {
+    #[error("this QEMU does not report the addresses of its memory")]
+    NoAddresses,
+    #[error("cannot read QEMU's description of a block of its memory: `{0}`")]
+    Malformed(String),
+    #[error("QEMU does not list it")]
+    NotListed,
+    #[error("QEMU's memory cannot be read: {0}")]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+}
 
 /// A block of memory.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,12 +33,11 @@ pub(crate) struct Place {
     pub(crate) bytes: usize,
 }
 
-/// The memory of the process for reading, and the blocks in it. The error is the reason in words.
-pub(crate) async fn of(qmp: &Qmp, pid: i32) -> Result<(File, Vec<Place>), String> {
+/// The memory of the process for reading, and the blocks in it.
+pub(crate) async fn of(qmp: &Qmp, pid: i32) -> Result<(File, Vec<Place>), RamBlockError> {
     let told = qmp.execute("human-monitor-command", json!({ "command-line": "info ramblock" }), DEADLINE).await;
-    let places = places(told.map_err(|error| error.to_string())?.as_str().unwrap_or_default())?;
-    let memory = File::open(format!("/proc/{pid}/mem"));
-    Ok((memory.map_err(|error| format!("QEMU's memory cannot be read: {error}"))?, places))
+    let places = places(told?.as_str().unwrap_or_default())?;
+    Ok((File::open(format!("/proc/{pid}/mem"))?, places))
 }
 
 /// Reads what `info ramblock` prints:
@@ -32,13 +47,13 @@ pub(crate) async fn of(qmp: &Qmp, pid: i32) -> Result<(File, Vec<Place>), String
 ///          ram    4 KiB  0x0000000000000000 0x0000000004000000 0x0000000004000000 0x00007f59c3fff000  rw
 ///      pc.bios    4 KiB  0x0000000004000000 0x0000000000040000 0x0000000000040000 0x00007f5a0c200000  ro
 /// ```
-fn places(table: &str) -> Result<Vec<Place>, String> {
+fn places(table: &str) -> Result<Vec<Place>, RamBlockError> {
     let mut lines = table.lines();
     let title = lines.next().unwrap_or_default();
     if title.split_whitespace().rev().nth(1) != Some("HVA") {
-        return Err("this QEMU does not report the addresses of its memory".to_owned());
+        return Err(RamBlockError::NoAddresses);
     }
-    let unknown = |line: &str| format!("cannot read QEMU's description of a block of its memory: `{}`", line.trim());
+    let unknown = |line: &str| RamBlockError::Malformed(line.trim().to_owned());
     lines.filter(|line| !line.trim().is_empty()).map(|line| place(line).ok_or_else(|| unknown(line))).collect()
 }
 

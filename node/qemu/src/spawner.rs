@@ -28,7 +28,7 @@ use crate::{
     boot::OpenBoot,
     child::{Sockets, Spawned},
     execute::{Executing, Execution, execute},
-    launch::Inherited,
+    launch::{Inherited, LaunchError},
 };
 
 /// Maximum number of launches that wait for the thread.
@@ -43,7 +43,8 @@ pub enum SpawnError {
         /// The VM.
         name: String,
         /// The reason.
-        reason: String,
+        #[source]
+        reason: LaunchError,
     },
     /// A file that it boots from could not be opened.
     #[error("VM `{name}` cannot be started: cannot open `{}`, which it boots", path.display())]

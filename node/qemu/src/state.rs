@@ -169,7 +169,7 @@ impl Machine {
                     // One in an unknown form keeps its picture.
                     Ok(self.video().and_then(|_| without_video(&state)).unwrap_or(state))
                 }
-                Some(Err(status)) => Err(SaveError::Failed { name: name(), status }),
+                Some(Err(status)) => Err(SaveError::Failed { name: name(), status: status.to_string() }),
                 None => Err(SaveError::Failed { name: name(), status: "the connection ended".to_owned() }),
             }
         };
@@ -235,7 +235,7 @@ impl Machine {
             match (ended, sent) {
                 (Some(Ok(())), Ok(())) => Ok(()),
                 (Some(Ok(())), Err(source)) => Err(LoadError::Pipe { name: name(), source }),
-                (Some(Err(status)), _) => Err(LoadError::Failed { name: name(), status }),
+                (Some(Err(status)), _) => Err(LoadError::Failed { name: name(), status: status.to_string() }),
                 (None, _) => Err(LoadError::Failed { name: name(), status: "the connection ended".to_owned() }),
             }
         };

@@ -5,7 +5,7 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
-use crate::{Qmp, blocks::VIDEO, places};
+use crate::{Qmp, RamBlockError, blocks::VIDEO, places};
 
 /// Size of the video memory: enough for 1920 by 1080 pixels.
 pub const VIDEO_BYTES: u64 = 8 << 20;
@@ -18,12 +18,11 @@ pub struct VideoMemory {
 }
 
 impl VideoMemory {
-    /// The error is the reason why it cannot be read, in words.
-    pub(crate) async fn find(qmp: &Qmp, pid: i32) -> Result<Self, String> {
+    pub(crate) async fn find(qmp: &Qmp, pid: i32) -> Result<Self, RamBlockError> {
         let (process, places) = places::of(qmp, pid).await?;
         let found = places.iter().find(|place| place.name.ends_with(VIDEO) && place.bytes as u64 == VIDEO_BYTES);
-        let video = Self { process, address: found.ok_or("QEMU does not list it")?.address };
-        video.read(0, &mut [0]).map_err(|error| format!("QEMU's memory cannot be read: {error}"))?;
+        let video = Self { process, address: found.ok_or(RamBlockError::NotListed)?.address };
+        video.read(0, &mut [0])?;
         Ok(video)
     }
 

@@ -26,6 +26,14 @@ pub struct Compared {
     pub differed: u64,
 }
 
+/// The peer sent checksums of pages beyond the guest's memory.
+#[derive(Debug, thiserror::Error)]
+#[error("{pages} pages from {first} on are not in the guest")]
+pub struct PagesOutOfRange {
+    first: u64,
+    pages: u64,
+}
+
 /// The comparisons of one guest with one copy.
 #[derive(Debug, Default)]
 pub(crate) struct Comparing(Mutex<State>);
@@ -114,17 +122,17 @@ pub(crate) fn others<T: Copy + Eq>(
     first: u64,
     theirs: &[T],
     of: impl Fn(&[u8]) -> T,
-) -> Result<Vec<u64>, String> {
+) -> Result<Vec<u64>, PagesOutOfRange> {
     let pages = theirs.len() as u64;
     if first.checked_add(pages).is_none_or(|end| end > memory.pages()) {
-        return Err(format!("{pages} pages from {first} on are not in the guest"));
+        return Err(PagesOutOfRange { first, pages });
     }
     let pairs = (first..).zip(theirs.iter().zip(sums(memory, first, pages, of)));
     Ok(pairs.filter(|(_, (theirs, ours))| *theirs != ours).map(|(page, _)| page).collect())
 }
 
 /// The pages of the slice that differ in `memory`.
-pub(crate) fn differing(slice: &Slice, memory: &dyn Memory) -> Result<Vec<u64>, String> {
+pub(crate) fn differing(slice: &Slice, memory: &dyn Memory) -> Result<Vec<u64>, PagesOutOfRange> {
     others(memory, slice.first, &slice.sums, crc32fast::hash)
 }
 

@@ -12,7 +12,7 @@ use pollux_wire::{
 };
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{STREAMS, Services, control::send_message, pages::PageStream};
+use super::{Result, STREAMS, Services, control::send_message, pages::PageStream};
 
 /// Maximum time to open one stream, in milliseconds.
 const OPEN_MS_MAX: u64 = 10_000;
@@ -30,8 +30,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Opens all streams. Returns the answering half of the control stream, too.
-    pub(crate) async fn open(services: &Services, to: &To, greeting: &Greeting) -> Result<(Self, RecvStream), String> {
-        let header = record::encode(greeting, Limit::Control).map_err(|error| error.to_string())?;
+    pub(crate) async fn open(services: &Services, to: &To, greeting: &Greeting) -> Result<(Self, RecvStream)> {
+        let header = record::encode(greeting, Limit::Control)?;
         let deadline = Duration::from_millis(OPEN_MS_MAX);
         let open =
             |kind, header: Vec<u8>, priority| services.endpoint.open(to, kind, Bytes::from(header), priority, deadline);
@@ -40,13 +40,12 @@ impl Connection {
             Err(OpenError::Lost { .. }) => open(VM_CONTROL, header, CONTROL_PRIORITY).await,
             opened => opened,
         };
-        let (control, answers) = opened.map_err(|error| error.to_string())?;
+        let (control, answers) = opened?;
         let mut streams = Vec::new();
         for stream in 0..STREAMS {
             let Greeting { vm, op, index, .. } = *greeting;
-            let header = record::encode(&StreamGreeting { vm, op, index, stream }, Limit::Control);
-            let header = header.map_err(|error| error.to_string())?;
-            let (send, _) = open(VM_PAGES, header, PAGES_PRIORITY).await.map_err(|error| error.to_string())?;
+            let header = record::encode(&StreamGreeting { vm, op, index, stream }, Limit::Control)?;
+            let (send, _) = open(VM_PAGES, header, PAGES_PRIORITY).await?;
             streams.push(Arc::new(Mutex::new(PageStream::new(send, greeting))));
         }
         Ok((Self { control: Mutex::new(control), streams }, answers))

@@ -4,23 +4,23 @@ use pollux_link::{RecvStream, SendStream};
 use pollux_vm::message::{CONSOLE_BYTES_MAX, ToTarget};
 use pollux_wire::{limits::Limit, record};
 
-use super::{ConsoleLog, pages::read_or_end};
+use super::{ConsoleLog, ReplicationError, Result, pages::read_or_end};
 
 /// Size of the length field: four bytes, big-endian.
 const LENGTH_BYTES: usize = 4;
 
 /// Sends one control message.
-pub(crate) async fn send_message<T: serde::Serialize>(stream: &mut SendStream, message: &T) -> Result<(), String> {
-    let body = record::encode(message, Limit::Control).map_err(|error| error.to_string())?;
-    let length = u32::try_from(body.len()).map_err(|error| error.to_string())?;
+pub(crate) async fn send_message<T: serde::Serialize>(stream: &mut SendStream, message: &T) -> Result<()> {
+    let body = record::encode(message, Limit::Control)?;
+    let length = u32::try_from(body.len()).map_err(|_| ReplicationError::MessageTooLong(body.len()))?;
     let mut bytes = Vec::with_capacity(LENGTH_BYTES + body.len());
     bytes.extend_from_slice(&length.to_be_bytes());
     bytes.extend_from_slice(&body);
-    stream.write_all(&bytes).await.map_err(|error| error.to_string())
+    Ok(stream.write_all(&bytes).await?)
 }
 
 /// Sends console output of the guest. Returns the position after it.
-pub(crate) async fn send_console(stream: &mut SendStream, log: &ConsoleLog) -> Result<u64, String> {
+pub(crate) async fn send_console(stream: &mut SendStream, log: &ConsoleLog) -> Result<u64> {
     let mut start = log.start;
     for bytes in log.bytes.chunks(CONSOLE_BYTES_MAX) {
         send_message(stream, &ToTarget::Console { start, bytes: bytes.to_vec() }).await?;
@@ -30,18 +30,16 @@ pub(crate) async fn send_console(stream: &mut SendStream, log: &ConsoleLog) -> R
 }
 
 /// Receives one control message; `None` if the other side has closed the stream in an orderly way.
-pub(crate) async fn receive_message<T: serde::de::DeserializeOwned>(
-    stream: &mut RecvStream,
-) -> Result<Option<T>, String> {
+pub(crate) async fn receive_message<T: serde::de::DeserializeOwned>(stream: &mut RecvStream) -> Result<Option<T>> {
     let mut length = [0; LENGTH_BYTES];
     if !read_or_end(stream, &mut length).await? {
         return Ok(None);
     }
     let length = u32::from_be_bytes(length) as usize;
     if length > Limit::Control.bytes() {
-        return Err(format!("a control message of {length} bytes is too long"));
+        return Err(ReplicationError::MessageTooLong(length));
     }
     let mut body = vec![0; length];
-    stream.read_exact(&mut body).await.map_err(|error| error.to_string())?;
-    record::decode(&body, Limit::Control).map(Some).map_err(|error| error.to_string())
+    stream.read_exact(&mut body).await?;
+    Ok(Some(record::decode(&body, Limit::Control)?))
 }

@@ -23,16 +23,6 @@ fn no_epochs() -> GuestError {
     GuestError("this guest cannot be stopped for an epoch".into())
 }
 
-/// The reason for the end of a session.
-pub(crate) fn as_reason(error: GuestError) -> String {
-    error.to_string()
-}
-
-/// The same, if tracking has failed.
-pub(crate) fn tracked(error: GuestError) -> String {
-    format!("the guest's memory cannot be tracked: {error}")
-}
-
 /// The receiver of a guest's last state in a pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heir {

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{Services, control::receive_message, pages::fill};
+use super::{ReplicationError, Result, Services, control::receive_message, pages::fill};
 
 /// Silence after which an owner in lockstep counts as lost, in milliseconds. It sends a message every 50 ms.
 pub(crate) const SILENCE_MS_MAX: u64 = 400;
@@ -26,7 +26,7 @@ type Waiting = (Said, Option<OwnedSemaphorePermit>);
 
 /// See the module's text. Dropping it ends the reading.
 pub(crate) struct Hearing {
-    said: mpsc::Receiver<Result<Waiting, String>>,
+    said: mpsc::Receiver<Result<Waiting>>,
     last: Heard,
 }
 
@@ -50,7 +50,7 @@ impl Hearing {
     }
 
     /// The next message; `None`: the source has closed the stream in an orderly way.
-    pub(crate) async fn next(&mut self) -> Result<Option<Said>, String> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Said>> {
         Ok(self.said.recv().await.transpose()?.map(|(said, _)| said))
     }
 
@@ -62,18 +62,18 @@ impl Hearing {
 
 impl Heard {
     /// Waits until the source has been silent for too long. Returns the reason.
-    pub(crate) async fn silence(&self) -> String {
+    pub(crate) async fn silence(&self) -> ReplicationError {
         loop {
             let end = *self.0.borrow() + Duration::from_millis(SILENCE_MS_MAX);
             if Instant::now() >= end {
-                return format!("its owner has said nothing for {SILENCE_MS_MAX} ms");
+                return ReplicationError::HeartbeatTimeout { ms: SILENCE_MS_MAX };
             }
             sleep_until(end).await;
         }
     }
 }
 
-async fn read(mut recv: RecvStream, tell: &mpsc::Sender<Result<Waiting, String>>, heard: &watch::Sender<Instant>) {
+async fn read(mut recv: RecvStream, tell: &mpsc::Sender<Result<Waiting>>, heard: &watch::Sender<Instant>) {
     let states = Arc::new(Semaphore::new(1));
     loop {
         let said = match receive_message(&mut recv).await {
@@ -95,7 +95,7 @@ async fn with_state(
     message: ToTarget,
     states: &Arc<Semaphore>,
     heard: &watch::Sender<Instant>,
-) -> Result<Waiting, String> {
+) -> Result<Waiting> {
     let (state_bytes, packed_bytes) = match &message {
         ToTarget::Complete { state_bytes, packed_bytes, .. }
         | ToTarget::Epoch { state_bytes, packed_bytes, .. }
@@ -111,7 +111,7 @@ async fn with_state(
         | ToTarget::Refit(_)
         | ToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
     };
-    let alone = states.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+    let alone = states.clone().acquire_owned().await?;
     let state = receive_state(recv, state_bytes, packed_bytes, heard).await?;
     Ok(((message, state), Some(alone)))
 }
@@ -122,21 +122,21 @@ async fn receive_state(
     state_bytes: u64,
     packed_bytes: u64,
     heard: &watch::Sender<Instant>,
-) -> Result<Bytes, String> {
+) -> Result<Bytes> {
     let length = |bytes: u64| usize::try_from(bytes).ok().filter(|bytes| *bytes <= DEVICE_STATE_BYTES_MAX);
     let (Some(state_bytes), Some(packed_bytes)) = (length(state_bytes), length(packed_bytes)) else {
-        return Err(format!("a device state of {state_bytes} bytes in {packed_bytes} is too long"));
+        return Err(ReplicationError::StateTooLong { state_bytes, packed_bytes });
     };
     let mut packed = vec![0; packed_bytes];
     let here = || {
         heard.send_replace(Instant::now());
     };
     if !fill(recv, &mut packed, &here).await? {
-        return Err("the source closed the connection before the device state".into());
+        return Err(ReplicationError::StateMissing);
     }
     match lz4_flex::block::decompress(&packed, state_bytes) {
         Ok(state) if state.len() == state_bytes => Ok(Bytes::from(state)),
-        Ok(state) => Err(format!("the device state is {} bytes, not {state_bytes}", state.len())),
-        Err(error) => Err(format!("the device state cannot be unpacked: {error}")),
+        Ok(state) => Err(ReplicationError::StateLength { found: state.len(), expected: state_bytes }),
+        Err(error) => Err(ReplicationError::Decompress(error)),
     }
 }

@@ -19,6 +19,7 @@ mod connection;
 mod control;
 mod copies;
 mod cost;
+mod error;
 mod flow;
 pub mod forecast;
 pub mod guest;
@@ -39,9 +40,12 @@ use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
+use error::Result;
+
 pub use budget::Budget;
-pub use comparing::Compared;
+pub use comparing::{Compared, PagesOutOfRange};
 pub use cost::{Cost, Costs, Took};
+pub use error::ReplicationError;
 pub use guest::{ConsoleLog, GuestError, GuestState, Heir, Memory, Remnant};
 pub use primary::{Base, Primary, Stand, Successor};
 pub use sink::{Kept, STREAMS_MAX, Sink, refuse};

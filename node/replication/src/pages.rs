@@ -21,11 +21,11 @@ use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
 use pollux_vm::{event::RoundReport, message::Greeting};
 use pollux_wire::page::{self, Batch, Encoder, Frame, Gathered, HEADER_BYTES, Header, Run, Stamp};
-use tokio::{sync::Mutex, task::JoinError};
+use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-use super::Memory;
+use super::{Memory, ReplicationError, Result};
 
 /// Pages in a piece: one frame has room for the content of all of them.
 pub(crate) const PIECE_PAGES: u64 = 256;
@@ -44,48 +44,24 @@ pub(crate) const BUSY_BYTES: u64 = 4 * PART_BYTES as u64;
 /// many.
 const BUFFERS_MAX: usize = 8;
 
-/// The reason why data was not sent.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SendError {
-    /// The target does not read.
-    #[error("the target took nothing of what was sent to it for {} s", STALL_MS_MAX / 1000)]
-    Stalled,
-    /// Traffic of higher priority used the whole link.
-    #[error("the link to the target was busy with other traffic, such as replicas of volumes, and carried nothing of this guest for {} s", .0 / 1000)]
-    Starved(u64),
-    /// Any other reason.
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<String> for SendError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
-    }
-}
-
-impl From<&str> for SendError {
-    fn from(why: &str) -> Self {
-        Self::Failed(why.to_owned())
-    }
-}
-
 /// Sends a short piece of data, unless the target stalls.
-pub(crate) async fn unless_stalled<E: ToString>(
+pub(crate) async fn unless_stalled<E: Into<ReplicationError>>(
     way: &dyn Way,
     sending: impl Future<Output = Result<(), E>>,
-) -> Result<(), SendError> {
+) -> Result<()> {
     let mut sending = pin!(sending);
     let mut waited_ms = 0;
     loop {
         let before = way.sent_bytes();
         match tokio::time::timeout(Duration::from_millis(STALL_MS_MAX), &mut sending).await {
-            Ok(sent) => return sent.map_err(|error| SendError::Failed(error.to_string())),
-            Err(_) if way.sent_bytes().saturating_sub(before) < BUSY_BYTES => return Err(SendError::Stalled),
+            Ok(sent) => return sent.map_err(Into::into),
+            Err(_) if way.sent_bytes().saturating_sub(before) < BUSY_BYTES => {
+                return Err(ReplicationError::Stalled { ms: STALL_MS_MAX });
+            }
             Err(_) => waited_ms += STALL_MS_MAX,
         }
         if waited_ms >= way.starved_ms_max() {
-            return Err(SendError::Starved(waited_ms));
+            return Err(ReplicationError::Starved { ms: waited_ms });
         }
     }
 }
@@ -146,7 +122,7 @@ impl PageStream {
         memory: &dyn Memory,
         tally: &Tally,
         way: &dyn Way,
-    ) -> Result<(), SendError> {
+    ) -> Result<()> {
         let (mut pages, mut zero_pages) = (0, 0);
         for number in set.iter().filter(|number| lot.has(*number)) {
             // So many pages fit into a frame, whatever their kinds and places, since a page is at most one run.
@@ -164,13 +140,13 @@ impl PageStream {
             match gathered {
                 Ok(Gathered::Zero) => zero_pages += 1,
                 Ok(Gathered::Content) => {}
-                Err(error) => return Err(error.to_string().into()),
+                Err(error) => return Err(error.into()),
             }
         }
         self.flush(round, zero_pages, tally, way).await
     }
 
-    async fn flush(&mut self, round: u32, zero_pages: u64, tally: &Tally, way: &dyn Way) -> Result<(), SendError> {
+    async fn flush(&mut self, round: u32, zero_pages: u64, tally: &Tally, way: &dyn Way) -> Result<()> {
         if self.encoder.is_empty() {
             return Ok(());
         }
@@ -296,7 +272,7 @@ pub(crate) async fn send(
     memory: Arc<dyn Memory>,
     tally: &Arc<Tally>,
     way: Arc<dyn Way>,
-) -> Result<(), SendError> {
+) -> Result<()> {
     tally.due.fetch_add(set.len(), Ordering::Relaxed);
     let set = Arc::new(set);
     let count = streams.len() as u64;
@@ -306,13 +282,13 @@ pub(crate) async fn send(
         let (cancel, way) = (cancel.clone(), way.clone());
         let sending = async move {
             let sent = async { stream.lock().await.send(lot, round, &set, &*memory, &tally, &*way).await };
-            cancel.run_until_cancelled(sent).await.unwrap_or_else(|| Err("the move was called off".into()))
+            cancel.run_until_cancelled(sent).await.unwrap_or(Err(ReplicationError::Cancelled))
         };
         tasks.spawn(sending.in_current_span())
     });
     let sending: Vec<_> = sending.collect();
     for sent in sending {
-        sent.await.map_err(|error: JoinError| SendError::Failed(error.to_string()))??;
+        sent.await??;
     }
     Ok(())
 }
@@ -339,17 +315,17 @@ pub(crate) async fn receive(
     memory: Arc<dyn Memory>,
     heard: impl Fn(),
     arrived: impl Fn(),
-) -> Result<(), String> {
+) -> Result<()> {
     let mut header = [0; HEADER_BYTES];
     let (mut body, mut scratch) = (Vec::new(), Vec::new());
     let mut sequence = 0;
     while read_or_end(&mut recv, &mut header).await? {
-        let length = Header::parse(&header).map_err(|error| error.to_string())?.body_bytes();
+        let length = Header::parse(&header)?.body_bytes();
         body.resize(length, 0);
         if length > 0 && !fill(&mut recv, &mut body, &heard).await? {
-            return Err(StreamError::Ended.to_string());
+            return Err(StreamError::Ended.into());
         }
-        let batch = page::decode(&header, &body, memory.pages(), &mut scratch).map_err(|error| error.to_string())?;
+        let batch = page::decode(&header, &body, memory.pages(), &mut scratch)?;
         take(&batch, fence, &mut sequence, &*memory)?;
         arrived();
     }
@@ -357,34 +333,34 @@ pub(crate) async fn receive(
 }
 
 /// Writes the pages of one frame into memory. `sequence`: number of pages that its stream carried before.
-fn take(batch: &Batch<'_>, fence: Fence, sequence: &mut u64, memory: &dyn Memory) -> Result<(), String> {
+fn take(batch: &Batch<'_>, fence: Fence, sequence: &mut u64, memory: &dyn Memory) -> Result<()> {
     let stamp = batch.stamp();
     if !fence.admits(stamp) {
-        return Err(format!("a frame of {} for {} at {} is refused", stamp.operation, stamp.vm, stamp.generation));
+        return Err(ReplicationError::FrameFenced { stamp: *stamp });
     }
     if stamp.first_sequence != *sequence {
-        return Err(format!("a frame starts at page {} of its stream, not at {sequence}", stamp.first_sequence));
+        return Err(ReplicationError::FrameOutOfOrder { found: stamp.first_sequence, expected: *sequence });
     }
     *sequence += batch.pages();
     batch.runs().try_for_each(|run| put(memory, run))
 }
 
-fn put(memory: &dyn Memory, run: Run<'_>) -> Result<(), String> {
+fn put(memory: &dyn Memory, run: Run<'_>) -> Result<()> {
     let put = match run {
         Run::Zero { first, pages } => memory.zero(first..first + u64::from(pages)),
         Run::Sent { first, content } => memory.write(first, content),
         Run::Changed { first, difference } => memory.amend(first, difference),
     };
-    put.map_err(|error| error.to_string())
+    Ok(put?)
 }
 
 /// Fills `buffer`; `false` at the orderly end of the stream.
-pub(crate) async fn read_or_end(recv: &mut RecvStream, buffer: &mut [u8]) -> Result<bool, String> {
+pub(crate) async fn read_or_end(recv: &mut RecvStream, buffer: &mut [u8]) -> Result<bool> {
     fill(recv, buffer, &|| {}).await
 }
 
 /// Like [`read_or_end`]; calls `heard` for each part.
-pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], heard: &impl Fn()) -> Result<bool, String> {
+pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], heard: &impl Fn()) -> Result<bool> {
     let mut filled = 0;
     while filled < buffer.len() {
         match recv.read_chunk(buffer.len() - filled).await {
@@ -394,8 +370,8 @@ pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], heard: &impl 
                 heard();
             }
             Ok(None) if filled == 0 => return Ok(false),
-            Ok(None) => return Err(StreamError::Ended.to_string()),
-            Err(error) => return Err(error.to_string()),
+            Ok(None) => return Err(StreamError::Ended.into()),
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(true)
@@ -439,14 +415,16 @@ mod tests {
         let (busy, idle) = (Busy(62_500, tokio::time::Instant::now()), Busy(100, tokio::time::Instant::now()));
         let sends = |after_ms| async move {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            Ok::<(), String>(())
+            Ok::<(), StreamError>(())
         };
-        assert_eq!(unless_stalled(&busy, sends(55_000)).await, Ok(()), "half a megabit per second of replicas");
-        assert_eq!(unless_stalled(&idle, sends(55_000)).await, Err(SendError::Stalled), "signs of life");
+        unless_stalled(&busy, sends(55_000)).await.expect("half a megabit per second of replicas");
+        let stalled = unless_stalled(&idle, sends(55_000)).await;
+        assert!(matches!(stalled, Err(ReplicationError::Stalled { .. })), "signs of life");
 
         let began = tokio::time::Instant::now();
         let starved = unless_stalled(&busy, sends(100_000)).await.expect_err("it has an end");
-        assert_eq!((&starved, began.elapsed().as_secs()), (&SendError::Starved(60_000), 60));
+        assert!(matches!(starved, ReplicationError::Starved { ms: 60_000 }), "{starved}");
+        assert_eq!(began.elapsed().as_secs(), 60);
         assert!(starved.to_string().ends_with("carried nothing of this guest for 60 s"), "{starved}");
     }
 
@@ -459,13 +437,13 @@ mod tests {
             let slowly = async {
                 tokio::time::sleep(Duration::from_millis(STALL_MS_MAX - 1)).await;
                 taken.push(part);
-                Ok::<(), String>(())
+                Ok::<(), StreamError>(())
             };
-            assert_eq!(unless_stalled(&idle, slowly).await, Ok(()));
+            unless_stalled(&idle, slowly).await.unwrap();
         }
         assert_eq!((taken.len(), taken.concat()), (6, frame.to_vec()));
 
-        let stalled = unless_stalled(&idle, std::future::pending::<Result<(), String>>()).await;
+        let stalled = unless_stalled(&idle, std::future::pending::<Result<()>>()).await;
         let stalled = stalled.expect_err("it does not read");
         assert_eq!(stalled.to_string(), "the target took nothing of what was sent to it for 10 s");
     }

@@ -55,7 +55,7 @@ pub use regroup::{Base, Stand};
 pub use successor::Successor;
 
 use super::{
-    Budget, GuestError, GuestState, Memory, Services,
+    Budget, GuestError, GuestState, Memory, ReplicationError, Result, Services,
     comparing::Comparing,
     connection::Connection,
     control::{receive_message, send_message},
@@ -194,7 +194,7 @@ impl Primary {
             if let Err(why) = running.run(base).await
                 && !running.cancel.is_cancelled()
             {
-                running.give_up(Event::SessionLost(why));
+                running.give_up(Event::SessionLost(why.to_string()));
                 running.wait_for_decision().await;
             }
         });
@@ -229,7 +229,7 @@ impl Primary {
         let (session, reason) = (self.session.clone(), reason.to_owned());
         self.session.services.spawn(async move {
             if let Err(why) = session.say(&ToTarget::HandOff { reason }).await {
-                session.give_up(Event::SessionLost(why));
+                session.give_up(Event::SessionLost(why.to_string()));
             }
         });
     }
@@ -352,10 +352,10 @@ impl Session {
     }
 
     /// Opens the streams, and listens to the answers.
-    async fn connect(self: &Arc<Self>) -> Result<(), String> {
+    async fn connect(self: &Arc<Self>) -> Result<()> {
         let (connection, answers) = Connection::open(&self.services, &self.to, &self.greeting).await?;
         if self.connection.set(connection).is_err() {
-            return Err("connected twice".into());
+            return Err(ReplicationError::AlreadyConnected);
         }
         let listening = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
@@ -384,10 +384,10 @@ impl Session {
     }
 
     /// Makes the first copy, and holds the guest's output from then on.
-    async fn begin(self: &Arc<Self>) -> Result<Copied, String> {
+    async fn begin(self: &Arc<Self>) -> Result<Copied> {
         let copied = self.unless_lost(self.copy(resync::Proof::Beside)).await?;
         tracing::info!(pair = %self.greeting.op, pages = self.copied_pages(), "its first copy was sent, and its output waits");
-        self.hold_output(0).await.map_err(|error| error.to_string())?;
+        self.hold_output(0).await?;
         self.guest.begins_epochs(self.greeting.op, &copied.reader);
         if copied.is_unproven {
             self.compare();
@@ -398,7 +398,7 @@ impl Session {
         Ok(copied)
     }
 
-    async fn run(self: &Arc<Self>, base: Option<Base>) -> Result<(), String> {
+    async fn run(self: &Arc<Self>, base: Option<Base>) -> Result<()> {
         let mut copied = base.is_some();
         let Copied { reader, pending: mut dirty, mut link, brake, .. } = match base {
             Some(base) => self.begin_after(base).await?,
@@ -448,9 +448,7 @@ impl Session {
             if let Some(percent) = stood.add(then.elapsed(), took.held_back)
                 && let Some(most) = most.filter(|most| percent > *most)
             {
-                return Err(format!(
-                    "it stood still for {percent} % of the time because it writes or sends more than the link carries, and a user wants {most} % at most"
-                ));
+                return Err(ReplicationError::ThrottleLimit { percent, most });
             }
             then = Instant::now();
             run = Run {
@@ -515,12 +513,12 @@ impl Session {
     }
 
     /// Runs the future, unless the secondary is lost or the pair ends first.
-    async fn unless_lost<T>(&self, doing: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        self.lost.run_until_cancelled(doing).await.unwrap_or_else(|| Err("the pair has ended".into()))
+    async fn unless_lost<T>(&self, doing: impl Future<Output = Result<T>>) -> Result<T> {
+        self.lost.run_until_cancelled(doing).await.unwrap_or(Err(ReplicationError::PairEnded))
     }
 
     /// Waits until the secondary has all sent pages in its memory.
-    async fn has_landed(self: &Arc<Self>) -> Result<(), String> {
+    async fn has_landed(self: &Arc<Self>) -> Result<()> {
         let frames = self.connected()?.frames().await;
         self.say(&ToTarget::RoundEnd { frames }).await?;
         let _ = self.landed.subscribe().wait_for(|landed| *landed >= frames).await;
@@ -533,7 +531,7 @@ impl Session {
         set: PageSet,
         memory: Arc<dyn Memory>,
         way: Arc<dyn Way>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64> {
         self.send_counted(round, set, memory, way, Arc::default()).await
     }
 
@@ -544,20 +542,19 @@ impl Session {
         memory: Arc<dyn Memory>,
         way: Arc<dyn Way>,
         tally: Arc<Tally>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64> {
         let (round, streams) = (u32::try_from(round).unwrap_or(u32::MAX), &self.connected()?.streams);
-        let sent = pages::send(&self.services.tasks, &self.lost, streams, round, set, memory, &tally, way);
-        sent.await.map_err(|error| error.to_string())?;
+        pages::send(&self.services.tasks, &self.lost, streams, round, set, memory, &tally, way).await?;
         Ok(tally.sent().wire_bytes)
     }
 
-    fn connected(&self) -> Result<&Connection, String> {
-        self.connection.get().ok_or_else(|| "the secondary is not connected".into())
+    fn connected(&self) -> Result<&Connection> {
+        self.connection.get().ok_or(ReplicationError::SecondaryNotConnected)
     }
 
-    async fn say(self: &Arc<Self>, message: &ToTarget) -> Result<(), String> {
+    async fn say(self: &Arc<Self>, message: &ToTarget) -> Result<()> {
         let said = async { send_message(&mut *self.connected()?.control.lock().await, message).await };
-        unless_stalled(&Epochs(self.clone()), said).await.map_err(|error| error.to_string())
+        unless_stalled(&Epochs(self.clone()), said).await
     }
 
     /// The secondary has compared a slice.
@@ -587,7 +584,7 @@ impl Session {
                 Ok(Some(ToSource::Trying)) => drop(self.tried.send_replace(None)),
                 Ok(Some(ToSource::Refitted)) => self.refitted.send_replace(()),
                 Ok(Some(ToSource::Remnant { of, written })) => {
-                    self.hears_of_remnant(of, written).map_err(Event::SessionLost)?;
+                    self.hears_of_remnant(of, written).map_err(|why| Event::SessionLost(why.to_string()))?;
                 }
                 Ok(Some(ToSource::Differ { pages })) => self.hears_of_digests(pages),
                 Ok(Some(ToSource::HasLast)) => self.regrouping.has_last(),
@@ -596,7 +593,7 @@ impl Session {
                     return Err(Event::PeerRefused(format!("the secondary refused: {reason}")));
                 }
                 Ok(None) => return Err(Event::SessionLost("the secondary closed the connection".into())),
-                Err(why) => return Err(Event::SessionLost(why)),
+                Err(why) => return Err(Event::SessionLost(why.to_string())),
             }
         }
     }

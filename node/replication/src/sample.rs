@@ -35,9 +35,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    GuestState, STREAMS, Services,
-    guest::tracked,
-    millis,
+    GuestState, ReplicationError, Result, STREAMS, Services, millis,
     pages::{self, PIECE_PAGES, PageStream, Tally, Way},
 };
 
@@ -71,8 +69,8 @@ pub async fn take(
     me: Owner,
     to: &To,
     commit_ms: Millis,
-) -> Result<Sample, String> {
-    let populated = guest.populated().await.map_err(|error| error.to_string())?;
+) -> Result<Sample, ReplicationError> {
+    let populated = guest.populated().await?;
     let (dirty_pages_per_s, dirty_pages_max) = writes(&*guest, populated.len()).await?;
     let sent = send(services, &*guest, vm, me, to, &populated).await?;
 
@@ -92,15 +90,15 @@ pub async fn take(
 }
 
 /// The number of pages that the guest writes per second, each counted once, and the size of its working set.
-async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64), String> {
-    let reader = guest.track().await.map_err(tracked)?;
+async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64)> {
+    let reader = guest.track().await.map_err(ReplicationError::Tracking)?;
     let mut dirty = PageSet::empty(guest.memory().pages());
     let began = Instant::now();
     let mut looks = [(0.0, 0); LOOKS_MS.len()];
     for (look, at_ms) in looks.iter_mut().zip(LOOKS_MS) {
         tokio::time::sleep_until(began + Duration::from_millis(at_ms)).await;
         let at = began.elapsed();
-        guest.scan(&reader, &mut dirty).await.map_err(|error| error.to_string())?;
+        guest.scan(&reader, &mut dirty).await?;
         *look = (at.as_secs_f64(), dirty.len());
     }
     let [first, second] = looks;
@@ -168,7 +166,7 @@ async fn send(
     me: Owner,
     to: &To,
     populated: &PageSet,
-) -> Result<RoundReport, String> {
+) -> Result<RoundReport> {
     let pieces: BTreeSet<u64> = populated.iter().map(|page| page / PIECE_PAGES).collect();
     let step = pieces.len().div_ceil(PIECES).max(1);
     let mut set = PageSet::empty(populated.pages());
@@ -187,32 +185,30 @@ async fn send(
         traces: None,
     };
     let header = record::encode(&ProbeGreeting { pages: populated.pages() }, Limit::Control);
-    let header = Bytes::from(header.map_err(|error| error.to_string())?);
+    let header = Bytes::from(header?);
     let (mut streams, mut answers) = (Vec::new(), Vec::new());
     for _ in 0..STREAMS {
         let open =
             services.endpoint.open(to, VM_PROBE, header.clone(), PRIORITY, Duration::from_millis(OPEN_MS_MAX)).await;
-        let (send, recv) = open.map_err(|error| format!("the target cannot be reached: {error}"))?;
+        let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
         streams.push(Arc::new(Mutex::new(PageStream::new(send, &greeting))));
         answers.push(recv);
     }
     let (tally, began, cancel) = (Arc::new(Tally::default()), Instant::now(), CancellationToken::new());
     let _ends = cancel.clone().drop_guard();
     let all = async {
-        pages::send(&services.tasks, &cancel, &streams, 1, set, guest.memory(), &tally, Arc::new(Brief))
-            .await
-            .map_err(|error| error.to_string())?;
+        pages::send(&services.tasks, &cancel, &streams, 1, set, guest.memory(), &tally, Arc::new(Brief)).await?;
         for stream in &streams {
             stream.lock().await.finish();
         }
         for answer in &mut answers {
             let mut done = [0];
-            answer.read_exact(&mut done).await.map_err(|error| format!("the target does not take pages: {error}"))?;
+            answer.read_exact(&mut done).await.map_err(ReplicationError::SampleRefused)?;
         }
-        Ok::<_, String>(millis(began.elapsed()))
+        Ok::<_, ReplicationError>(millis(began.elapsed()))
     };
     let took_ms = tokio::time::timeout(Duration::from_millis(SEND_MS_MAX), all).await;
-    let took_ms = took_ms.map_err(|_| format!("the target did not take 16 MiB within {} s", SEND_MS_MAX / 1000))??;
+    let took_ms = took_ms.map_err(|_| ReplicationError::SampleTimeout { ms: SEND_MS_MAX })??;
     Ok(RoundReport { took_ms, ..tally.sent() })
 }
 
@@ -226,20 +222,20 @@ pub async fn drop_all(greeting: ProbeGreeting, mut send: SendStream, mut recv: R
         while pages::read_or_end(&mut recv, &mut header).await? {
             frames += 1;
             if frames > FRAMES_MAX {
-                return Err(format!("more than {FRAMES_MAX} frames to measure with"));
+                return Err(ReplicationError::SampleTooLarge(FRAMES_MAX));
             }
-            let length = Header::parse(&header).map_err(|error| error.to_string())?.body_bytes();
+            let length = Header::parse(&header)?.body_bytes();
             body.resize(length, 0);
-            recv.read_exact(&mut body).await.map_err(|error| error.to_string())?;
-            page::decode(&header, &body, greeting.pages, &mut scratch).map_err(|error| error.to_string())?;
+            recv.read_exact(&mut body).await?;
+            page::decode(&header, &body, greeting.pages, &mut scratch)?;
         }
-        send.write_all(&[1]).await.map_err(|error| error.to_string())?;
+        send.write_all(&[1]).await?;
         let _ = send.finish();
         Ok(())
     };
     match tokio::time::timeout(Duration::from_millis(SEND_MS_MAX), taking).await {
         Ok(Ok(())) => {}
-        Ok(Err(why)) => tracing::debug!(why, "dropped a probe stream"),
+        Ok(Err(why)) => tracing::debug!(%why, "dropped a probe stream"),
         Err(_) => tracing::debug!("a probe stream took too long"),
     }
 }

@@ -34,7 +34,7 @@ use copy::{Copy, Last, Whole};
 pub use copy::Kept;
 
 use super::{
-    Base, ConsoleLog, GuestState, Memory, Services,
+    Base, ConsoleLog, GuestState, Memory, ReplicationError, Result, Services,
     control::send_message,
     hearing::{Heard, Hearing, SILENCE_MS_MAX},
     pages::{self, Fence},
@@ -300,7 +300,7 @@ impl Sink {
                 if let Some(Err(why)) = gathering.cancel.run_until_cancelled(conversation).await {
                     if gathering.copy.is_some() {
                         // A living owner can show it to people. Otherwise the log is the only other source.
-                        let farewell = ToSource::Refused { reason: why.clone() };
+                        let farewell = ToSource::Refused { reason: why.to_string() };
                         let told = send_message(&mut send, &farewell);
                         let _ = timeout(Duration::from_millis(FAREWELL_MS_MAX), told).await;
                     }
@@ -323,8 +323,8 @@ impl Gathering {
         let _ = self.events.send(event).await;
     }
 
-    async fn lost(&self, why: String) {
-        self.lost_or(why, Event::SessionLost).await;
+    async fn lost(&self, why: ReplicationError) {
+        self.lost_or(why.to_string(), Event::SessionLost).await;
     }
 
     /// Reports the loss of the source: for a pair, with the time until which its output may still leave; for a move,
@@ -346,8 +346,8 @@ impl Gathering {
     }
 
     /// The standby. Only a copy that was kept is served before there is one.
-    fn standby(&self) -> Result<Arc<dyn GuestState>, String> {
-        self.guest.borrow().clone().ok_or_else(|| "there is no standby yet".into())
+    fn standby(&self) -> Result<Arc<dyn GuestState>> {
+        self.guest.borrow().clone().ok_or(ReplicationError::NoStandby)
     }
 
     /// Waits until the pages of this many frames are in memory: the page streams may lag behind the control stream.
@@ -359,12 +359,7 @@ impl Gathering {
 
     /// Waits for something from an owner in lockstep, unless that falls silent. A source that copies or moves may take
     /// its time.
-    async fn unless_silent<T>(
-        &self,
-        by_epochs: bool,
-        last: &Heard,
-        coming: impl Future<Output = T>,
-    ) -> Result<T, String> {
+    async fn unless_silent<T>(&self, by_epochs: bool, last: &Heard, coming: impl Future<Output = T>) -> Result<T> {
         if !by_epochs {
             return Ok(coming.await);
         }
@@ -377,7 +372,7 @@ impl Gathering {
 
     /// Tells the source that the standby is ready, once its network would let it be heard, then handles the source's
     /// messages.
-    async fn converse(&self, greeting: &Greeting, send: &mut SendStream, recv: RecvStream) -> Result<(), String> {
+    async fn converse(&self, greeting: &Greeting, send: &mut SendStream, recv: RecvStream) -> Result<()> {
         if !self.is_kept {
             self.standby()?.until_reachable().await;
             self.offer_remnant(send, greeting.traces.as_deref()).await?;
@@ -395,7 +390,7 @@ impl Gathering {
                 }
                 next = self.unless_silent(by_epochs, &last, hearing.next()) => next??,
             };
-            let Some((message, state)) = next else { return Err("the source closed the connection".into()) };
+            let Some((message, state)) = next else { return Err(ReplicationError::SourceClosed) };
             match message {
                 ToTarget::Complete { frames, report, .. } => {
                     let arrived = Instant::now();
@@ -412,7 +407,7 @@ impl Gathering {
                 }
                 ToTarget::Console { start, bytes } if by_epochs => {
                     if said.len() >= CONSOLE_PARTS_MAX {
-                        return Err("an epoch has more console output than is kept of it".into());
+                        return Err(ReplicationError::ConsoleOverflow);
                     }
                     said.push(ConsoleLog { start, bytes });
                 }
@@ -422,14 +417,14 @@ impl Gathering {
                     return Ok(());
                 }
                 ToTarget::BeginEpochs => {
-                    let staging = self.staging.get().ok_or("epochs began where a move was expected")?;
+                    let staging = self.staging.get().ok_or(ReplicationError::UnexpectedLockstep)?;
                     staging.begin_epochs();
                     by_epochs = true;
                 }
                 ToTarget::Alive => {}
                 ToTarget::Trial { frames, .. } => {
                     self.have(frames).await;
-                    let refused = self.refusal(self.standby()?.try_state(state).await);
+                    let refused = self.refusal(self.standby()?.try_state(state).await).map(|why| why.to_string());
                     send_message(send, &ToSource::Tried { refused }).await?;
                 }
                 ToTarget::Epoch { epoch, frames, difference, slice, .. } => {

@@ -30,12 +30,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Budget, GuestState, Services,
+    Budget, GuestState, ReplicationError, Result, Services,
     connection::Connection,
     control::{receive_message, send_console, send_message},
-    guest::tracked,
     micros, millis,
-    pages::{self, SendError, Tally, Way, unless_stalled},
+    pages::{self, Tally, Way, unless_stalled},
     readers::Reader,
 };
 
@@ -113,10 +112,10 @@ impl Source {
             match session.send_round(round).await {
                 Ok(report) => session.tell(Event::RoundLanded(report)).await,
                 // The connection still works.
-                Err(why @ (SendError::Stalled | SendError::Starved(_))) => {
+                Err(why @ (ReplicationError::Stalled { .. } | ReplicationError::Starved { .. })) => {
                     session.tell(Event::PeerRefused(why.to_string())).await;
                 }
-                Err(SendError::Failed(why)) => session.lost(why).await,
+                Err(why) => session.lost(why).await,
             }
         });
     }
@@ -138,7 +137,7 @@ impl Source {
         async move {
             match session.hand_over(report, paused_at).await {
                 Ok(()) => Event::HandedOver,
-                Err(why) => Event::HandOverFailed(why),
+                Err(why) => Event::HandOverFailed(why.to_string()),
             }
         }
     }
@@ -206,22 +205,22 @@ impl Session {
         let _ = self.events.send(event).await;
     }
 
-    async fn lost(&self, why: String) {
-        self.tell(Event::SessionLost(why)).await;
+    async fn lost(&self, why: ReplicationError) {
+        self.tell(Event::SessionLost(why.to_string())).await;
     }
 
     /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
-    async fn connect(&self) -> Result<RecvStream, String> {
-        let reader = self.guest.track().await.map_err(tracked)?;
+    async fn connect(&self) -> Result<RecvStream> {
+        let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         if self.reader.set(reader).is_err() {
-            return Err("tracked twice".into());
+            return Err(ReplicationError::AlreadyTracked);
         }
-        *self.pending.lock().await = self.guest.populated().await.map_err(|error| error.to_string())?;
+        *self.pending.lock().await = self.guest.populated().await?;
 
         fault_points::at(Place::Connect).await;
         let (connection, answers) = Connection::open(&self.services, &self.to, &self.greeting).await?;
         if self.connection.set(connection).is_err() {
-            return Err("connected twice".into());
+            return Err(ReplicationError::AlreadyConnected);
         }
         Ok(answers)
     }
@@ -248,20 +247,20 @@ impl Session {
                 )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
-                Ok(None) => return self.lost("the target closed the connection".into()).await,
+                Ok(None) => return self.lost(ReplicationError::TargetClosed).await,
                 Err(why) => return self.lost(why).await,
             }
         }
     }
 
-    fn connected(&self) -> Result<&Connection, String> {
-        self.connection.get().ok_or_else(|| "the target is not connected".into())
+    fn connected(&self) -> Result<&Connection> {
+        self.connection.get().ok_or(ReplicationError::TargetNotConnected)
     }
 
     /// Sends one round and waits until the target has it. The guest keeps writing until then, and nothing counts as
     /// sent before: if the guest were paused while megabytes are still in send buffers, the pause would last until they
     /// have left.
-    async fn send_round(self: &Arc<Self>, round: u32) -> Result<RoundReport, SendError> {
+    async fn send_round(self: &Arc<Self>, round: u32) -> Result<RoundReport> {
         let began = Instant::now();
         let tally = Arc::new(Tally::default());
         let so_far = || RoundReport { took_ms: millis(began.elapsed()), ..tally.sent() };
@@ -279,10 +278,7 @@ impl Session {
             match tokio::time::timeout(Duration::from_millis(LANDING_MS_MAX), landing).await {
                 // The session itself owns the sender, which outlives the wait.
                 Ok(_) => Ok(()),
-                Err(_) => {
-                    let why = format!("the target did not take in round {round} within {} s", LANDING_MS_MAX / 1000);
-                    Err(SendError::Failed(why))
-                }
+                Err(_) => Err(ReplicationError::RoundTimeout { round, ms: LANDING_MS_MAX }),
             }
         };
         let mut all = pin!(all);
@@ -301,7 +297,7 @@ impl Session {
     }
 
     /// Sends the console output that the target does not have yet.
-    async fn send_console(&self, connection: &Connection) -> Result<(), String> {
+    async fn send_console(&self, connection: &Connection) -> Result<()> {
         let mut control = connection.control.lock().await;
         let log = self.guest.log().since(self.console.load(Ordering::Relaxed));
         let said = send_console(&mut control, &log).await?;
@@ -309,7 +305,7 @@ impl Session {
         Ok(())
     }
 
-    async fn send_pending(&self, round: u32, tally: &Arc<Tally>, way: Arc<dyn Way>) -> Result<(), SendError> {
+    async fn send_pending(&self, round: u32, tally: &Arc<Tally>, way: Arc<dyn Way>) -> Result<()> {
         let pages = self.greeting.pages;
         let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(pages));
         let connection = self.connected()?;
@@ -317,14 +313,14 @@ impl Session {
         pages::send(&self.services.tasks, &self.cancel, &connection.streams, round, set, memory, tally, way).await
     }
 
-    async fn scan_pending(&self) -> Result<u64, String> {
+    async fn scan_pending(&self) -> Result<u64> {
         let mut pending = self.pending.lock().await;
-        let reader = self.reader.get().ok_or("the guest is not tracked")?;
-        self.guest.scan(reader, &mut pending).await.map_err(|error| format!("dirty tracking failed: {error}"))?;
+        let reader = self.reader.get().ok_or(ReplicationError::NotTracked)?;
+        self.guest.scan(reader, &mut pending).await.map_err(ReplicationError::Scan)?;
         Ok(pending.len())
     }
 
-    async fn hand_over(self: &Arc<Self>, mut report: MoveReport, paused_at: Instant) -> Result<(), String> {
+    async fn hand_over(self: &Arc<Self>, mut report: MoveReport, paused_at: Instant) -> Result<()> {
         self.cancel.run_until_cancelled(fault_points::at(Place::Paused)).await;
         let began = Instant::now();
         self.scan_pending().await?;
@@ -341,15 +337,14 @@ impl Session {
         };
         let ((sent, pages_us), (state, save_us)) = tokio::join!(pages, saved);
         (report.parts.pages_us, report.parts.save_us) = (pages_us, save_us);
-        let state = state.map_err(|error| format!("the device state could not be saved: {error}"))?;
-        sent.map_err(|error| error.to_string())?;
+        let state = state.map_err(ReplicationError::Save)?;
+        sent?;
         // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
         if self.scan_pending().await? > 0 {
-            let sent = self.send_pending(round, &tally, Arc::new(AtOnce(self.clone()))).await;
-            sent.map_err(|error| error.to_string())?;
+            self.send_pending(round, &tally, Arc::new(AtOnce(self.clone()))).await?;
         }
         if self.cancel.is_cancelled() {
-            return Err("the move was called off".into());
+            return Err(ReplicationError::Cancelled);
         }
         let last = tally.sent();
         report.rounds = round;
@@ -371,9 +366,9 @@ impl Session {
             self.send_console(connection).await?;
             let mut control = connection.control.lock().await;
             send_message(&mut control, &complete).await?;
-            control.write_all(&packed).await.map_err(|error| error.to_string())
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
         // On a bad link this takes long, and an abort need not wait for it: only the save must run to its end.
-        self.cancel.run_until_cancelled(last).await.unwrap_or_else(|| Err("the move was called off".into()))
+        self.cancel.run_until_cancelled(last).await.unwrap_or(Err(ReplicationError::Cancelled))
     }
 }

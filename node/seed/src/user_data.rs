@@ -55,9 +55,14 @@ const ALL: &str = "user-data";
 const NAMED_MAX: usize = 32;
 const NAME_MAX: usize = 40;
 
+/// The text is not valid YAML.
+#[derive(Debug, thiserror::Error)]
+#[error("it is no YAML: {0}")]
+pub struct YamlError(#[source] Box<serde_saphyr::Error>);
+
 /// The fields of instructions in YAML. `None`: they are of another kind, such as a script.
 #[must_use]
-pub fn config(text: &str) -> Option<Result<Value, String>> {
+pub fn config(text: &str) -> Option<Result<Value, YamlError>> {
     let rest = text.strip_prefix(CLOUD_CONFIG)?;
     // `#cloud-config-archive` has parts of every kind.
     (!rest.starts_with('-')).then(|| read(text))
@@ -67,14 +72,14 @@ pub fn config(text: &str) -> Option<Result<Value, String>> {
 ///
 /// # Errors
 /// It is no YAML.
-pub fn read(text: &str) -> Result<Value, String> {
+pub fn read(text: &str) -> Result<Value, YamlError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         ignore_binary_tag_for_string: true,
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         with_snippet: false,
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| format!("it is no YAML: {error}"))
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| YamlError(Box::new(error)))
 }
 
 /// The instructions for a clone of a machine that has these, and the names of the fields that are left out. `again`: the clone is to carry out all that

@@ -2,6 +2,7 @@
 
 use std::{fmt, time::Duration};
 
+use pollux_wire::fault::BoxError;
 use rcgen::{KeyPair, PublicKeyData};
 use serde::{Deserialize, Serialize};
 
@@ -28,14 +29,14 @@ impl Credential {
     /// Makes a key, and has the authority with this certificate `sign` it.
     ///
     /// # Errors
-    /// Those of `sign`, or no key can be made; in words.
-    pub async fn new<F: Future<Output = Result<Vec<u8>, String>>>(
+    /// Those of `sign`, or no key can be made.
+    pub async fn new<F: Future<Output = Result<Vec<u8>, BoxError>>>(
         names: Vec<String>,
         authority: Vec<u8>,
         now: Duration,
         sign: impl FnOnce(Request) -> F,
-    ) -> Result<Self, String> {
-        let key = KeyPair::generate().map_err(|error| TrustError::from(error).to_string())?;
+    ) -> Result<Self, BoxError> {
+        let key = KeyPair::generate().map_err(TrustError::from)?;
         let certificate = sign(Request { names: names.clone(), key: key.subject_public_key_info() }).await?;
         Ok(Self { key: key.serialize_der(), certificate, authority, names, since: now.as_secs() })
     }

@@ -10,7 +10,7 @@
 
 use alloc::{format, string::String};
 
-use pollux_state::operation::TOO_FAST;
+use pollux_state::frozen::TOO_FAST;
 use pollux_wire::limits::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 

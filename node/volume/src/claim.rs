@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 use pollux_disk::{EngineKind, Pool};
 use pollux_mirror::Marks;
-use pollux_wire::id::{Generation, NodeId, Owner, ReplicaId, VolumeId};
+use pollux_wire::{
+    fault::BoxError,
+    id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
+};
 use serde::{Deserialize, Serialize};
 
 /// Numbers the sessions that one incarnation of a daemon opens. Of two with the same right, the later one wins.
@@ -71,5 +74,5 @@ pub struct Opened<S> {
 #[async_trait]
 pub trait Door: Send + Sync {
     /// Returns the place of the replica, or the reason why `from` may not have it. `claim.owner.node` is `from`.
-    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, String>;
+    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, BoxError>;
 }

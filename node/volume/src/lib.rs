@@ -36,7 +36,7 @@ pub use flash::{Flash, FlashHandle, PrepareError, Saver, Saving, SlotError, load
 pub use local::LocalReplica;
 pub use pollux_mirror::{Epoch, Over};
 pub use refusal::Refusal;
-pub use registry::{ReplicaRegistry, boot_id};
+pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use session::{BYTES_IN_FLIGHT_MAX, OPEN_MAX, REQUESTS_IN_FLIGHT_MAX, Remote, RemoteError, SessionEnd, serve};
 pub use volume::{
     Comparison, Difference, Handover, Plan, Reached, ReplicaConnector, ReplicaState, Set, SetChange, StartError,

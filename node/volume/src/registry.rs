@@ -107,6 +107,11 @@ pub fn boot_id() -> io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
+/// A replica ran out of space, and its pool is still full.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}; the replica waits until there is room", Failure::NoSpace)]
+pub struct PoolFull;
+
 impl Place {
     /// Makes an empty replica of a volume of `size` bytes. Blocks on storage.
     ///
@@ -216,7 +221,7 @@ impl ReplicaRegistry {
 
     /// The reason why a replica outside the in-sync set has to wait: it found no room in `pool`, and there is none yet.
     /// Waits for the storage.
-    pub async fn waits_for_room(&self, replica: ReplicaId, pool: &Pool) -> Option<String> {
+    pub async fn waits_for_room(&self, replica: ReplicaId, pool: &Pool) -> Option<PoolFull> {
         let entry = self.entries().by_id.get(&replica).cloned();
         let shortage = entry?.lock().await.memory.shortage.clone();
         if !shortage.is_known() {
@@ -225,7 +230,7 @@ impl ReplicaRegistry {
         let pool = pool.clone();
         // A pool that cannot be examined cannot be opened either, and that says why.
         let space = tokio::task::spawn_blocking(move || pool.usage()).await.ok()?.ok()?;
-        shortage.lasts(&space).then(|| format!("{}; the replica waits until there is room", Failure::NoSpace))
+        shortage.lasts(&space).then_some(PoolFull)
     }
 
     /// Ends the session with a replica, if there is one, and waits until the replica is closed. The session gets `why`

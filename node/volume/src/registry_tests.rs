@@ -328,7 +328,7 @@ async fn without_room_for_a_mark_nothing_is_written_and_it_is_said_so() {
     let refused = world.open(&claim(1, 5)).await.unwrap_err();
     assert!(matches!(&refused, Refusal::Unavailable { why, .. } if why == "the pool is full"), "{refused}");
     let waits = world.registry.waits_for_room(HERE, &world.place.pool).await.expect("it found no room");
-    assert!(waits.starts_with("the pool is full"), "{waits}");
+    assert!(waits.to_string().starts_with("the pool is full"), "{waits}");
     let server = world.registry.entry(HERE).unwrap().lock().await.between.take().unwrap();
     let slot = SessionSlot::new(claim(1, 5), server, TaskTracker::new());
     let mut replica = LocalReplica::new(slot);

@@ -19,7 +19,10 @@ use pollux_volume::{
     Broken, Claim, Done, Drive, Handover, Place, Plan, Reached, ReplicaClient, ReplicaConnector, ReplicaRegistry, Set,
     SetChange, StartError, Volume, VolumeHandle,
 };
-use pollux_wire::id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId};
+use pollux_wire::{
+    fault::BoxError,
+    id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId},
+};
 use tokio::sync::watch;
 
 const SIZE: u64 = 32 << 20;
@@ -103,7 +106,7 @@ impl ReplicaClient for Cuttable {
 }
 
 impl ReplicaConnector for ToReplicas {
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, String>> {
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>> {
         let (inner, generation) = (Arc::clone(&self.0), self.1);
         Box::pin(async move {
             if inner.cut.borrow().contains(&replica) || replica == R3 {
@@ -111,7 +114,7 @@ impl ReplicaConnector for ToReplicas {
             }
             let claim = Claim::new(VolumeId(1), replica, generation, ME, SIZE);
             let registry = inner.registry.lock().unwrap().clone();
-            let opened = registry.open(&claim, &inner.places[&replica]).await.map_err(|it| it.to_string())?;
+            let opened = registry.open(&claim, &inner.places[&replica]).await?;
             *inner.opened.lock().unwrap().entry(replica).or_default() += 1;
             let (cut, full) = (inner.cut.subscribe(), inner.full.subscribe());
             let (client, digests) = (Box::new(opened.client), Arc::clone(&inner.digests));

@@ -12,7 +12,7 @@ use crate::{
     guests::{GUESTS, Guest, Protection},
     job::{Job, Kind},
     scenario::Round,
-    victims::{Parts, Victim},
+    victims::{AimError, Parts, Victim},
 };
 
 /// In a lab with more nodes most of them run nothing.
@@ -43,10 +43,10 @@ const COMMANDS: [(&str, Kind); 13] = [
 ///
 /// # Errors
 /// There is no such victim now.
-pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, String> {
-    let target = entry.on.as_ref().ok_or("it has no victim")?;
+pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, AimError> {
+    let target = entry.on.as_ref().ok_or(AimError::NoTarget)?;
     let away = entry.lasts.unwrap_or_default();
-    let cluster = facts.clusters.first().ok_or("no node answers")?;
+    let cluster = facts.clusters.first().ok_or(AimError::NoAnswer)?;
     let victim = Parts { cluster, vms: &facts.vms }.find(target, number)?;
     Ok(match entry.fault {
         FaultKind::Kill => Fault::Kill { node: node(&victim)?, away },
@@ -59,7 +59,7 @@ pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, String>
                 Target::Owner(vm) => Fault::KillVm { guest: guest(vm).ok_or_else(|| no_vm(facts))?, copy: false },
                 Target::Second(vm) => Fault::KillVm { guest: guest(vm).ok_or_else(|| no_vm(facts))?, copy: true },
                 Target::Leader | Target::Node(_) | Target::Label(_) | Target::Between(..) | Target::Towards { .. } => {
-                    return Err("that is no VM".to_owned());
+                    return Err(AimError::NotAVm);
                 }
             }
         }
@@ -69,7 +69,7 @@ pub fn fault(number: u32, entry: &Entry, facts: &Facts) -> Result<Fault, String>
         | FaultKind::IoError
         | FaultKind::IoSlow
         | FaultKind::Clock) => Fault::Itself { node: node(&victim)?, kind, of_log: entry.of_log, away },
-        FaultKind::Reset => return Err("a lab shares its host's kernel; `kill` is the nearest to `reset`".to_owned()),
+        FaultKind::Reset => return Err(AimError::ResetInLab),
     })
 }
 
@@ -97,12 +97,12 @@ pub fn seek(round: Round, facts: &Facts) -> Round {
 ///
 /// # Errors
 /// It is none that a scenario may have: the error lists those.
-pub fn kind_of(command: &str) -> Result<Kind, String> {
+pub fn kind_of(command: &str) -> Result<Kind, AimError> {
     let words = command.split_whitespace().collect::<Vec<_>>().join(" ");
     let known = COMMANDS.into_iter().find(|(known, _)| words.starts_with(&format!("{known} ")));
-    known.map(|(_, kind)| kind).ok_or_else(|| {
-        let known = COMMANDS.map(|(known, _)| known).join(", ");
-        format!("`{command}` is none of the commands for an operator: {known}")
+    known.map(|(_, kind)| kind).ok_or_else(|| AimError::UnknownCommand {
+        command: command.to_owned(),
+        known: COMMANDS.map(|(known, _)| known).to_vec(),
     })
 }
 
@@ -110,7 +110,7 @@ pub fn kind_of(command: &str) -> Result<Kind, String> {
 ///
 /// # Errors
 /// It is none that a scenario may have, or of a VM that the lab lacks.
-pub fn job(command: &str, facts: &Facts, via: u8) -> Result<Job, String> {
+pub fn job(command: &str, facts: &Facts, via: u8) -> Result<Job, AimError> {
     let kind = kind_of(command)?;
     let is_named = |name: &str| command.split_whitespace().any(|word| word == name);
     let guest = facts.guests.iter().position(|guest| is_named(guest.name) || is_named(&guest.volume()));
@@ -119,14 +119,14 @@ pub fn job(command: &str, facts: &Facts, via: u8) -> Result<Job, String> {
     Ok(Job { kind, guest, after: Duration::ZERO, dice: Job::dice_for(via) })
 }
 
-fn node(victim: &Victim) -> Result<u8, String> {
+fn node(victim: &Victim) -> Result<u8, AimError> {
     match victim {
         Victim::Node(name) => number(name),
-        Victim::Between(..) | Victim::Towards { .. } => Err("that is a cable".to_owned()),
+        Victim::Between(..) | Victim::Towards { .. } => Err(AimError::NotANode),
     }
 }
 
-fn cable(victim: &Victim) -> Result<Cable, String> {
+fn cable(victim: &Victim) -> Result<Cable, AimError> {
     Ok(match victim {
         Victim::Node(name) => Cable::Of(number(name)?),
         Victim::Between(one, other) => Cable::Between(number(one)?, number(other)?),
@@ -135,14 +135,13 @@ fn cable(victim: &Victim) -> Result<Cable, String> {
 }
 
 /// The number of a lab's node.
-fn number(name: &str) -> Result<u8, String> {
+fn number(name: &str) -> Result<u8, AimError> {
     let number = name.strip_prefix('n').and_then(|number| number.parse().ok());
-    number.ok_or_else(|| format!("{name} is no node of a lab"))
+    number.ok_or_else(|| AimError::UnknownLabNode(name.to_owned()))
 }
 
-fn no_vm(facts: &Facts) -> String {
-    let vms: Vec<&str> = facts.guests.iter().map(|guest| guest.name).collect();
-    format!("the lab has no such VM; it has {}", vms.join(", "))
+fn no_vm(facts: &Facts) -> AimError {
+    AimError::UnknownLabVm { known: facts.guests.iter().map(|guest| guest.name).collect() }
 }
 
 #[cfg(test)]
@@ -150,8 +149,8 @@ mod tests {
     use super::*;
     use crate::{example::well, guests::guests};
 
-    fn aimed(fault: FaultKind, on: &str) -> Result<String, String> {
-        let entry = Entry { on: Some(on.parse()?), lasts: Some(Duration::from_secs(4)), ..Entry::new(fault) };
+    fn aimed(fault: FaultKind, on: &str) -> Result<String, AimError> {
+        let entry = Entry { on: Some(on.parse().unwrap()), lasts: Some(Duration::from_secs(4)), ..Entry::new(fault) };
         super::fault(1, &entry, &well()).map(|fault| fault.text())
     }
 
@@ -174,9 +173,12 @@ mod tests {
             ("second:c-restart1", "no second node"),
             ("label:rack1", "no node has the label rack1"),
         ] {
-            assert!(aimed(FaultKind::Kill, on).is_err_and(|error| error.contains(why)), "{on}");
+            assert!(aimed(FaultKind::Kill, on).is_err_and(|error| error.to_string().contains(why)), "{on}");
         }
-        assert!(aimed(FaultKind::Reset, "n1").is_err_and(|error| error.contains("kernel")), "a lab resets nothing");
+        assert!(
+            aimed(FaultKind::Reset, "n1").is_err_and(|error| error.to_string().contains("kernel")),
+            "a lab resets nothing"
+        );
     }
 
     #[test]
@@ -201,7 +203,7 @@ mod tests {
         let job = |command: &str| job(command, &well(), 1).map(|job| (job.kind, job.guest, job.via(3)));
         assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((Kind::Migrate, 1, 1)));
         assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((Kind::Grow, 0, 1)));
-        assert!(job("vm delete c-lockstep").is_err_and(|why| why.contains("vm migrate, vm restart")));
-        assert!(job("vm migrate web --to n3").is_err_and(|why| why.contains("it has c-lockstep")));
+        assert!(job("vm delete c-lockstep").is_err_and(|why| why.to_string().contains("vm migrate, vm restart")));
+        assert!(job("vm migrate web --to n3").is_err_and(|why| why.to_string().contains("it has c-lockstep")));
     }
 }

@@ -1,5 +1,8 @@
 //! Differences from a cluster that is well. Pure.
 
+use pollux_api::ProblemCode;
+use serde_json::json;
+
 use crate::{facts::Facts, guests::Guest};
 
 impl Facts {
@@ -17,7 +20,8 @@ impl Facts {
         self.clusters.iter().find_map(|cluster| {
             let by = &cluster.answered_by;
             let ill = cluster.nodes.iter().find(|node| node.health != "alive");
-            let problem = cluster.problems.iter().find(|problem| !problem.is_low_pool());
+            // A lab's pools share the disk of its machine, and a tenth of that is plenty for them.
+            let problem = cluster.problems.iter().find(|problem| problem.code != ProblemCode::PoolSpaceLow);
             let problem = problem.map(|problem| format!("{by} says: {}", problem.what));
             let ill = ill.map(|node| format!("{by} says that {} is {}", node.name, node.health));
             problem.or(ill).or_else(|| (!cluster.quorum).then(|| format!("{by} sees no quorum")))
@@ -43,31 +47,30 @@ impl Facts {
     }
 
     fn under_way(&self) -> Option<String> {
-        let open = self.operations.iter().find(|operation| operation.result.is_none());
-        open.map(|it| format!("`op list` has a {} of {} that is {}", it.kind, it.vm, it.phase))
+        let open = self.operations.iter().find(|operation| operation.result.is_none())?;
+        Some(format!(
+            "`op list` has a {} of {} that is {}",
+            json!(open.kind).as_str().unwrap_or_default(),
+            open.vm,
+            open.phase
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        example::well,
-        views::{Operation, Problem},
-    };
+    use crate::{example::well, views::Problem};
 
     #[test]
     fn a_lab_is_well_on_a_machine_whose_disk_is_nearly_full() {
-        let amiss = |what: &str| {
+        let amiss = |code| {
             let mut facts = well();
-            facts.clusters[0].problems.push(Problem { what: what.to_owned(), todo: String::new() });
+            facts.clusters[0].problems.push(Problem::new(code, "", ""));
             facts.amiss()
         };
-        assert_eq!(
-            amiss("pool n1:fast is nearly full (19.1 GiB of 252.0 GiB free): once it is full, it stops VM web"),
-            None
-        );
-        assert!(amiss("pool n1:fast is full (0 B of 252.0 GiB free): replicas in it fall behind").is_some());
+        assert_eq!(amiss(ProblemCode::PoolSpaceLow), None);
+        assert!(amiss(ProblemCode::PoolFull).is_some());
     }
 
     #[test]
@@ -84,12 +87,11 @@ mod tests {
         assert!(amiss(|it| it.volumes[0].replicas[1].in_sync = false).contains("n2:fast"));
         assert!(amiss(|it| drop(it.vms.pop())).contains("no VM c-none2"));
         let mut facts = well();
-        facts.operations.push(Operation {
-            kind: "drain".into(),
-            vm: "n2".into(),
-            phase: "emptying".into(),
-            ..Operation::default()
+        let drain = json!({
+            "id": "", "kind": "drain", "vm": "n2", "from": "", "to": "", "phase": "emptying", "blackout_ms_max": 0,
+            "cancel": false, "started": 0,
         });
+        facts.operations.push(serde_json::from_value(drain).unwrap());
         assert!(facts.amiss().is_some_and(|why| why.contains("drain of n2")));
     }
 }

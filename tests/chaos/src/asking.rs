@@ -95,12 +95,29 @@ async fn ask_all(addresses: &[Address], silences: &Mutex<Silences>, began: Insta
     }
 }
 
+/// An address did not answer.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum ProbeError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("no answer within a second")]
+    Timeout,
+    #[error("it answered {0:?}")]
+    Status(String),
+    #[error("cannot start `ping`: {0}")]
+    SpawnPing(#[source] io::Error),
+    #[error("no reply")]
+    NoReply,
+}
+
 /// Asks each address until it answers, [`TRIES`] times at most.
 ///
 /// # Errors
 /// The number of the first that does not, from 0, with the reason.
-pub fn each_answers(addresses: &[Address]) -> Result<(), (usize, io::Error)> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(|error| (0, error))?;
+pub fn each_answers(addresses: &[Address]) -> Result<(), (usize, ProbeError)> {
+    let runtime =
+        runtime::Builder::new_current_thread().enable_all().build().map_err(|error| (0, ProbeError::Io(error)))?;
     for (number, address) in addresses.iter().enumerate() {
         let mut tries = 0;
         while let Err(error) = runtime.block_on(ask(address)) {
@@ -131,19 +148,19 @@ pub fn is_anybody_at(address: SocketAddr) -> bool {
 ///
 /// # Errors
 /// The reason why that is no answer.
-pub async fn ask(address: &Address) -> io::Result<()> {
+pub async fn ask(address: &Address) -> Result<(), ProbeError> {
     let answer = async {
         match address {
             Address::Http(url) => http(url).await,
-            Address::Tcp(at) => TcpStream::connect(at).await.map(drop),
+            Address::Tcp(at) => TcpStream::connect(at).await.map(drop).map_err(ProbeError::Io),
             Address::Ping(host) => ping(*host).await,
         }
     };
-    time::timeout(ANSWER_MAX, answer).await.unwrap_or_else(|_| Err(io::Error::other("no answer within a second")))
+    time::timeout(ANSWER_MAX, answer).await.unwrap_or(Err(ProbeError::Timeout))
 }
 
 /// A redirect is an answer: it is not followed, as it may lead anywhere.
-async fn http(url: &Url) -> io::Result<()> {
+async fn http(url: &Url) -> Result<(), ProbeError> {
     let mut stream = TcpStream::connect(url.at).await?;
     let (path, host) = (&url.path, url.host());
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: pollux\r\nConnection: close\r\n\r\n");
@@ -153,18 +170,17 @@ async fn http(url: &Url) -> io::Result<()> {
     if status.starts_with(b"HTTP/1.") && matches!(status[9], b'2' | b'3') {
         return Ok(());
     }
-    Err(io::Error::other(format!("it answered {:?}", String::from_utf8_lossy(&status))))
+    Err(ProbeError::Status(String::from_utf8_lossy(&status).into_owned()))
 }
 
 /// The system's own `ping` may send echo requests whoever calls it.
-async fn ping(host: IpAddr) -> io::Result<()> {
+async fn ping(host: IpAddr) -> Result<(), ProbeError> {
     let mut ping = Command::new("ping");
     ping.args(["-n", "-q", "-c", "1", "-W", "1"]).arg(host.to_string());
     // In a group of its own: Ctrl-C is not for it.
     ping.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).kill_on_drop(true);
-    let ended = ping.status().await;
-    let ended = ended.map_err(|error| io::Error::new(error.kind(), format!("cannot start `ping`: {error}")))?;
-    if ended.success() { Ok(()) } else { Err(io::Error::other("no reply")) }
+    let ended = ping.status().await.map_err(ProbeError::SpawnPing)?;
+    if ended.success() { Ok(()) } else { Err(ProbeError::NoReply) }
 }
 
 #[cfg(test)]

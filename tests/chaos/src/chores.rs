@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use pollux_api::SnapshotView;
+
 use crate::{
-    facts::{Facts, POOLS, Snapshot, words},
+    facts::{Facts, POOLS, words},
     guests::Guest,
     views::Vm,
 };
@@ -61,11 +63,11 @@ impl Facts {
 }
 
 /// A fault left it unfinished, or it is of the volume that goes from VM to VM.
-fn is_unwanted(snapshot: &Snapshot) -> bool {
+fn is_unwanted(snapshot: &SnapshotView) -> bool {
     !snapshot.usable || snapshot.vm.is_none()
 }
 
-fn delete(snapshot: &Snapshot) -> Vec<String> {
+fn delete(snapshot: &SnapshotView) -> Vec<String> {
     let volume = snapshot.volumes.first().map(|volume| volume.of.as_str()).unwrap_or_default();
     match &snapshot.vm {
         Some(vm) => words(&["snapshot", "delete", vm, &snapshot.name, "--yes"]),
@@ -75,11 +77,12 @@ fn delete(snapshot: &Snapshot) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use pollux_api::SnapshotVolume;
+
     use super::*;
     use crate::{
-        example::well,
-        facts::{EXTRA, SnapshotVolume},
-        views::{Disk, Replica},
+        example::{disk, replica, well},
+        facts::EXTRA,
     };
 
     fn lines(facts: &Facts) -> Vec<String> {
@@ -100,7 +103,7 @@ mod tests {
     #[test]
     fn devices_leave_a_vm_and_its_protection_comes_back() {
         let mut facts = well();
-        facts.vms[0].disks.push(Disk { volume: EXTRA.into() });
+        facts.vms[0].disks.push(disk(EXTRA.into()));
         facts.vms[0].protection = "none".into();
         assert_eq!(lines(&facts), ["volume detach extra"]);
         facts.vms[0].disks.pop();
@@ -113,7 +116,7 @@ mod tests {
         assert_eq!(spoilt(|it| it.vms[1].node = Some("n1".into())), elsewhere);
         assert_eq!(spoilt(|it| drop(it.volumes[1].replicas.pop())), elsewhere);
         let four = |it: &mut Facts| {
-            let more = Replica { place: "n2:spare".into(), node: "n2".into(), in_sync: true, ..Replica::default() };
+            let more = replica(2, "spare");
             it.volumes[0].replicas.push(more);
         };
         assert_eq!(spoilt(four), ["volume replica remove c-lockstep-disk n2:spare"]);
@@ -121,12 +124,14 @@ mod tests {
 
     #[test]
     fn unfinished_snapshots_go_and_of_the_others_the_oldest() {
-        let snapshot = |name: &str, vm: Option<&str>, taken, usable| Snapshot {
+        let snapshot = |name: &str, vm: Option<&str>, taken, usable| SnapshotView {
             name: name.into(),
             vm: vm.map(Into::into),
             taken,
             usable,
-            volumes: vec![SnapshotVolume { of: EXTRA.into() }],
+            volumes: vec![SnapshotVolume { of: EXTRA.into(), name: name.into(), size_bytes: 0, places: Vec::new() }],
+            frozen: None,
+            pause_ms: None,
         };
         let none1 = Some("c-none1");
         let found = spoilt(|it| it.snapshots = vec![snapshot("s1", none1, 1, false), snapshot("s2", None, 2, true)]);

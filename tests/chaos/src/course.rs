@@ -8,6 +8,7 @@ use crate::{
     file::{Chance, Entry, ScenarioFile},
     record::{self, Vm},
     scenario::{Round, Scenario},
+    victims::AimError,
 };
 
 /// Throws of the dice for one fault, until there is such a victim.
@@ -90,7 +91,7 @@ impl Script {
     }
 
     /// The next fault, as `aim` makes it of its number and its entry. The dice are thrown again for a victim that there is not.
-    pub fn next<T>(&mut self, aim: impl Fn(u32, &Entry) -> Result<T, String>) -> Next<T> {
+    pub fn next<T>(&mut self, aim: impl Fn(u32, &Entry) -> Result<T, AimError>) -> Next<T> {
         if self.is_finished() {
             return Next::Over;
         }
@@ -114,7 +115,8 @@ impl Script {
         match aimed {
             Ok(round) => Next::Play(round),
             Err(why) => {
-                Next::Missed(Box::new(record::Round { number, fault, kind, missed: Some(why), ..Default::default() }))
+                let missed = Some(why.to_string());
+                Next::Missed(Box::new(record::Round { number, fault, kind, missed, ..Default::default() }))
             }
         }
     }
@@ -131,7 +133,7 @@ pub fn misfit(file: &ScenarioFile, nodes: &[String], vms: &[Vm], facts: &Facts) 
     })
 }
 
-fn round(number: u32, entry: &Entry, facts: &Facts) -> Result<Round, String> {
+fn round(number: u32, entry: &Entry, facts: &Facts) -> Result<Round, AimError> {
     let fault = aim::fault(number, entry, facts)?;
     // An operator sits where the fault leaves a daemon that answers.
     let is_spared = |number: &u8| facts.nodes().get(usize::from(*number)).is_some_and(|it| !fault.touches(&it.name));

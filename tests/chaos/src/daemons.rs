@@ -16,7 +16,7 @@ use crate::{
     fault::Fault,
     guests::{GUESTS, node},
     heard::now_ms,
-    injector::{Injector, LabInjector},
+    injector::{InjectError, Injector, LabInjector},
     views::Vm,
 };
 
@@ -39,7 +39,7 @@ pub struct DaemonInjector<'a> {
 }
 
 impl Injector for DaemonInjector<'_> {
-    fn begin(&self, fault: &Fault) -> Result<(), String> {
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
         let Some(order) = order(fault, self.lab.vms) else { return self.lab.begin(fault) };
         let given = self.give(fault, &InjectFault { accept: self.names(), ..order });
         given.and_then(|()| self.is_seen(fault)).inspect_err(|_| {
@@ -50,7 +50,7 @@ impl Injector for DaemonInjector<'_> {
         })
     }
 
-    fn end(&self, fault: &Fault) -> Result<(), String> {
+    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
         match *fault {
             // These end by themselves, and the next one waits until the log knows of that.
             Fault::Pause { with_guests: false, .. }
@@ -70,21 +70,17 @@ impl DaemonInjector<'_> {
         nodes.chain(guests).chain([EXTRA.to_owned()]).collect()
     }
 
-    fn give(&self, fault: &Fault, order: &InjectFault) -> Result<(), String> {
+    fn give(&self, fault: &Fault, order: &InjectFault) -> Result<(), InjectError> {
         let spared = self.lab.stage.nodes.hosts().iter().find(|host| !fault.touches(host.name()));
-        let socket = spared.and_then(Host::socket).ok_or("no node is spared that could pass it on")?;
-        let runtime = runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
+        let socket = spared.and_then(Host::socket).ok_or(InjectError::NoRelay)?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(InjectError::Runtime)?;
         let client = Client::new(socket);
         let begun = runtime.block_on(async { time::timeout(BEGUN_MAX, inject(&client, order)).await });
-        match begun {
-            Ok(told) => told.map_err(|error| error.message),
-            Err(_) => Err(format!("it had not begun after {} s", BEGUN_MAX.as_secs())),
-        }
+        Ok(begun.map_err(|_| InjectError::Timeout(BEGUN_MAX))??)
     }
 
     /// Waits until the victim's daemon shows the fault. Of most there is only its word.
-    fn is_seen(&self, fault: &Fault) -> Result<(), String> {
+    fn is_seen(&self, fault: &Fault) -> Result<(), InjectError> {
         let shows = |daemon: DaemonState| match fault {
             Fault::Kill { .. } => daemon == DaemonState::Stopped,
             Fault::Pause { .. } => matches!(daemon, DaemonState::Paused { .. }),
@@ -92,13 +88,13 @@ impl DaemonInjector<'_> {
         };
         let asked = Instant::now();
         while asked.elapsed() < SEEN_MAX {
-            let nodes = self.lab.stage.lab.status().map_err(|error| error.to_string())?.nodes;
+            let nodes = self.lab.stage.lab.status()?.nodes;
             if nodes.iter().filter(|node| fault.touches(&node.name)).all(|node| shows(node.daemon)) {
                 return Ok(());
             }
             std::thread::sleep(LOOK_EVERY);
         }
-        Err("its daemon goes on".to_owned())
+        Err(InjectError::NoEffect)
     }
 }
 

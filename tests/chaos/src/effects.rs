@@ -114,7 +114,6 @@ mod tests {
         heard::Heard,
         record::{Again, Record, Round},
         verdict::{Rule, judge_round},
-        views::Failover,
     };
 
     const AWAY: Duration = Duration::from_secs(9);
@@ -250,8 +249,7 @@ mod tests {
     #[test]
     fn an_outage_that_the_cluster_has_recorded_has_its_parts() {
         let silent = |at| {
-            let (vm, from) = (GUESTS[0].name.to_owned(), "n1".to_owned());
-            let last = Failover { vm, from, at, noticed_ms: 400, decided_ms: 700, started_ms: 60, heard_ms: None };
+            let last = crate::example::failover(GUESTS[0].name, at);
             let case = case(Protection::Lockstep, |case| {
                 case.seen.asking_since_ms = 11_000;
                 case.seen.silence.longest_gap_ms = 1_300.0;

@@ -1,9 +1,11 @@
 //! For tests: three nodes on which everything is as it should be.
 
+use serde_json::{from_value, json};
+
 use crate::{
     facts::Facts,
     guests::{GUESTS, Protection, guests, node},
-    views::{Cluster, Disk, Nic, Node, Replica, Secondary, Vm, Volume},
+    views::{Cluster, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
 };
 
 pub(crate) fn well() -> Facts {
@@ -17,26 +19,19 @@ pub(crate) fn well() -> Facts {
         runtime: "running".into(),
         node: Some(node(guest.nodes[0])),
         protection: guest.protection.word().into(),
-        secondary: (guest.protection == Protection::Lockstep).then_some(Secondary {
-            node: node(2),
-            protects: true,
-            ..Secondary::default()
-        }),
-        nics: vec![Nic::default()],
-        disks: vec![Disk { volume: guest.volume() }],
+        secondary: (guest.protection == Protection::Lockstep)
+            .then_some(Secondary { protects: true, ..secondary_on(node(2)) }),
+        nics: vec![Nic { mac: String::new(), bridge: "br0".into(), mtu: 1500, vlan: None, trunk: None }],
+        disks: vec![disk(guest.volume())],
         ..Vm::default()
     });
-    let replica = |number: &u8| Replica {
-        place: format!("{}:fast", node(*number)),
-        node: node(*number),
-        in_sync: true,
-        ..Replica::default()
-    };
-    let volumes = GUESTS.iter().map(|guest| Volume {
-        name: guest.volume(),
-        size_bytes: 64 << 20,
-        replicas: guest.nodes.iter().map(replica).collect(),
-        ..Volume::default()
+    let volumes = GUESTS.iter().map(|guest| {
+        let replicas: Vec<Replica> = guest.nodes.iter().map(|number| replica(*number, "fast")).collect();
+        let volume = json!({
+            "id": 0, "name": guest.volume(), "size_bytes": 64 << 20, "health": "ready", "generation": 0, "version": 0,
+            "replicas": replicas, "created": 0,
+        });
+        from_value::<Volume>(volume).unwrap()
     });
     Facts {
         guests: guests(GUESTS.len()),
@@ -45,4 +40,19 @@ pub(crate) fn well() -> Facts {
         volumes: volumes.collect(),
         ..Facts::default()
     }
+}
+
+pub(crate) fn disk(volume: String) -> Disk {
+    Disk { volume, size_bytes: 0, boot: false, serial: String::new() }
+}
+
+pub(crate) fn replica(number: u8, pool: &str) -> Replica {
+    let (node, place) = (node(number), format!("{}:{pool}", node(number)));
+    let view = json!({ "id": 0, "place": place, "node": node, "state": "insync", "in_sync": true, "authority": false });
+    from_value(view).unwrap()
+}
+
+pub(crate) fn failover(vm: &str, at: u64) -> Failover {
+    let (vm, from, to) = (vm.to_owned(), node(1), node(2));
+    Failover { vm, from, to, at, outage_ms: 1_160, noticed_ms: 400, decided_ms: 700, started_ms: 60, heard_ms: None }
 }

@@ -17,6 +17,7 @@ mod aim;
 mod canaries;
 mod doors;
 mod effects;
+mod error;
 mod look;
 mod observer;
 mod play;
@@ -30,7 +31,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_api::{ApiError, FaultForecast};
+use pollux_api::{ApiError, ErrorCode, ErrorKind, FaultForecast};
 use pollux_state::chaos::FaultKind;
 
 use self::{
@@ -111,13 +112,16 @@ impl Exercise {
         if let Err((number, why)) = asking::each_answers(&file.addresses()) {
             let whose =
                 file.watches.get(number).map_or_else(|| "the reference".to_owned(), |it| format!("VM {}", it.vm));
-            // Only a program can be missing.
-            if why.kind() == io::ErrorKind::NotFound {
+            if matches!(&why, asking::ProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound) {
                 let todo = "install iputils-ping on this machine, or have it asked by `tcp` or `http`";
-                return Err(ApiError::unavailable(format!("nobody can ask {whose}: {why}")).todo(todo));
+                // The API has no code for a program that the client lacks.
+                let error = ApiError::new(ErrorCode::Unknown, format!("nobody can ask {whose}: {why}")).todo(todo);
+                return Err(ApiError { kind: ErrorKind::Unavailable, ..error });
             }
             let todo = "check its address in the scenario";
-            return Err(ApiError::conflict(format!("{whose} does not answer: {why}")).todo(todo));
+            return Err(
+                ApiError::new(ErrorCode::FailedPrecondition, format!("{whose} does not answer: {why}")).todo(todo)
+            );
         }
         let doors = Doors::open(&setting.via, &setting.socket, interrupt)?;
         let look = doors.look(None)?;
@@ -125,7 +129,9 @@ impl Exercise {
         if let Some(name) =
             file.watches.iter().map(|watch| &watch.vm).chain(&setting.without).find(|name| missing(name))
         {
-            return Err(ApiError::not_found(format!("there is no VM {name}")).todo("see `pollux vm list`"));
+            return Err(ApiError::new(ErrorCode::VmNotFound, format!("there is no VM {name}"))
+                .vm(name)
+                .todo("see `pollux vm list`"));
         }
         let is_watched = |name: &String| file.watches.iter().any(|watch| watch.vm == *name);
         let watched = look.vms.iter().filter(|vm| is_watched(&vm.name));
@@ -156,11 +162,14 @@ impl Exercise {
             let entry = Entry { on: Some(Target::Node(node.clone())), ..Entry::new(kind) };
             match aim(1, &entry, look, &self.terms) {
                 Ok(aimed) => faults.push(aimed),
-                Err(why) => spared.push(why),
+                Err(why) => spared.push(why.to_string()),
             }
         }
         if faults.is_empty() {
-            return Err(ApiError::conflict(format!("no node can have a fault: {}", spared.join("; "))));
+            return Err(ApiError::new(
+                ErrorCode::FaultRejected,
+                format!("no node can have a fault: {}", spared.join("; ")),
+            ));
         }
         Ok(faults)
     }
@@ -183,7 +192,8 @@ impl Exercise {
                 Next::Missed(round) => {
                     let why = round.missed.unwrap_or_default();
                     let what = format!("fault {} of the scenario, `{}`: {why}", round.number, round.fault);
-                    return Err(ApiError::conflict(what).todo("change the scenario, or the options of the run"));
+                    return Err(ApiError::new(ErrorCode::FaultRejected, what)
+                        .todo("change the scenario, or the options of the run"));
                 }
                 Next::Over => return Ok(faults),
             }
@@ -197,14 +207,13 @@ impl Exercise {
     pub fn is_permitted(&self) -> Result<(), ApiError> {
         let todo = "allow them on a node of the cluster: `pollux chaos allow 2h --operator YOU`";
         let Some(permission) = self.doors.look(None)?.chaos.permission else {
-            return Err(ApiError::conflict("no faults are allowed now").todo(todo));
+            return Err(ApiError::new(ErrorCode::FaultRejected, "no faults are allowed now").todo(todo));
         };
         let (faults, left) = (self.script.left().max(1), usize::try_from(permission.left).unwrap_or(usize::MAX));
         if faults > left {
             let why = format!("the scenario has {faults} faults, and {} allowed {left} more", permission.operator);
-            return Err(
-                ApiError::conflict(why).todo(format!("end that permission with `pollux chaos abort`, and {todo}"))
-            );
+            return Err(ApiError::new(ErrorCode::FaultRejected, why)
+                .todo(format!("end that permission with `pollux chaos abort`, and {todo}")));
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! The cluster's word on itself, in the JSON of `pollux -o json`. Pure.
 
-use serde::Deserialize;
+use pollux_api::SnapshotView;
 
 use crate::{
     guests::{Guest, Protection, node},
-    views::{Cluster, Node, Operation, Secondary, Vm, Volume},
+    views::{Cluster, Node, Operation, Vm, Volume, secondary_on},
 };
 
 /// The pool that each node has, and another one for moves within a node.
@@ -26,29 +26,7 @@ pub struct Facts {
     /// `op list`.
     pub operations: Vec<Operation>,
     /// `snapshot list`.
-    pub snapshots: Vec<Snapshot>,
-}
-
-/// A snapshot.
-#[derive(Clone, Debug, Deserialize)]
-pub struct Snapshot {
-    /// Its name.
-    pub name: String,
-    /// Its VM.
-    pub vm: Option<String>,
-    /// The time at which it was taken.
-    pub taken: u64,
-    /// It was finished.
-    pub usable: bool,
-    /// Its parts.
-    pub volumes: Vec<SnapshotVolume>,
-}
-
-/// One volume's part of a snapshot.
-#[derive(Clone, Debug, Deserialize)]
-pub struct SnapshotVolume {
-    /// The volume that it is of.
-    pub of: String,
+    pub snapshots: Vec<SnapshotView>,
 }
 
 impl Facts {
@@ -60,8 +38,7 @@ impl Facts {
         let vm = |guest: &Guest| Vm {
             name: guest.name.to_owned(),
             node: Some(node(1)),
-            secondary: (guest.protection == Protection::Lockstep)
-                .then(|| Secondary { node: node(2), ..Secondary::default() }),
+            secondary: (guest.protection == Protection::Lockstep).then(|| secondary_on(node(2))),
             ..Vm::default()
         };
         let cluster = Cluster { leader: Some(node(1)), nodes, ..Cluster::default() };
@@ -95,8 +72,8 @@ impl Facts {
 
     /// The snapshots of this guest, oldest first.
     #[must_use]
-    pub fn snapshots(&self, guest: &Guest) -> Vec<&Snapshot> {
-        let mut its: Vec<&Snapshot> =
+    pub fn snapshots(&self, guest: &Guest) -> Vec<&SnapshotView> {
+        let mut its: Vec<&SnapshotView> =
             self.snapshots.iter().filter(|snapshot| snapshot.vm.as_deref() == Some(guest.name)).collect();
         its.sort_by_key(|snapshot| snapshot.taken);
         its

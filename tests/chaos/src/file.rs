@@ -11,6 +11,7 @@ mod read;
 mod target;
 #[cfg(test)]
 mod tests;
+mod value;
 mod write;
 
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub use canary::{Canary, Place};
 pub use chance::Chance;
 pub use read::FileError;
 pub use target::Target;
+pub use value::ValueError;
 
 use crate::record::Limits;
 

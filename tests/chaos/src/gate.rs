@@ -12,18 +12,30 @@ pub const WELL: Duration = Duration::from_secs(600);
 /// Pause between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
+/// The cluster did not recover.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum RecoveryError {
+    #[error("the daemon of {0} has ended by itself")]
+    DaemonExited(String),
+    #[error(transparent)]
+    Cleanup(#[from] operator::OperatorError),
+    #[error("the cluster is not well after {waited_s} s: {finding}")]
+    Timeout { waited_s: u64, finding: String },
+}
+
 /// Waits for that, and returns the cluster as it is then; `None`: somebody wants an end.
 ///
 /// # Errors
 /// Something is still amiss after [`WELL`]; a daemon has ended by itself; or a command that tidies up did something that no command may do.
-pub fn well(stage: &Stage, journal: &Journal, interrupt: &Interrupt) -> Result<Option<Facts>, String> {
+pub fn well(stage: &Stage, journal: &Journal, interrupt: &Interrupt) -> Result<Option<Facts>, RecoveryError> {
     let began = Instant::now();
     while !interrupt.is_set() {
         if let Some(node) = stage.without_daemon() {
-            return Err(format!("the daemon of {node} has ended by itself"));
+            return Err(RecoveryError::DaemonExited(node));
         }
         let why = match stage.nodes.look() {
-            Err(why) => why,
+            Err(why) => why.to_string(),
             Ok(facts) => {
                 let (chores, amiss) = (facts.chores(), facts.amiss());
                 for chore in &chores {
@@ -38,7 +50,7 @@ pub fn well(stage: &Stage, journal: &Journal, interrupt: &Interrupt) -> Result<O
             }
         };
         if began.elapsed() > WELL {
-            return Err(format!("the cluster is not well after {} s: {why}", began.elapsed().as_secs()));
+            return Err(RecoveryError::Timeout { waited_s: began.elapsed().as_secs(), finding: why });
         }
         interrupt.sleep(LOOK_EVERY);
     }

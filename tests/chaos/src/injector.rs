@@ -1,12 +1,15 @@
 //! The injection of faults: one trait, whoever does them.
 
-use std::fs;
+use std::{fs, io, time::Duration};
 
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use pollux_api::ApiError;
 use pollux_lab::{DaemonState, LabError};
+use pollux_state::chaos::FaultKind;
+use pollux_wire::fault::in_words;
 
 use crate::{
     census,
@@ -16,19 +19,53 @@ use crate::{
     views::Vm,
 };
 
+/// A fault did not begin, or did not end.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum InjectError {
+    #[error("{}", in_words(.0))]
+    Lab(#[from] LabError),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Kill(#[from] nix::Error),
+    #[error("cannot start the runtime: {0}")]
+    Runtime(#[source] io::Error),
+    #[error("only daemons themselves can do `{0}`")]
+    NeedsDaemon(FaultKind),
+    #[error("no node is spared that could pass it on")]
+    NoRelay,
+    #[error("it had not begun after {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("its daemon goes on")]
+    NoEffect,
+    #[error("the daemon of {0} goes on")]
+    NotPaused(String),
+    #[error("{0} does not run")]
+    VmNotRunning(&'static str),
+    #[error("{0} has no QEMU there")]
+    NoInstance(&'static str),
+    #[error("there is no {0}")]
+    UnknownNode(String),
+    #[error("{node} has no QEMU of {vm}")]
+    NoQemu { node: String, vm: &'static str },
+}
+
 /// Does faults to a cluster.
 pub trait Injector {
     /// Begins a fault. It has taken hold when this returns.
     ///
     /// # Errors
     /// It has not, for this reason.
-    fn begin(&self, fault: &Fault) -> Result<(), String>;
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError>;
 
     /// Ends a fault that has begun, unless it has ended by itself.
     ///
     /// # Errors
     /// The victim does not come back, for this reason.
-    fn end(&self, fault: &Fault) -> Result<(), String>;
+    fn end(&self, fault: &Fault) -> Result<(), InjectError>;
 }
 
 /// Does them to a lab, from outside.
@@ -41,25 +78,25 @@ pub struct LabInjector<'a> {
 }
 
 impl Injector for LabInjector<'_> {
-    fn begin(&self, fault: &Fault) -> Result<(), String> {
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
         let lab = &self.stage.lab;
         match *fault {
             // It returns when the daemon is gone.
-            Fault::Kill { node: number, .. } => lab.kill(&node(number)).map_err(in_full),
+            Fault::Kill { node: number, .. } => Ok(lab.kill(&node(number))?),
             Fault::Pause { node: number, with_guests, .. } => {
-                lab.pause(&node(number), with_guests).map_err(in_full)?;
+                lab.pause(&node(number), with_guests)?;
                 // Nobody would wake one that stands still only later.
                 self.stands_still(&node(number)).inspect_err(|_| drop(lab.resume(&node(number))))
             }
-            Fault::Cut { cable, .. } => lab.cut(cable).map(drop).map_err(in_full),
+            Fault::Cut { cable, .. } => Ok(lab.cut(cable).map(drop)?),
             Fault::KillVm { guest, copy } => self.kill_qemu(GUESTS[guest].name, copy),
             // The next daemon is all of it.
             Fault::Restart { .. } => Ok(()),
-            Fault::Itself { kind, .. } => Err(format!("only daemons themselves can do `{kind}`")),
+            Fault::Itself { kind, .. } => Err(InjectError::NeedsDaemon(kind)),
         }
     }
 
-    fn end(&self, fault: &Fault) -> Result<(), String> {
+    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
         let lab = &self.stage.lab;
         let ended = match *fault {
             Fault::Kill { node: number, .. } => lab.start(&node(number)),
@@ -71,40 +108,35 @@ impl Injector for LabInjector<'_> {
         match ended {
             // A daemon that is slow to answer is waited for with all the rest.
             Ok(()) | Err(LabError::Deadline { .. }) => Ok(()),
-            Err(error) => Err(in_full(error)),
+            Err(error) => Err(error.into()),
         }
     }
 }
 
 impl LabInjector<'_> {
-    fn stands_still(&self, name: &str) -> Result<(), String> {
-        let nodes = self.stage.lab.status().map_err(in_full)?.nodes;
+    fn stands_still(&self, name: &str) -> Result<(), InjectError> {
+        let nodes = self.stage.lab.status()?.nodes;
         let stands = |daemon| matches!(daemon, DaemonState::Paused { .. });
         let is_it = nodes.iter().any(|node| node.name == name && stands(node.daemon));
-        if is_it { Ok(()) } else { Err(format!("the daemon of {name} goes on")) }
+        if is_it { Ok(()) } else { Err(InjectError::NotPaused(name.to_owned())) }
     }
 
     /// Kills the QEMU of a VM where it runs, or the one that stands by for it.
-    fn kill_qemu(&self, name: &str, copy: bool) -> Result<(), String> {
+    fn kill_qemu(&self, name: &'static str, copy: bool) -> Result<(), InjectError> {
         let vm = self.vms.iter().find(|vm| vm.name == name && vm.runtime == "running");
-        let vm = vm.ok_or_else(|| format!("{name} does not run"))?;
+        let vm = vm.ok_or(InjectError::VmNotRunning(name))?;
         let second = vm.secondary.as_ref().map(|second| second.node.as_str());
         let on = if copy { second } else { vm.node.as_deref() };
-        let on = on.ok_or_else(|| format!("{name} has no QEMU there"))?;
+        let on = on.ok_or(InjectError::NoInstance(name))?;
         let host = self.stage.nodes.hosts().iter().find(|host| host.name() == on);
-        let host = host.ok_or_else(|| format!("there is no {on}"))?;
+        let host = host.ok_or_else(|| InjectError::UnknownNode(on.to_owned()))?;
         let wanted = format!("guest={name}");
         let is_its = |process: &i32| {
             let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
             line.split(|byte| *byte == 0).any(|word| word == wanted.as_bytes())
         };
-        let found = census::qemus(host).map_err(|error| error.to_string())?.into_iter().find(is_its);
-        let process = found.ok_or_else(|| format!("{on} has no QEMU of {name}"))?;
-        kill(Pid::from_raw(process), Signal::SIGKILL).map_err(|error| error.to_string())
+        let found = census::qemus(host)?.into_iter().find(is_its);
+        let process = found.ok_or_else(|| InjectError::NoQemu { node: on.to_owned(), vm: name })?;
+        Ok(kill(Pid::from_raw(process), Signal::SIGKILL)?)
     }
-}
-
-/// An error with its causes.
-fn in_full(error: LabError) -> String {
-    format!("{:#}", anyhow::Error::from(error))
 }

@@ -13,6 +13,16 @@ use crate::{
     views::{Cluster, Failovers, Vm},
 };
 
+/// A query failed. Causes are in the message and not a `source`, or `anyhow` would print them twice.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum QueryError {
+    #[error("`pollux` cannot be started: {0}")]
+    Spawn(std::io::Error),
+    #[error("{node}# pollux {command}: {end:?}: {stderr}")]
+    BadAnswer { node: String, command: String, end: End, stderr: String },
+}
+
 /// All of them, by their numbers from 0.
 #[derive(Clone, Debug)]
 pub struct Nodes {
@@ -44,24 +54,24 @@ impl Nodes {
     ///
     /// # Errors
     /// It cannot be started; how it ends is in the result.
-    pub fn run(&self, via: usize, words: &[String]) -> Result<Ended, String> {
+    pub fn run(&self, via: usize, words: &[String]) -> Result<Ended, QueryError> {
         let mut argv = vec!["pollux"];
         argv.extend(words.iter().map(String::as_str));
         argv.extend(["-o", "json"]);
         let ended = command::run(&mut self.hosts[via].command(&argv), outcome::limit(words), &self.interrupt);
-        ended.map_err(|error| format!("`pollux` cannot be started: {error}"))
+        ended.map_err(QueryError::Spawn)
     }
 
     /// Asks a node.
     ///
     /// # Errors
     /// The node gives another answer, or none.
-    pub fn ask<T: DeserializeOwned>(&self, via: usize, asked: &[&str]) -> Result<T, String> {
+    pub fn ask<T: DeserializeOwned>(&self, via: usize, asked: &[&str]) -> Result<T, QueryError> {
         let ended = self.run(via, &words(asked))?;
         let answer = (ended.end == End::Code(0)).then(|| serde_json::from_str(&ended.stdout).ok()).flatten();
         answer.ok_or_else(|| {
-            let said = ended.stderr.trim();
-            format!("{}# pollux {}: {:?}: {said}", self.hosts[via].name(), asked.join(" "), ended.end)
+            let (node, stderr) = (self.hosts[via].name().to_owned(), ended.stderr.trim().to_owned());
+            QueryError::BadAnswer { node, command: asked.join(" "), end: ended.end, stderr }
         })
     }
 
@@ -69,7 +79,7 @@ impl Nodes {
     ///
     /// # Errors
     /// The first node that does not, and the reason.
-    pub fn look(&self) -> Result<Facts, String> {
+    pub fn look(&self) -> Result<Facts, QueryError> {
         // All at once: one that waits for a quorum holds up no other.
         let clusters = each(0..self.hosts.len(), |via| self.ask::<Cluster>(via, &["cluster", "status"]));
         Ok(Facts {

@@ -5,9 +5,19 @@ use crate::{
     interrupt::Interrupt,
     job::{Job, Kind},
     journal::Journal,
-    nodes::Nodes,
-    outcome::{self, Outcome},
+    nodes::{Nodes, QueryError},
+    outcome::{self, CommandError, Outcome},
 };
+
+/// A command line and its failure. Like [`QueryError`], it has no `source`.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum OperatorError {
+    #[error("{0}: {1}")]
+    Spawn(String, QueryError),
+    #[error("`{0}`: {1}")]
+    Command(String, CommandError),
+}
 
 /// The outcome of a job.
 #[derive(Clone, Debug)]
@@ -40,7 +50,7 @@ pub fn work(job: Job, commands: Vec<Vec<String>>, nodes: &Nodes, journal: &Journ
                     worked.grown = answer["size_bytes"].as_u64();
                 }
             }
-            Err(why) => worked.broken.push(why),
+            Err(why) => worked.broken.push(why.to_string()),
         }
     }
     worked
@@ -55,10 +65,10 @@ pub fn command(
     via: usize,
     words: &[String],
     journal: &Journal,
-) -> Result<(Outcome, serde_json::Value), String> {
+) -> Result<(Outcome, serde_json::Value), OperatorError> {
     let asked = format!("{}# pollux {}", nodes.hosts()[via].name(), words.join(" "));
     journal.note(&asked);
-    let ended = nodes.run(via, words).map_err(|error| format!("{asked}: {error}"))?;
+    let ended = nodes.run(via, words).map_err(|error| OperatorError::Spawn(asked.clone(), error))?;
     match outcome::judge(words, &ended) {
         Ok((outcome, why)) => {
             let why = if why.is_empty() { why } else { format!(": {why}") };
@@ -67,7 +77,7 @@ pub fn command(
         }
         Err(why) => {
             journal.note(&format!("{asked} -> BROKEN: {why}"));
-            Err(format!("`{asked}`: {why}"))
+            Err(OperatorError::Command(asked, why))
         }
     }
 }

@@ -91,10 +91,14 @@ pub enum NotBegun {
     Misfit(String),
 }
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("write the names of hosts: n1,n2,n3")]
+struct InvalidHost;
+
 /// The name of a host, and not another option of `ssh`.
-fn host(text: &str) -> Result<String, String> {
+fn host(text: &str) -> Result<String, InvalidHost> {
     let is_host = !text.is_empty() && !text.starts_with('-') && text.chars().all(|letter| letter.is_ascii_graphic());
-    is_host.then(|| text.to_owned()).ok_or_else(|| "write the names of hosts: n1,n2,n3".to_owned())
+    is_host.then(|| text.to_owned()).ok_or(InvalidHost)
 }
 
 impl Options {

@@ -30,10 +30,7 @@ mod tests {
 
     #[test]
     fn an_outage_has_the_parts_of_its_own_failover() {
-        let last = |vm: &str, at, heard_ms| {
-            let (vm, from) = (vm.to_owned(), "n1".to_owned());
-            Some(Failover { vm, from, at, noticed_ms: 400, decided_ms: 700, started_ms: 60, heard_ms })
-        };
+        let last = |vm: &str, at, heard_ms| Some(Failover { heard_ms, ..crate::example::failover(vm, at) });
         let failovers = Failovers { lockstep: last("web", 5_000, None), restart: last("db", 9_000, Some(3_100)) };
         let told = |vm, ended| -> Vec<String> {
             parts(&failovers, vm, &ended).into_iter().map(|part| format!("{} {}", part.name, part.ms)).collect()

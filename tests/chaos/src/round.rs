@@ -15,7 +15,7 @@ use crate::{
     job::Kind,
     journal::Journal,
     nodes::Nodes,
-    operator::{self, Worked},
+    operator::{self, OperatorError, Worked},
     outcome::Outcome,
     record::{self, Again},
     scenario::Round,
@@ -73,7 +73,7 @@ pub fn play(
         }
         Ok(None) => None,
         Err(why) => {
-            recorded.again = Again::Never(why);
+            recorded.again = Again::Never(why.to_string());
             None
         }
     };
@@ -172,7 +172,7 @@ fn compare(stage: &Stage, facts: &Facts, journal: &Journal, interrupt: &Interrup
             Ok(Some(outcome)) => {
                 recorded.open.push(format!("the replicas of volume {volume} were not compared: {}", outcome.name()));
             }
-            Err(why) => recorded.broken.push(why),
+            Err(why) => recorded.broken.push(why.to_string()),
         }
     }
 }
@@ -181,7 +181,12 @@ fn compare(stage: &Stage, facts: &Facts, journal: &Journal, interrupt: &Interrup
 ///
 /// # Errors
 /// They differ, or the command broke another promise.
-fn verify(nodes: &Nodes, volume: &str, journal: &Journal, interrupt: &Interrupt) -> Result<Option<Outcome>, String> {
+fn verify(
+    nodes: &Nodes,
+    volume: &str,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> Result<Option<Outcome>, OperatorError> {
     let mut tries = 1..COMPARISONS;
     while !interrupt.is_set() {
         match operator::command(nodes, 0, &words(&["volume", "verify", volume]), journal)? {

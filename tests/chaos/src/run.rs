@@ -185,7 +185,7 @@ impl Run<'_> {
 
     fn set_up(&self, journal: &Journal) -> Result<(Stage, Facts)> {
         let stage = Stage::set_up(&self.plan.setting, self.log.began, self.interrupt)?;
-        let facts = gate::well(&stage, journal, self.interrupt).map_err(|why| anyhow!(why))?;
+        let facts = gate::well(&stage, journal, self.interrupt)?;
         stage.watchers.iter().for_each(Watcher::forget_silence);
         Ok((stage, facts.ok_or_else(|| anyhow!("the run was interrupted"))?))
     }

@@ -129,7 +129,7 @@ impl Stage {
                     Some(why) => why,
                     None => return Ok(()),
                 },
-                Err(why) => why,
+                Err(why) => why.to_string(),
             };
             ensure!(!interrupt.is_set() && began.elapsed() < within, "the new cluster is not well: {why}");
             interrupt.sleep(LOOK_EVERY);
@@ -176,10 +176,10 @@ impl Stage {
         self.create(setting, number, guest)?;
         let (address, disk) = (address(number), if setting.has(number, Feature::Uefi) { "vdb" } else { "vda" });
         let lan = self.lab.host("lan")?;
-        answers(&lan, address, interrupt, |_| true).map_err(|why| anyhow!(why))?;
+        answers(&lan, address, interrupt, |_| true)?;
         // Whoever waits for a cluster that is well waits for that, too.
         self.order(0, &words(&["vm", "protect", guest.name, guest.protection.word(), "--detach"]))?;
-        let vm: Vm = self.nodes.ask(0, &["vm", "show", guest.name]).map_err(|why| anyhow!(why))?;
+        let vm: Vm = self.nodes.ask(0, &["vm", "show", guest.name])?;
         let mac = vm.nics.first().map(|nic| nic.mac.clone()).context("it has no network card")?;
         let mut watcher = Watcher::start(&lan, address, &mac, disk, began)?;
         let wrong = watcher.examine(0, interrupt);
@@ -191,7 +191,7 @@ impl Stage {
 
     fn order(&self, via: usize, words: &[String]) -> Result<()> {
         let asked = words.join(" ");
-        let ended = self.nodes.run(via, words).map_err(|why| anyhow!(why))?;
+        let ended = self.nodes.run(via, words)?;
         let (outcome, why) = outcome::judge(words, &ended).map_err(|why| anyhow!("`pollux {asked}`: {why}"))?;
         ensure!(outcome == Outcome::Done, "`pollux {asked}`: {why}");
         Ok(())

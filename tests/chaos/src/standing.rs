@@ -102,7 +102,7 @@ mod tests {
         };
         assert!(paired(|_| ()));
         assert!(!paired(|vm| vm.secondary = None));
-        assert!(!paired(|vm| vm.secondary = Some(Secondary::default())));
+        assert!(!paired(|vm| vm.secondary = Some(crate::views::secondary_on("n2".into()))));
         assert!(paired(|vm| vm.operation = Some("a move".into())));
         assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|second| second.leaves = true)));
         let all = Standing::all(&GUESTS, &well().vms);

@@ -84,10 +84,10 @@ fn hurry(stage: &Stage, fault: &Fault, before: &Facts, interrupt: &Interrupt) {
 /// Begins a fault, and ends it when its time is over or somebody wants an end.
 fn inflict(injector: &dyn Injector, fault: &Fault, interrupt: &Interrupt) -> Struck {
     if let Err(why) = injector.begin(fault) {
-        return Struck::Missed(why);
+        return Struck::Missed(why.to_string());
     }
     interrupt.sleep(fault.lasts());
-    injector.end(fault).map_or_else(Struck::Stays, |()| Struck::Over)
+    injector.end(fault).map_or_else(|why| Struck::Stays(why.to_string()), |()| Struck::Over)
 }
 
 #[cfg(test)]
@@ -95,6 +95,7 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
+    use crate::injector::InjectError;
 
     /// Writes down what it is told.
     #[derive(Default)]
@@ -105,18 +106,18 @@ mod tests {
     }
 
     impl Notes {
-        fn note(&self, what: &'static str, fails: bool) -> Result<(), String> {
+        fn note(&self, what: &'static str, fails: bool) -> Result<(), InjectError> {
             self.told.borrow_mut().push(what);
-            if fails { Err(format!("it does not {what}")) } else { Ok(()) }
+            if fails { Err(std::io::Error::other(format!("it does not {what}")).into()) } else { Ok(()) }
         }
     }
 
     impl Injector for Notes {
-        fn begin(&self, _: &Fault) -> Result<(), String> {
+        fn begin(&self, _: &Fault) -> Result<(), InjectError> {
             self.note("begin", self.does_not_begin)
         }
 
-        fn end(&self, _: &Fault) -> Result<(), String> {
+        fn end(&self, _: &Fault) -> Result<(), InjectError> {
             self.note("end", self.does_not_end)
         }
     }

@@ -1,9 +1,55 @@
 //! Victims of a fault, found by their part in the cluster at that moment. Pure.
 
+use pollux_state::chaos::FaultKind;
+
 use crate::{
     file::Target,
     views::{Cluster, Node, Vm},
 };
+
+/// A fault of a scenario cannot be applied to this cluster now.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum AimError {
+    #[error("it has no victim")]
+    NoTarget,
+    #[error("no node answers")]
+    NoAnswer,
+    #[error("no node leads")]
+    NoLeader,
+    #[error("{0} is on no node")]
+    NoOwner(String),
+    #[error("no second node stands by for {0}")]
+    NoSecondary(String),
+    #[error("the cluster has no node {name}; it has {}", .known.join(", "))]
+    UnknownNode { name: String, known: Vec<String> },
+    #[error("no node has the label {0}; `pollux node set NODE --label {0}` gives it one")]
+    UnknownLabel(String),
+    #[error("the cluster has no such VM; it has {}", .known.join(", "))]
+    UnknownVm { known: Vec<String> },
+    #[error("the lab has no such VM; it has {}", .known.join(", "))]
+    UnknownLabVm { known: Vec<&'static str> },
+    #[error("{0} is no node of a lab")]
+    UnknownLabNode(String),
+    #[error("`{command}` is none of the commands for an operator: {}", .known.join(", "))]
+    UnknownCommand { command: String, known: Vec<&'static str> },
+    #[error("that is no VM")]
+    NotAVm,
+    #[error("that is a cable")]
+    NotANode,
+    #[error("a lab shares its host's kernel; `kill` is the nearest to `reset`")]
+    ResetInLab,
+    #[error("`with-vms` is for labs: a daemon stops itself alone")]
+    WithVmsOnHosts,
+    #[error("{0} is spared: the run reaches the cluster through no other node")]
+    OnlyEndpoint(String),
+    #[error("{node} is spared, as it has VM {vm}")]
+    Excluded { node: String, vm: String },
+    #[error("no faults are allowed on {0}")]
+    NodeNotAllowed(String),
+    #[error("`{0}` is not among the allowed faults")]
+    FaultNotAllowed(FaultKind),
+}
 
 /// The parts of a cluster by which a scenario names its victims.
 #[derive(Clone, Copy, Debug)]
@@ -35,44 +81,40 @@ impl Parts<'_> {
     ///
     /// # Errors
     /// There is none now, for this reason.
-    pub fn find(&self, target: &Target, number: u32) -> Result<Victim, String> {
+    pub fn find(&self, target: &Target, number: u32) -> Result<Victim, AimError> {
         Ok(match target {
-            Target::Leader => Victim::Node(self.cluster.leader.clone().ok_or("no node leads")?),
+            Target::Leader => Victim::Node(self.cluster.leader.clone().ok_or(AimError::NoLeader)?),
             Target::Node(name) => Victim::Node(self.node(name)?),
             Target::Label(label) => Victim::Node(self.labelled(label, number)?),
-            Target::Owner(vm) => Victim::Node(self.vm(vm)?.node.clone().ok_or(format!("{vm} is on no node"))?),
+            Target::Owner(vm) => Victim::Node(self.vm(vm)?.node.clone().ok_or(AimError::NoOwner(vm.clone()))?),
             Target::Second(vm) => {
                 let second = self.vm(vm)?.secondary.as_ref().map(|second| second.node.clone());
-                Victim::Node(second.ok_or(format!("no second node stands by for {vm}"))?)
+                Victim::Node(second.ok_or(AimError::NoSecondary(vm.clone()))?)
             }
             Target::Between(one, other) => Victim::Between(self.node(one)?, self.node(other)?),
             Target::Towards { from, to } => Victim::Towards { from: self.node(from)?, to: self.node(to)? },
         })
     }
 
-    fn node(&self, name: &str) -> Result<String, String> {
+    fn node(&self, name: &str) -> Result<String, AimError> {
         let names = || self.cluster.nodes.iter().map(|node| node.name.as_str());
         if names().any(|known| known == name) {
             return Ok(name.to_owned());
         }
-        Err(format!("the cluster has no node {name}; it has {}", names().collect::<Vec<_>>().join(", ")))
+        Err(AimError::UnknownNode { name: name.to_owned(), known: names().map(str::to_owned).collect() })
     }
 
-    fn labelled(&self, label: &str, number: u32) -> Result<String, String> {
+    fn labelled(&self, label: &str, number: u32) -> Result<String, AimError> {
         let has_it = |node: &&Node| node.labels.iter().any(|known| known == label);
         let nodes: Vec<&String> = self.cluster.nodes.iter().filter(has_it).map(|node| &node.name).collect();
         let turn = usize::try_from(number.saturating_sub(1)).unwrap_or_default().checked_rem(nodes.len());
         let node = turn.and_then(|turn| nodes.get(turn));
-        node.map(|name| (*name).clone()).ok_or_else(|| {
-            format!("no node has the label {label}; `pollux node set NODE --label {label}` gives it one")
-        })
+        node.map(|name| (*name).clone()).ok_or_else(|| AimError::UnknownLabel(label.to_owned()))
     }
 
-    fn vm(&self, name: &str) -> Result<&Vm, String> {
-        self.vms.iter().find(|vm| vm.name == name).ok_or_else(|| {
-            let known: Vec<&str> = self.vms.iter().map(|vm| vm.name.as_str()).collect();
-            format!("the cluster has no such VM; it has {}", known.join(", "))
-        })
+    fn vm(&self, name: &str) -> Result<&Vm, AimError> {
+        let unknown = || AimError::UnknownVm { known: self.vms.iter().map(|vm| vm.name.clone()).collect() };
+        self.vms.iter().find(|vm| vm.name == name).ok_or_else(unknown)
     }
 }
 
@@ -90,15 +132,15 @@ impl Victim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::views::Secondary;
+    use crate::views::secondary_on;
 
-    fn found(target: &str, number: u32) -> Result<String, String> {
+    fn found(target: &str, number: u32) -> Result<String, AimError> {
         let node =
             |name: &str, label: &str| Node { name: name.to_owned(), labels: vec![label.to_owned()], ..Node::default() };
         let vm = |name: &str, node: &str, second: Option<&str>| Vm {
             name: name.to_owned(),
             node: Some(node.to_owned()),
-            secondary: second.map(|node| Secondary { node: node.to_owned(), ..Secondary::default() }),
+            secondary: second.map(|node| secondary_on(node.to_owned())),
             ..Vm::default()
         };
         let cluster = Cluster {
@@ -107,7 +149,9 @@ mod tests {
             ..Cluster::default()
         };
         let vms = [vm("web", "n2", Some("n3")), vm("db", "n3", None)];
-        Parts { cluster: &cluster, vms: &vms }.find(&target.parse()?, number).map(|victim| victim.nodes().join(" "))
+        Parts { cluster: &cluster, vms: &vms }
+            .find(&target.parse().unwrap(), number)
+            .map(|victim| victim.nodes().join(" "))
     }
 
     #[test]
@@ -129,7 +173,7 @@ mod tests {
             ("second:db", "no second node"),
             ("label:rack3", "no node has the label rack3"),
         ] {
-            assert!(found(target, 1).is_err_and(|error| error.contains(why)), "{target}");
+            assert!(found(target, 1).is_err_and(|error| error.to_string().contains(why)), "{target}");
         }
     }
 

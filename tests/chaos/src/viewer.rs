@@ -43,7 +43,7 @@ impl Drop for Viewer {
 }
 
 async fn watch(client: &Client, vm: &str, seen: impl Fn()) -> io::Result<()> {
-    let stream = client.screen(vm).await.map_err(|error| io::Error::other(error.message))?;
+    let stream = client.screen(vm).await.map_err(io::Error::other)?;
     let mut viewer = timeout(TIMEOUT, pollux_screen::Viewer::new(stream)).await??;
     loop {
         timeout(TIMEOUT, viewer.picture()).await??;

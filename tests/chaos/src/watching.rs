@@ -151,7 +151,7 @@ impl Watcher {
     pub fn examine(&self, size_bytes_min: u64, interrupt: &Interrupt) -> Vec<String> {
         let met = |hello: &Hello| self.workload.boots().last() == Some(&hello.boot);
         if let Err(why) = answers(&self.lan, self.address, interrupt, met) {
-            return vec![why];
+            return vec![why.to_string()];
         }
         let examined = self.lan.within(|| {
             self.ledger.iter().try_for_each(|ledger| ledger.audit(ANSWER))?;
@@ -178,6 +178,16 @@ pub(crate) fn let_go(instrument: Option<impl Send + 'static>) {
     }
 }
 
+/// A guest was not ready in time. Causes are in the message and not a `source`, or `anyhow` would print them twice.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum GuestTimeout {
+    #[error("its boot {0} answers, without its workload, after {1} s")]
+    NoWorkload(String, u64),
+    #[error("it does not answer: {0}, after {1} s")]
+    NoAnswer(io::Error, u64),
+}
+
 /// Waits until a guest gives an answer that will do, for as long as a boot may take.
 ///
 /// # Errors
@@ -187,17 +197,17 @@ pub fn answers(
     address: Ipv4Addr,
     interrupt: &Interrupt,
     will_do: impl Fn(&Hello) -> bool,
-) -> Result<(), String> {
+) -> Result<(), GuestTimeout> {
     let began = Instant::now();
     loop {
         let hello = lan.within(|| Guest::wait((address, TCP_PORT).into(), LOOK)).map_err(io::Error::other).flatten();
         let why = match hello {
             Ok(hello) if will_do(&hello) => return Ok(()),
-            Ok(hello) => format!("its boot {} answers, without its workload", hello.boot),
-            Err(error) => format!("it does not answer: {error}"),
+            Ok(hello) => GuestTimeout::NoWorkload(hello.boot, began.elapsed().as_secs()),
+            Err(error) => GuestTimeout::NoAnswer(error, began.elapsed().as_secs()),
         };
         if interrupt.is_set() || began.elapsed() > BOOT {
-            return Err(format!("{why}, after {} s", began.elapsed().as_secs()));
+            return Err(why);
         }
         interrupt.sleep(LOOK / 10);
     }

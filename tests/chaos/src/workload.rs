@@ -122,13 +122,12 @@ fn talk(address: SocketAddr, disk: &str, notes: &Mutex<Notes>, stop: &AtomicBool
         notes.boots.push(boot);
     }
     while !stop.load(Ordering::Relaxed) {
-        match numbers(&guest.ask("DISKFLUSH each")?) {
-            Ok(flushed) => lock(notes).flushed = flushed,
-            Err(why) => {
-                lock(notes).complain(format!("it could not flush its disk: {why}"));
-                return Ok(());
-            }
-        }
+        let answer = guest.ask("DISKFLUSH each")?;
+        let Some(flushed) = numbers(&answer) else {
+            lock(notes).complain(format!("it could not flush its disk: {answer}"));
+            return Ok(());
+        };
+        lock(notes).flushed = flushed;
         thread::sleep(ASK_EVERY);
     }
     Ok(())
@@ -137,13 +136,13 @@ fn talk(address: SocketAddr, disk: &str, notes: &Mutex<Notes>, stop: &AtomicBool
 /// The guest looks at its disk, and begins to work. What it found, and what is wrong with that.
 fn begin(guest: &mut Guest, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<String>)> {
     let adopted = guest.ask(&format!("DISKADOPT /dev/{disk} {BLOCKS}"))?;
-    let found = if adopted.starts_with("OK ") { numbers(&guest.ask("DISKFLUSH each")?) } else { Err(adopted) };
-    let (found, wrong) = match found {
-        Ok(found) => {
+    let answer = if adopted.starts_with("OK ") { guest.ask("DISKFLUSH each")? } else { adopted };
+    let (found, wrong) = match numbers(&answer) {
+        Some(found) => {
             let wrong = lost(flushed, &found);
             (found, wrong)
         }
-        Err(why) => (Vec::new(), Some(format!("its disk is damaged after a boot: {why}"))),
+        None => (Vec::new(), Some(format!("its disk is damaged after a boot: {answer}"))),
     };
     let work = [
         format!("DISK /dev/{disk} {BLOCKS} {RATE}"),
@@ -153,16 +152,15 @@ fn begin(guest: &mut Guest, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>
     for request in work {
         let answer = guest.ask(&request)?;
         if !answer.starts_with("OK ") {
-            return Err(io::Error::other(format!("{request}: {answer}")));
+            return Err(io::ErrorKind::InvalidData.into());
         }
     }
     Ok((found, wrong))
 }
 
-/// The numbers in `OK 4 7 ...`; otherwise what was said instead.
-fn numbers(answer: &str) -> Result<Vec<u64>, String> {
-    let told = answer.strip_prefix("OK ").ok_or_else(|| answer.to_owned())?;
-    told.split(' ').map(str::parse::<u64>).collect::<Result<Vec<u64>, _>>().map_err(|_| answer.to_owned())
+/// The numbers in `OK 4 7 ...`.
+fn numbers(answer: &str) -> Option<Vec<u64>> {
+    answer.strip_prefix("OK ")?.split(' ').map(|number| number.parse().ok()).collect()
 }
 
 /// The blocks that hold less than what was flushed to them.

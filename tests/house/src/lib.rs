@@ -3,5 +3,5 @@
 mod modules;
 mod packages;
 
-pub use modules::circles;
+pub use modules::{Findings, inspect};
 pub use packages::{Package, packages};

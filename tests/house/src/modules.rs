@@ -7,29 +7,38 @@ use std::{
 };
 
 use syn::{
-    Attribute, ItemFn, ItemMod, ItemUse, UseTree,
+    Attribute, GenericArgument, ItemFn, ItemMod, ItemUse, PathArguments, Type, UseTree,
     visit::{self, Visit},
 };
 
 /// Modules with those that they use.
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
-/// Finds modules that use each other in a circle, in a package with its source in `src`. A module counts together with those below
-/// it. The package's root does not count, because it puts the modules together; nor do tests.
+/// Violations of the source rules in one package. Test code is ignored.
+#[derive(Debug)]
+pub struct Findings {
+    /// Dependency cycles between the top-level modules.
+    pub cycles: BTreeSet<Vec<String>>,
+    /// Modules that have a `Result` whose error is a `String` or a `&str`.
+    pub string_errors: BTreeSet<String>,
+}
+
+/// Parses the library in `src`.
 ///
 /// # Panics
 /// If the source cannot be read.
 #[must_use]
-pub fn circles(src: &Path) -> BTreeSet<Vec<String>> {
+pub fn inspect(src: &Path) -> Findings {
     let mut reader = Reader { folder: src.to_owned(), ..Reader::default() };
     reader.read(&src.join("lib.rs"));
+    let string_errors = std::mem::take(&mut reader.string_errors);
     let uses = reader.uses();
     let reached: Uses = uses.keys().map(|module| (module.clone(), reached_from(module, &uses))).collect();
     let circle = |(module, there): (&String, &BTreeSet<String>)| -> Vec<String> {
         let leads_back = |other: &&String| reached.get(*other).is_some_and(|back| back.contains(module));
         there.iter().filter(leads_back).cloned().collect()
     };
-    reached.iter().map(circle).filter(|circle| !circle.is_empty()).collect()
+    Findings { cycles: reached.iter().map(circle).filter(|circle| !circle.is_empty()).collect(), string_errors }
 }
 
 fn reached_from(module: &str, uses: &Uses) -> BTreeSet<String> {
@@ -57,6 +66,7 @@ struct Reader {
     lent: BTreeMap<String, String>,
     /// For each path into this package: the top module that names it, and the first name of the path.
     named: Vec<(String, String)>,
+    string_errors: BTreeSet<String>,
 }
 
 impl Reader {
@@ -144,8 +154,20 @@ impl<'ast> Visit<'ast> for Reader {
     fn visit_path(&mut self, path: &'ast syn::Path) {
         let names: Vec<String> = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
         self.note(&names);
+        if let Some(last) = path.segments.last().filter(|last| last.ident == "Result")
+            && let PathArguments::AngleBracketed(generics) = &last.arguments
+            && let Some(GenericArgument::Type(error)) = generics.args.get(1)
+            && is_string(error)
+        {
+            self.string_errors.insert(self.here.join("::"));
+        }
         visit::visit_path(self, path);
     }
+}
+
+fn is_string(ty: &Type) -> bool {
+    let ty = if let Type::Reference(reference) = ty { &reference.elem } else { ty };
+    matches!(ty, Type::Path(named) if named.path.is_ident("String") || named.path.is_ident("str"))
 }
 
 fn is_test(attributes: &[Attribute]) -> bool {

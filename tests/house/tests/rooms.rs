@@ -1,8 +1,8 @@
-//! The packages and modules that may use each other. A change of these tables is a decision: `docs/architecture.md` shows the house.
+//! The packages and modules that may use each other. A change of these tables is a decision: `docs/architecture.md` shows the layers.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use pollux_house::{circles, packages};
+use pollux_house::{inspect, packages};
 
 /// The packages that each package is built with. Cargo refuses circles; this refuses everything else that nobody has thought about.
 const MAY_USE: &str = "
@@ -11,7 +11,7 @@ link: wire
 state: wire
 raft: link state wire
 api:
-trust:
+trust: wire
 words: api
 page: api words
 http: api page trust words
@@ -30,12 +30,12 @@ net: wire
 vm: state wire
 replication: hooks link memory state vm wire
 agent: api cgroup disk hooks image link memory net qemu replication state vm volume wire
-pools: agent disk hooks link mirror raft replication state volume
-leader: raft state
-daemon: agent api disk home hooks http image leader link mirror net pools qemu raft replication screen seed state trust vm volume wire
+pools: agent disk hooks link mirror raft replication state volume wire
+leader: raft state wire
+daemon: agent api disk home hooks http image leader link net pools qemu raft replication screen seed state trust vm volume wire
 lab: cgroup
 probe: wire
-chaos: api http lab probe screen state
+chaos: api http lab probe screen state wire
 cli: api chaos home http lab link screen seed state trust wire words
 pollux: api cli daemon home wire
 ";
@@ -105,9 +105,13 @@ fn the_manual_shows_each_package_above_those_that_it_uses() {
 }
 
 #[test]
-fn modules_use_each_other_in_one_direction() {
+fn modules_have_no_new_cycles_and_no_string_errors() {
     let with_modules = packages().into_iter().filter(|it| it.src.join("lib.rs").exists());
-    let found = with_modules.flat_map(|it| circles(&it.src).into_iter().map(move |circle| (it.name.clone(), circle)));
+    let found = with_modules.flat_map(|package| {
+        let found = inspect(&package.src);
+        assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
+        found.cycles.into_iter().map(move |cycle| (package.name.clone(), cycle))
+    });
     hold(&found.collect(), &table(CIRCLES), "move what both sides of a circle need into a module below them");
 }
 
@@ -131,11 +135,23 @@ fn a_circle_is_found_wherever_it_hides_and_tests_make_none() {
     write("low/mod.rs", "pub mod deep;\n#[cfg(test)]\nmod tests { use crate::other::Other; }\n");
     write("low/deep.rs", "pub struct Deep;\n");
     write("other.rs", "use super::low::deep::Deep;\npub struct Other;\n");
-    assert!(circles(package.path()).is_empty());
+    assert!(inspect(package.path()).cycles.is_empty());
 
     // By the name that the root has from another module, and from a module further down.
     write("low/deep.rs", "pub struct Deep(super::super::Thing);\n");
-    assert_eq!(circles(package.path()), BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
+    assert_eq!(inspect(package.path()).cycles, BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
+}
+
+#[test]
+fn string_errors_are_found_outside_tests() {
+    let package = tempfile::tempdir().unwrap();
+    let source = "
+        mod owned { fn f() -> Option<Result<(), String>> {} }
+        mod borrowed { struct S(Result<(), &'static str>); }
+        mod typed { fn f() -> Result<String, Error> {} }
+        #[cfg(test)] mod tests { fn f() -> Result<(), String> {} }";
+    fs::write(package.path().join("lib.rs"), source).unwrap();
+    assert_eq!(Vec::from_iter(inspect(package.path()).string_errors), ["borrowed", "owned"]);
 }
 
 /// A file that its `main.rs` does not name would never be compiled, and its tests would never run.

@@ -217,8 +217,8 @@ fn talk(instrument: impl pollux_probe::instrument::Instrument) -> Result<()> {
     converse(instrument, io::stdin().lock(), io::stdout().lock())
 }
 
-fn watched(text: &str) -> Result<Watched, String> {
-    let (node, netns) = text.split_once('=').ok_or("say NODE=PATH, e.g. n1=/run/netns/plx-demo-n1")?;
+fn watched(text: &str) -> Result<Watched> {
+    let (node, netns) = text.split_once('=').context("say NODE=PATH, e.g. n1=/run/netns/plx-demo-n1")?;
     Ok(Watched { node: node.to_owned(), netns: netns.into() })
 }
 

@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
-pub use pollux_chaos::views::{Compared, Differing, Moving, Replica, Volume};
+pub use pollux_chaos::views::{Compared, Replica, Volume};
 use serde::Deserialize;
 
 use crate::{
     World,
     client::Client,
     small_pool::SMALL,
+    views::in_sync_nodes,
     waiting::{SETTLE, until},
 };
 
@@ -166,7 +167,11 @@ impl World {
         until(&format!("{name} in sync on {wanted:?}"), SETTLE, || {
             let seen: Volume = self.pollux(via, &["volume", "show", name]).try_json()?;
             let lacks = |it: &Replica| it.in_sync && it.lacks_bytes.is_some_and(|bytes| bytes > 0);
-            if seen.in_sync() == wanted && !seen.replicas.iter().any(lacks) { Ok(()) } else { Err(format!("{seen:?}")) }
+            if in_sync_nodes(&seen) == wanted && !seen.replicas.iter().any(lacks) {
+                Ok(())
+            } else {
+                Err(format!("{seen:?}"))
+            }
         });
     }
 

@@ -11,7 +11,7 @@ pub use pollux_hooks::fault_points::Place;
 use crate::{
     World,
     client::Client,
-    views::Operation,
+    views::{Operation, OperationResult},
     waiting::{SETTLE, until, within},
     watching::PATIENCE,
 };
@@ -199,7 +199,7 @@ impl Table {
         if boot == self.boot {
             self.guest.check_memory();
             seen.nothing_lost(&boot);
-            let expected = if ended.is("succeeded") { &roles.target } else { &roles.source };
+            let expected = if ended.result == Some(OperationResult::Succeeded) { &roles.target } else { &roles.source };
             assert_eq!(vm.on(), expected, "{ended:?}");
         } else {
             assert!(fault.may_lose(place), "a whole copy survived, and the guest booted anew: {ended:?}");
@@ -342,16 +342,16 @@ impl Table {
 
     /// The operation says what happened.
     fn told(&self, ended: &Operation, before: &u64, after: &u64) {
-        match ended.result.as_deref() {
-            Some("succeeded") => {
+        match ended.result {
+            Some(OperationResult::Succeeded) => {
                 assert!(ended.report.is_some(), "{ended:?}");
                 assert!(after > before, "the right to run went over: {ended:?}");
             }
-            Some("failed") => {
+            Some(OperationResult::Failed) => {
                 assert!(ended.reason.as_deref().is_some_and(|reason| !reason.is_empty()), "{ended:?}");
             }
-            Some("cancelled") => assert_eq!(after, before, "nothing changed hands: {ended:?}"),
-            other => panic!("{other:?}: {ended:?}"),
+            Some(OperationResult::Cancelled) => assert_eq!(after, before, "nothing changed hands: {ended:?}"),
+            None => panic!("it has not ended: {ended:?}"),
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     client::Client,
     disks::{POOL, Volume},
     faults::{Hold, Place},
-    views::Operation,
+    views::{Operation, OperationResult},
     waiting::{SETTLE, until},
 };
 
@@ -129,11 +129,11 @@ impl VolumeTable {
         let ended = self.world.ended(&via, &begun);
         let there = match strike {
             Strike::Cancel => {
-                assert!(ended.is("cancelled"), "{ended:?}");
+                assert_eq!(ended.result, Some(OperationResult::Cancelled), "{ended:?}");
                 source
             }
             Strike::Nothing | Strike::Writer | Strike::Source | Strike::Target | Strike::Leader => {
-                assert!(ended.is("succeeded"), "{ended:?}");
+                assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
                 target
             }
         };

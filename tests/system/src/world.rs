@@ -22,7 +22,7 @@ use crate::{
     image::{Image, KERNEL_OPTIONS},
     small_pool::SMALL,
     stacks,
-    views::{Cluster, Ended, Event, Happened, Node, Operation, Problem, Vm},
+    views::{Cluster, Ended, Event, Happened, Node, Operation, Problem, ProblemCode, Vm},
     waiting::{SETTLE, until},
     watching::{PATIENCE, Watch},
 };
@@ -379,7 +379,14 @@ impl World {
     #[track_caller]
     pub fn healthy(&self) {
         self.see("a healthy cluster", |cluster| {
-            let of_machine = |problem: &Problem| problem.is_low_pool() && !problem.what.contains(&format!(":{SMALL} "));
+            let of_machine = |Problem { code, subjects, what, .. }: &Problem| {
+                if *code == ProblemCode::Unknown {
+                    // Release 8b0ef7f7 sends no codes. The tests that run it have no small pool.
+                    return what.starts_with("pool ") && what.contains(" is nearly full ");
+                }
+                let is_small = subjects.pools.iter().any(|pool| pool.ends_with(&format!(":{SMALL}")));
+                *code == ProblemCode::PoolSpaceLow && !is_small
+            };
             cluster.problems.iter().all(of_machine)
         });
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use pollux_system_tests::{
     World,
     cli::exit,
-    views::{Ended, Preflight, Vm},
+    views::{Ended, OperationResult, Preflight, Vm},
     waiting::{SETTLE, until},
 };
 
@@ -127,7 +127,7 @@ fn long_a_vm_that_does_not_set_out_leaves_its_volume_where_it_was() {
     world.start_again("n3");
     let _: serde_json::Value = world.pollux("n1", &["volume", "show", "data"]).json();
     let ended = until("the move to end", SETTLE * 3, || world.has_ended("n1", &operation));
-    assert!(ended.is("succeeded"), "{ended:?}");
+    assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
     world.in_sync("n1", "data", &["n3"]);
     world.pool_is_empty("n1");
     assert_eq!(guest.boot(), boot, "it is the same guest");

@@ -23,7 +23,7 @@ use pollux_system_tests::{
     image,
     ledger::Ledger,
     small_pool::{SMALL, SmallPool},
-    views::{Problem, Vm},
+    views::{Problem, Vm, in_sync_nodes},
     waiting::{SETTLE, until},
 };
 
@@ -245,7 +245,7 @@ fn debian_waits_for_room_and_sees_no_error() {
         let volume = world.volume("n1", "data");
         let full =
             |it: &Replica| it.node == "n2" && it.why.as_deref().is_some_and(|why| why.contains("the pool is full"));
-        let left = volume.in_sync() == ["n1"].into() && volume.replicas.iter().any(full);
+        let left = in_sync_nodes(&volume) == ["n1"].into() && volume.replicas.iter().any(full);
         if left { Ok(()) } else { Err(format!("{volume:?}")) }
     });
     goes_on();

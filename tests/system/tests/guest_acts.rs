@@ -3,7 +3,7 @@
 use pollux_system_tests::{
     World,
     faults::{Hold, Place},
-    views::{Operation, Vm},
+    views::{Operation, OperationResult, Vm},
     waiting::{SETTLE, until},
 };
 
@@ -27,7 +27,7 @@ fn a_guest_may_switch_itself_off_start_over_or_crash_while_it_is_copied() {
         guest.tell("POWEROFF");
         let _ = world.ended("n3", begun);
     });
-    assert!(ended.is("failed"), "{ended:?}");
+    assert_eq!(ended.result, Some(OperationResult::Failed), "{ended:?}");
     let reason = ended.reason.as_deref().unwrap_or_default();
     assert!(reason.contains("switched itself off"), "{reason}");
     let vm = world.settled("n3");
@@ -45,7 +45,7 @@ fn a_guest_may_switch_itself_off_start_over_or_crash_while_it_is_copied() {
             if now == boot { Err(now) } else { Ok(now) }
         });
     });
-    assert!(ended.is("succeeded"), "{ended:?}");
+    assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
     assert_eq!(world.settled("n3").on(), "n2");
     assert_eq!(guest.boot(), after, "what the firmware and the kernel wrote anew was moved, too");
     guest.ask("FILL 24 random");
@@ -58,7 +58,7 @@ fn a_guest_may_switch_itself_off_start_over_or_crash_while_it_is_copied() {
             if guest.is_silent() { Ok(()) } else { Err("it answers".into()) }
         });
     });
-    assert!(ended.is("succeeded") || ended.reason.is_some(), "{ended:?}");
+    assert!(ended.result == Some(OperationResult::Succeeded) || ended.reason.is_some(), "{ended:?}");
     let _: Vm = world.pollux("n3", &["vm", "stop", "web", "--force"]).json();
     let _: Vm = world.pollux("n3", &["vm", "start", "web", "--wait"]).json();
     guest.boot();

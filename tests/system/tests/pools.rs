@@ -6,6 +6,7 @@ use pollux_system_tests::{
     World,
     cli::exit,
     disks::{Pool, Volume},
+    views::VolumeHealth,
     waiting::{SETTLE, until},
 };
 
@@ -49,7 +50,7 @@ fn a_block_device_is_a_pool_across_the_deaths_of_its_daemon() {
     let ready = || {
         until("the volume to be ready", SETTLE, || {
             let seen: Volume = world.pollux("n1", &["volume", "show", "data"]).try_json()?;
-            if seen.health == "ready" { Ok(seen) } else { Err(format!("{seen:?}")) }
+            if seen.health == VolumeHealth::Ready { Ok(seen) } else { Err(format!("{seen:?}")) }
         })
     };
     let volume = ready();

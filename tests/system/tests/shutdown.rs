@@ -5,7 +5,7 @@ use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
 use pollux_system_tests::{
     World,
     cli::exit,
-    views::Vm,
+    views::{Vm, in_sync_nodes},
     waiting::{SETTLE, until},
 };
 
@@ -34,7 +34,7 @@ fn guests_switch_themselves_off_before_their_host_goes_and_run_again_after() {
     let _: Vm = world.pollux("n1", &["vm", "protect", "mail", "restart", "--add-replicas"]).json();
     let second = until("a second replica", SETTLE, || {
         let volume = world.volume("n1", "post");
-        let other = volume.in_sync().into_iter().find(|place| !place.starts_with("n1")).map(str::to_owned);
+        let other = in_sync_nodes(&volume).into_iter().find(|place| !place.starts_with("n1")).map(str::to_owned);
         other.ok_or_else(|| format!("{volume:?}"))
     });
 

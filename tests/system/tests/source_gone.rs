@@ -6,7 +6,7 @@ use pollux_system_tests::{
     World,
     cli::exit,
     faults::{Hold, Place},
-    views::{Ended, Vm},
+    views::{Ended, OperationResult, Vm},
     waiting::{SETTLE, until},
 };
 
@@ -35,7 +35,7 @@ fn long_a_target_that_gives_up_because_its_source_is_dead_keeps_the_replica() {
     drop(hold);
 
     let ended = until("the target to call the move off", SETTLE, || world.has_ended("n2", &begun.operation));
-    assert!(ended.is("failed"), "{ended:?}");
+    assert_eq!(ended.result, Some(OperationResult::Failed), "{ended:?}");
     let there = || {
         let volume = world.volume("n2", "data");
         let kept = volume.replicas.iter().find(|it| it.node == "n3" && it.in_sync).map(|it| world.data_of(&volume, it));

@@ -8,7 +8,7 @@ use pollux_system_tests::{
     cli::exit,
     client::Client,
     image,
-    views::Vm,
+    views::{Vm, in_sync_nodes},
     waiting::{SETTLE, until},
 };
 
@@ -62,7 +62,7 @@ fn reads(guest: &Client, name: &str) -> Option<String> {
 /// The nodes with a replica of the volume that is in sync.
 fn stays_on(world: &World, via: &str, volume: &str) -> Vec<String> {
     let seen = world.volume(via, volume);
-    seen.in_sync().into_iter().map(str::to_owned).collect()
+    in_sync_nodes(&seen).into_iter().map(str::to_owned).collect()
 }
 
 fn vm_with(world: &World, via: &str, words: &[&str]) -> Client {

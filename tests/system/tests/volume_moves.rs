@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use pollux_system_tests::{
     World,
     disks::{POOL, Volume},
-    views::{Operation, Vm},
+    views::{Operation, OperationResult, Vm},
     volume_faults::{Phase, Strike, VolumeTable, pools_hold_nothing_else},
     waiting::SETTLE,
 };
@@ -47,7 +47,7 @@ fn long_ten_moves_in_a_row_under_a_guest_that_writes_lose_nothing() {
         // Any node can be asked: each in turn.
         let via = world.nodes()[number % 3];
         let ended: Operation = world.pollux(via, &["volume", "move", "data", "--from", from, "--to", to]).json();
-        assert!(ended.is("succeeded"), "{from} -> {to}: {ended:?}");
+        assert_eq!(ended.result, Some(OperationResult::Succeeded), "{from} -> {to}: {ended:?}");
         let volume: Volume = world.volume(via, "data");
         let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
         assert!(places.contains(&to) && !places.contains(&from) && places.len() == 2, "{from} -> {to}: {volume:?}");

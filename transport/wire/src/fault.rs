@@ -1,8 +1,13 @@
 //! The codes of failures that a peer may report, if they mean the same to every service; services may use their own
 //! codes from [`SERVICE_FIRST`] on. Also builds the text of a fault.
 
-use alloc::string::{String, ToString as _};
+use alloc::{
+    boxed::Box,
+    string::{String, ToString as _},
+};
 use core::error::Error;
+
+use serde::{Deserialize, Serialize};
 
 /// The service failed in a way without a code of its own; the text has the details.
 pub const INTERNAL: u16 = 1;
@@ -44,6 +49,23 @@ pub const SERVICE_FIRST: u16 = 256;
 pub const fn is_bad_token(code: u16) -> bool {
     matches!(code, TOKEN_UNKNOWN | TOKEN_EXPIRED | TOKEN_USED | TOKEN_NAME)
 }
+
+/// An error that another node reported. Released protocols carry it as plain text, so it can only be displayed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct RemoteError(pub String);
+
+impl RemoteError {
+    /// Prepares an error and its causes for a peer.
+    #[must_use]
+    pub fn of(error: impl Error) -> Self {
+        Self(in_words(&error))
+    }
+}
+
+/// The error of a trait that a higher package implements, where the caller only reports it.
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// An error with its causes in one line, for peers and people. Omits a cause that the text contains already, since some
 /// errors repeat their cause.

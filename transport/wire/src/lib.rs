@@ -10,6 +10,7 @@
 //! | [`limits`] | sizes and counts, each with its unit |
 //! | [`method`] | the numbers of calls and sessions |
 //! | [`fault`] | the codes of failures that a peer may report |
+//! | [`frozen`] | texts that released daemons and logs depend on |
 //! | [`record`] | an encoding that other versions can read |
 //! | [`codec`] | a compact encoding for types that never change |
 //! | [`handshake`] | the first bytes on every connection |
@@ -26,6 +27,7 @@ extern crate std;
 pub mod codec;
 pub mod fault;
 pub mod frame;
+pub mod frozen;
 pub mod handshake;
 pub mod id;
 pub mod join;

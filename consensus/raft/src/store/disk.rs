@@ -20,7 +20,7 @@ use super::{
     memory::MemoryDisk,
     room::{LogFile, Reserve},
 };
-use crate::types::LogId;
+use crate::{encoding::CodecError, types::LogId};
 
 /// The format that is written. 9: values are records.
 pub(super) const FORMAT: u32 = 9;
@@ -153,6 +153,10 @@ pub enum StoreError {
 
 pub(super) fn io(what: &'static str, error: impl Into<redb::Error>) -> StoreError {
     StoreError::Io { what, reason: error.into().to_string() }
+}
+
+pub(crate) fn codec_failed(what: &'static str, error: CodecError) -> StoreError {
+    StoreError::Io { what, reason: error.to_string() }
 }
 
 /// One change of the store. Changes are applied atomically, in the order of their submission.
@@ -348,7 +352,7 @@ impl Disk {
         self.single(WHAT, KEY_COMMITTED)?
             .map(|bytes| super::decode(&bytes))
             .transpose()
-            .map_err(|reason| StoreError::Io { what: WHAT, reason })
+            .map_err(|error| codec_failed(WHAT, error))
     }
 
     /// Applies `changes` in order in one transaction. They are on disk when it returns.
@@ -368,7 +372,7 @@ impl Disk {
                     write(change, &mut log, &mut single).map_err(|error| io(WHAT, error))?;
                 }
                 if let Some(committed) = committed {
-                    let bytes = super::encode(&committed).map_err(|reason| StoreError::Io { what: WHAT, reason })?;
+                    let bytes = super::encode(&committed).map_err(|error| codec_failed(WHAT, error))?;
                     single.insert(KEY_COMMITTED, bytes.as_slice()).map_err(|error| io(WHAT, error))?;
                 }
             }

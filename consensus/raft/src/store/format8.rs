@@ -12,7 +12,7 @@ use pollux_wire::{codec, record};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    encoding::{Reason, STORED},
+    encoding::{CodecError, STORED},
     types::{LogId, Membership},
 };
 
@@ -22,10 +22,10 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Format8: Serialize + DeserializeOwned;
 
     /// Reads a value in format 8.
-    fn from_format8(bytes: &[u8]) -> Result<Self, Reason> {
-        let frozen: Self::Format8 = codec::decode(bytes, STORED).map_err(|error| error.to_string())?;
-        let record = record::encode(&frozen, STORED).map_err(|error| error.to_string())?;
-        record::decode(&record, STORED).map_err(|error| error.to_string())
+    fn from_format8(bytes: &[u8]) -> Result<Self, CodecError> {
+        let frozen: Self::Format8 = codec::decode(bytes, STORED)?;
+        let record = record::encode(&frozen, STORED)?;
+        Ok(record::decode(&record, STORED)?)
     }
 }
 

@@ -19,7 +19,7 @@ use openraft::{
 
 use super::{
     any, decode,
-    disk::{Change, Disk, StoreError},
+    disk::{Change, Disk, StoreError, codec_failed},
     encode,
     writer::Writer,
 };
@@ -57,7 +57,7 @@ impl LogStore {
     }
 
     async fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        let broken = |reason| StoreError::Io { what: "decoding log entries", reason };
+        let broken = |error| codec_failed("decoding log entries", error);
         let range: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
         let rows = self.writer.read(&self.disk, move |disk| disk.entries(range, bytes_max)).await;
         let entries = rows.and_then(|rows| rows.iter().map(|row| decode(row).map_err(broken)).collect());
@@ -66,7 +66,7 @@ impl LogStore {
 }
 
 fn last(disk: &Disk) -> Result<Option<LogId>, StoreError> {
-    let broken = |reason| StoreError::Io { what: "decoding the end of the log", reason };
+    let broken = |error| codec_failed("decoding the end of the log", error);
     match disk.last_entry()? {
         Some(bytes) => Ok(Some(decode::<Entry>(&bytes).map_err(broken)?.log_id)),
         None => purged(disk),
@@ -74,7 +74,7 @@ fn last(disk: &Disk) -> Result<Option<LogId>, StoreError> {
 }
 
 fn purged(disk: &Disk) -> Result<Option<LogId>, StoreError> {
-    let broken = |reason| StoreError::Io { what: "decoding the end of the purged log", reason };
+    let broken = |error| codec_failed("decoding the end of the purged log", error);
     disk.purged()?.map(|bytes| decode(&bytes)).transpose().map_err(broken)
 }
 

@@ -11,11 +11,14 @@ use tokio::sync::watch;
 
 use super::{
     any, decode,
-    disk::{Change, Disk, StoreError, StoredSnapshot},
+    disk::{Change, Disk, StoreError, StoredSnapshot, codec_failed},
     encode,
     writer::Writer,
 };
-use crate::types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
+use crate::{
+    encoding::CodecError,
+    types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+};
 
 /// The state machine.
 pub(crate) struct StateMachine {
@@ -36,7 +39,7 @@ impl StateMachine {
         rules: Rules,
         view: Arc<watch::Sender<View>>,
     ) -> Result<Self, StoreError> {
-        let broken = |reason| StoreError::Io { what: "decoding the snapshot", reason };
+        let broken = |error| codec_failed("decoding the snapshot", error);
         let mut machine = Self {
             writer,
             rules,
@@ -77,14 +80,11 @@ impl StateMachine {
 }
 
 /// Refuses a cluster at a level that this build does not know: entries would have a different effect here (ADR 0022).
-fn understood(state: &ClusterState) -> Result<(), String> {
+fn understood(state: &ClusterState) -> Result<(), CodecError> {
     if state.level <= LEVEL {
         return Ok(());
     }
-    Err(format!(
-        "the cluster uses level {}, and this version of pollux knows {LEVEL}: install a newer one",
-        state.level
-    ))
+    Err(CodecError::Level { found: state.level, known: LEVEL })
 }
 
 fn place(id: LogId) -> Place {

@@ -35,7 +35,7 @@ use self::{
     machine::StateMachine,
     writer::Writer,
 };
-use crate::{encoding::Reason, propose::InFlight};
+use crate::{encoding::CodecError, propose::InFlight};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
@@ -90,18 +90,18 @@ fn open_disk(store: &Store, opening: Opening) -> Result<Disk, StoreError> {
     Disk::open(store)
 }
 
-pub(crate) fn encode<T: Stored>(value: &T) -> Result<Vec<u8>, Reason> {
+pub(crate) fn encode<T: Stored>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = vec![RECORD];
     bytes.extend(crate::encoding::encode_stored(value)?);
     Ok(bytes)
 }
 
-pub(crate) fn decode<T: Stored>(bytes: &[u8]) -> Result<T, Reason> {
+pub(crate) fn decode<T: Stored>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         Some((&RECORD, rest)) => crate::encoding::decode_stored(rest),
         Some((&FORMAT_8, rest)) => T::from_format8(rest),
-        Some((other, _)) => Err(format!("a value of version {other}, this pollux knows up to {RECORD}")),
-        None => Err("an empty value".to_owned()),
+        Some((&found, _)) => Err(CodecError::Version { found, known: RECORD }),
+        None => Err(CodecError::Empty),
     }
 }
 

@@ -189,7 +189,7 @@ fn the_bytes_of_a_stored_value_do_not_change_unnoticed() {
 
     assert_eq!(encode(&entry).unwrap(), golden);
     assert_eq!(decode::<crate::types::Entry>(golden).unwrap().log_id, entry.log_id);
-    assert!(decode::<crate::types::Entry>(&[3, 0]).unwrap_err().contains("version 3"));
+    assert!(decode::<crate::types::Entry>(&[3, 0]).unwrap_err().to_string().contains("version 3"));
 }
 
 #[test]

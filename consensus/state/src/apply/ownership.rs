@@ -5,7 +5,7 @@ use alloc::{format, string::ToString};
 use super::{About, Step};
 use crate::{
     command::{Outcome, Refusal},
-    event::STARTS,
+    frozen::STARTS,
     id::{Generation, Incarnation, OpId, Owner, VmId},
     level::UUIDS_SINCE,
     limits::STEADY_RUN_MS,

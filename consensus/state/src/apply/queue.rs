@@ -47,6 +47,25 @@ enum Movable {
     Home,
 }
 
+/// The reason why a queued migration fails. The texts are part of the replicated state, so they must not change.
+#[derive(Debug, thiserror::Error)]
+enum Obsolete {
+    #[error("the VM was deleted before the move began")]
+    Deleted,
+    #[error("the target, {0}, has left the cluster")]
+    TargetRemoved(String),
+    #[error("the VM is to be started")]
+    Starting,
+    #[error("the VM is to be stopped")]
+    Stopping,
+    #[error("{0} took the VM over before the move began")]
+    TakenOver(String),
+    #[error("the VM was {0} before the move began")]
+    PhaseChanged(Phase),
+    #[error("the daemon of {0}, the source, was started again")]
+    SourceRestarted(String),
+}
+
 impl ClusterState {
     /// True if the VM is ready to move and only its lockstep pair still has to end.
     #[must_use]
@@ -112,7 +131,7 @@ impl Step<'_> {
             match self.movable(waiting) {
                 Ok(Movable::Home) if self.state.along_is_there(waiting.op) => self.relocate(waiting),
                 Ok(Movable::Home | Movable::Guest(..)) => {}
-                Err(reason) => self.drop_waiting(waiting, reason),
+                Err(reason) => self.drop_waiting(waiting, reason.to_string()),
             }
         }
         for due in self.state.moves_due() {
@@ -128,31 +147,31 @@ impl Step<'_> {
     }
 
     /// The object to move, or the reason why there is none any more.
-    fn movable(&self, Waiting { vm, from, to, generation, cold, .. }: Waiting) -> Result<Movable, String> {
-        let Some(vm) = self.state.vms.get(&vm) else { return Err("the VM was deleted before the move began".into()) };
+    fn movable(&self, Waiting { vm, from, to, generation, cold, .. }: Waiting) -> Result<Movable, Obsolete> {
+        let Some(vm) = self.state.vms.get(&vm) else { return Err(Obsolete::Deleted) };
         let life = |node: NodeId| self.state.nodes.get(&node).map_or(Incarnation::default(), |node| node.incarnation);
         if life(to) == Incarnation::default() {
-            return Err(format!("the target, {}, has left the cluster", self.node_name(to)));
+            return Err(Obsolete::TargetRemoved(self.node_name(to)));
         }
         let same = vm.generation == generation;
         let owner = match vm.phase {
             Phase::Running { owner } if !cold && same && owner.node == from => owner,
             Phase::Stopped { .. } if cold && same && vm.home == from => {
                 let stays = vm.desired != Desired::Running;
-                return if stays { Ok(Movable::Home) } else { Err("the VM is to be started".into()) };
+                return if stays { Ok(Movable::Home) } else { Err(Obsolete::Starting) };
             }
             Phase::Running { owner } if owner.node != from => {
-                return Err(format!("{} took the VM over before the move began", self.node_name(owner.node)));
+                return Err(Obsolete::TakenOver(self.node_name(owner.node)));
             }
             Phase::Running { .. } | Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-                return Err(format!("the VM was {} before the move began", vm.phase));
+                return Err(Obsolete::PhaseChanged(vm.phase.clone()));
             }
         };
         if vm.wanted() != Desired::Running {
-            return Err("the VM is to be stopped".into());
+            return Err(Obsolete::Stopping);
         }
         if !self.state.lives(owner) {
-            return Err(format!("the daemon of {}, the source, was started again", self.node_name(from)));
+            return Err(Obsolete::SourceRestarted(self.node_name(from)));
         }
         Ok(Movable::Guest(owner, Owner { node: to, incarnation: life(to) }))
     }

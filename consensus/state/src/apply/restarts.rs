@@ -20,6 +20,7 @@ use crate::{
     ClusterState,
     command::{Outcome, Refusal},
     failover::{FailoverKind, Outage, Silence},
+    frozen::LEFT_SET,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VmId},
     level::LEASES_IN_MOVES_SINCE,
     operation::OperationResult,
@@ -163,7 +164,7 @@ impl Step<'_> {
             }
             for replica in &gone {
                 self.event_of_replica(id, *replica, |place, volume| {
-                    format!("the replica of volume {volume} in {place} is not in sync any more: its host fell silent")
+                    format!("the replica of volume {volume} in {place} {LEFT_SET}: its host fell silent")
                 });
             }
             if let Some(volume) = self.state.volumes.get_mut(&id) {

@@ -9,7 +9,7 @@ use alloc::{format, string::String};
 use super::{About, Step, responsible};
 use crate::{
     command::{Outcome, Refusal},
-    event::LEFT_SET,
+    frozen::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILED_MAX, REPLICAS_MAX},
     text::clip,

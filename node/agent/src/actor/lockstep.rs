@@ -12,7 +12,7 @@ use pollux_state::{
 use pollux_vm::{Event, Ticket};
 
 use super::{Actor, Mail};
-use crate::{host::Guest, log::Log};
+use crate::{error::VmError, host::Guest, log::Log};
 
 /// Time limit of one question to the log whether the guest may be heard again, in milliseconds, and the delay before
 /// the next.
@@ -35,13 +35,13 @@ impl Actor {
     }
 
     /// The session with a secondary that could take over the guest now.
-    fn heard_secondary(&self) -> Result<&Primary, String> {
+    fn heard_secondary(&self) -> Result<&Primary, VmError> {
         let primary = self.primary.as_ref().filter(|primary| self.core.is_protected() && primary.is_heard());
-        primary.ok_or_else(|| "no secondary has a complete copy now".into())
+        primary.ok_or(VmError::NoSecondary)
     }
 
     /// A user asks for a comparison of the secondary's copy with the guest.
-    pub(super) fn compare(&self) -> Result<(), String> {
+    pub(super) fn compare(&self) -> Result<(), VmError> {
         let primary = self.heard_secondary()?;
         let seen = self.guest.borrow().as_ref().and_then(|guest| guest.comparison());
         primary.compare();
@@ -61,9 +61,9 @@ impl Actor {
     }
 
     /// A user asks for a failover to the secondary.
-    pub(super) fn fail_over(&self, hard: bool) -> Result<(), String> {
+    pub(super) fn fail_over(&self, hard: bool) -> Result<(), VmError> {
         let primary = self.heard_secondary()?;
-        let guest = self.guest.borrow().clone().ok_or("it does not run here any more")?;
+        let guest = self.guest.borrow().clone().ok_or(VmError::Gone)?;
         tracing::warn!(hard, "a user asked for a failover to the secondary");
         if hard {
             guest.kill()

@@ -15,7 +15,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::super::host::Guest;
+use super::super::{error::VmError, host::Guest};
 
 /// A message to an actor.
 pub(crate) enum Mail {
@@ -32,11 +32,11 @@ pub(crate) enum Mail {
     /// A stream of a move's source.
     Stream(Stream),
     /// A user asks for a failover to the secondary: orderly, or, if `hard`, by killing the guest's process.
-    FailOver { hard: bool, answer: oneshot::Sender<Result<(), String>> },
+    FailOver { hard: bool, answer: oneshot::Sender<Result<(), VmError>> },
     /// A user asks for a comparison of the secondary's copy.
-    Compare { answer: oneshot::Sender<Result<(), String>> },
+    Compare { answer: oneshot::Sender<Result<(), VmError>> },
     /// The secondary is to have a standby with the log's devices, except for this one. Answered when it has.
-    Refit { without: Option<Device>, answer: oneshot::Sender<Result<(), String>> },
+    Refit { without: Option<Device>, answer: oneshot::Sender<Result<(), VmError>> },
 }
 
 /// A stream that the source of a move, or the owner of a pair, has opened.

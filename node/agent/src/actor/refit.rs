@@ -5,11 +5,11 @@ use pollux_vm::message::Refit;
 use tokio::sync::oneshot;
 
 use super::Actor;
-use crate::host::Origin;
+use crate::{error::VmError, host::Origin};
 
 impl Actor {
     /// Owner: answers once a secondary that protects the guest has a standby with the log's devices, `without` one.
-    pub(super) fn have_refitted(&self, without: Option<Device>, answer: oneshot::Sender<Result<(), String>>) {
+    pub(super) fn have_refitted(&self, without: Option<Device>, answer: oneshot::Sender<Result<(), VmError>>) {
         let view = self.core.view();
         let protects = view.vm.as_ref().is_some_and(|seen| seen.protecting().is_some());
         let is_understood = self.applied.borrow().state.level >= PLUGS_IN_LOCKSTEP_SINCE;
@@ -18,8 +18,8 @@ impl Actor {
             let refitted = match refitted {
                 // The standby of a pair that begins now is made by the log.
                 _ if !protects || !is_understood => Ok(()),
-                Some(refitted) => refitted.await,
-                None => Err("the connection to it is gone".into()),
+                Some(refitted) => refitted.await.map_err(VmError::from),
+                None => Err(VmError::ConnectionLost),
             };
             // The caller may have stopped waiting.
             let _ = answer.send(refitted);

@@ -42,7 +42,7 @@ use super::{
     tpm::TpmVolume,
 };
 use paired::{Paired, Replicas};
-use served::{FINISH_MAX, Served, connection};
+use served::{FINISH_MAX, ServeError, Served, connection};
 
 /// Maximum time for the nodes of a volume to lengthen its replicas.
 const GROW_MAX: Duration = Duration::from_secs(5);
@@ -175,7 +175,7 @@ impl Drives {
                 }
                 DiskRole::Firmware => {
                     let secure = order.spec.secure_boot;
-                    let uefi = uefi.get(secure).map_err(|why| GuestError(why.to_owned()))?;
+                    let uefi = uefi.get(secure).map_err(|why| GuestError(why.to_string()))?;
                     let code = uefi.code().map_err(failed("its firmware"))?;
                     theirs.firmware = Some(FirmwareFd { code, variables: socket, secure });
                     let (told, ready) = oneshot::channel();
@@ -246,9 +246,9 @@ impl Drives {
     async fn prepared<T>(
         &self,
         volume: VolumeId,
-        ready: oneshot::Receiver<Result<T, String>>,
+        ready: oneshot::Receiver<Result<T, ServeError>>,
     ) -> Result<T, GuestError> {
-        let ready = ready.await.unwrap_or_else(|_| Err("it is not served any more".to_owned()));
+        let ready = ready.await.unwrap_or(Err(ServeError::Stopped));
         ready.map_err(|why| GuestError(format!("{}: {why}", self.name_of(volume))))
     }
 
@@ -689,6 +689,7 @@ mod tests {
     use pollux_volume::{
         Claim, Opened, Place, Plan, Reached, ReplicaConnector, ReplicaRegistry, Set, SetChange, Volume,
     };
+    use pollux_wire::fault::BoxError;
     use tokio::sync::watch;
 
     use super::*;
@@ -710,12 +711,12 @@ mod tests {
     }
 
     impl ReplicaConnector for ToReplica {
-        fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, String>> {
+        fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>> {
             let (registry, place) = (self.registry.clone(), self.place.clone());
             Box::pin(async move {
                 let me = Owner { node: NodeId(1), incarnation: Incarnation(1) };
                 let claim = Claim::new(VolumeId(1), replica, Generation(1), me, SIZE);
-                let opened = registry.open(&claim, &place).await.map_err(|refusal| refusal.to_string())?;
+                let opened = registry.open(&claim, &place).await?;
                 let Opened { client, report, boot, written } = opened;
                 Ok(Reached { client: Box::new(client), report, boot, written })
             })

@@ -129,7 +129,7 @@ impl QemuGuest {
     ) -> Arc<Self> {
         let video = machine.video().filter(|_| order.from == Origin::Nothing);
         let video = video.map(|video| VideoCopy::new(video.clone(), memory.clone()));
-        let tracked = Tracked::new(machine.take_tracking().map_err(|refused| refused.to_string()), video);
+        let tracked = Tracked::new(machine.take_tracking(), video);
         let precedence = match order.from {
             Origin::Nothing => None,
             Origin::Standby | Origin::Remnant | Origin::Left | Origin::Own => {

@@ -19,7 +19,7 @@ use pollux_state::{
 };
 use pollux_wire::fault::in_words;
 
-use super::{QemuHost, blocking, kept_guests::KeptGuests, remnants::Remnants};
+use super::{QemuHost, blocking, firmwares::FirmwareError, kept_guests::KeptGuests, remnants::Remnants};
 use crate::{
     host::Disks,
     platform::{LeftGuests, Platform},
@@ -41,8 +41,8 @@ impl QemuHost {
     /// The build of the UEFI firmware for guests, with Secure Boot or without.
     ///
     /// # Errors
-    /// The reason why there is none, in words.
-    pub fn uefi(&self, secure_boot: bool) -> Result<&str, &str> {
+    /// The reason why there is none.
+    pub fn uefi(&self, secure_boot: bool) -> Result<&str, &FirmwareError> {
         self.maker.uefi.get(secure_boot).map(Uefi::build)
     }
 
@@ -53,10 +53,11 @@ impl QemuHost {
             lacks.push(("users", "VMs run as the daemon's own user; run it as root".to_owned()));
         }
         match &self.maker.groups {
-            Err(why) => {
+            Err(error) => {
+                let why = in_words(error);
                 lacks.push(("groups", format!("VMs have no control groups, so what one forks may outlive it: {why}")))
             }
-            Ok(groups) => lacks.extend(groups.unlimited().map(|why| ("limits", why.to_owned()))),
+            Ok(groups) => lacks.extend(groups.unlimited().map(|why| ("limits", why.to_string()))),
         }
         lacks
     }
@@ -95,7 +96,7 @@ impl Platform for QemuHost {
         facts = facts.with_x86_64_level(x86_64_level(self.accelerator()));
         match self.uefi(false) {
             Ok(build) => facts = facts.with_uefi(build),
-            Err(why) => tracing::info!(why, "VMs cannot boot by UEFI here"),
+            Err(why) => tracing::info!(%why, "VMs cannot boot by UEFI here"),
         }
         if let Ok(build) = self.uefi(true) {
             facts = facts.with_secure_boot(build);

@@ -26,9 +26,14 @@ pub(super) struct TpmVolume {
     pub(super) stop: CancellationToken,
 }
 
-/// The program for TPMs, or the reason why there is none, in words.
-pub(crate) fn program() -> Result<PathBuf, String> {
-    find_swtpm().ok_or_else(|| format!("{SWTPM} is not installed, which a VM with a TPM needs"))
+/// The program for TPMs is missing.
+#[derive(Debug, thiserror::Error)]
+#[error("{SWTPM} is not installed, which a VM with a TPM needs")]
+pub(crate) struct NoSwtpm;
+
+/// The program for TPMs.
+pub(crate) fn program() -> Result<PathBuf, NoSwtpm> {
+    find_swtpm().ok_or(NoSwtpm)
 }
 
 impl QemuHost {
@@ -55,7 +60,7 @@ impl Maker {
         let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
             name: order.spec.name.clone(),
-            binary: program().map_err(GuestError)?,
+            binary: program().map_err(|error| GuestError(error.to_string()))?,
             state,
             identity: self.users.of(order.vm),
             cgroup: group.map(Group::procs),

@@ -1,7 +1,7 @@
 //! Tracks a guest's writes, for any number of readers.
 
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::Tracking;
+use pollux_qemu::{Tracking, TrackingRefused};
 use pollux_replication::{
     GuestError,
     readers::{Reader, Readers},
@@ -19,7 +19,7 @@ pub(super) struct Tracked {
 /// The state of the tracker.
 enum Tracker {
     /// Tracking is impossible, for this reason.
-    Refused(String),
+    Refused(GuestError),
     /// Tracking was not needed yet.
     Unused(Tracking),
     /// Tracking has been in use since the first move away. It stays attached, because its descriptor cannot be obtained
@@ -29,8 +29,8 @@ enum Tracker {
 
 impl Tracked {
     /// For a machine whose writes can be tracked, or the reason why not.
-    pub(super) fn new(tracking: Result<Tracking, String>, video: Option<VideoCopy>) -> Self {
-        let tracker = tracking.map_or_else(Tracker::Refused, Tracker::Unused);
+    pub(super) fn new(tracking: Result<Tracking, TrackingRefused>, video: Option<VideoCopy>) -> Self {
+        let tracker = tracking.map_or_else(|why| Tracker::Refused(GuestError(why.to_string())), Tracker::Unused);
         Self { tracker, readers: Readers::default(), video }
     }
 
@@ -50,7 +50,7 @@ impl Tracked {
 
     /// Begins to track. `false`: that has begun before, or is impossible.
     pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestError> {
-        match std::mem::replace(&mut self.tracker, Tracker::Refused("tracking could not be begun".into())) {
+        match std::mem::replace(&mut self.tracker, Tracker::Refused(GuestError("tracking could not be begun".into()))) {
             Tracker::Unused(Tracking { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(failed("tracking"))?;
                 self.tracker = Tracker::Attached(attached);
@@ -76,7 +76,7 @@ impl Tracked {
     pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestError> {
         let tracker = match &mut self.tracker {
             Tracker::Attached(tracker) => tracker,
-            Tracker::Refused(why) => return Err(GuestError(why.clone())),
+            Tracker::Refused(why) => return Err(why.clone()),
             Tracker::Unused(_) => return Err(GuestError("tracking has not begun".into())),
         };
         let mut found = PageSet::empty(pages);

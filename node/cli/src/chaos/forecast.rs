@@ -1,11 +1,8 @@
 //! Forecasts for faults on purpose: the fate of each VM, and the reasons against them.
 
-use pollux_api::{FaultForecast, Problem, VmFate, VmForecast};
+use pollux_api::{ApiError, ErrorCode, FaultForecast, Problem, ProblemCode, VmFate, VmForecast};
 
-use super::{
-    super::exit::{Exit, Failure},
-    name,
-};
+use super::{super::exit::Failure, name};
 
 /// `kill n2: web continues on n3, db restarts on n1, cron would be down`
 pub(super) fn text(forecast: &FaultForecast) -> String {
@@ -29,7 +26,11 @@ fn fate(forecast: &VmForecast) -> String {
 pub(super) fn losses(forecast: &FaultForecast) -> impl Iterator<Item = &Problem> {
     let down = forecast.vms.iter().filter(|vm| vm.fate == VmFate::Down);
     let whats: Vec<String> = down.map(VmForecast::loss).collect();
-    forecast.problems.iter().filter(move |problem| whats.iter().any(|what| problem.what.starts_with(what)))
+    // Daemons before 0.4.0 send no code.
+    forecast.problems.iter().filter(move |problem| {
+        problem.code == ProblemCode::FaultStopsVm
+            || (problem.code == ProblemCode::Unknown && whats.iter().any(|what| problem.what.starts_with(what)))
+    })
 }
 
 /// Refuses faults that could not begin now. What is impossible comes first, because nobody can accept it.
@@ -54,7 +55,7 @@ fn refused<'a>(problems: impl Iterator<Item = &'a Problem>, todo: String) -> Fai
             whats.push(what);
         }
     }
-    Failure::new(Exit::Conflict, format!("refused: {}", whats.join("; "))).todo(todo)
+    ApiError::new(ErrorCode::FaultRejected, format!("refused: {}", whats.join("; "))).todo(todo).into()
 }
 
 #[cfg(test)]
@@ -62,6 +63,7 @@ mod tests {
     use pollux_api::FaultKind;
 
     use super::*;
+    use crate::exit::Exit;
 
     #[test]
     fn a_forecast_is_one_line_and_each_reason_is_told_once() {
@@ -71,8 +73,8 @@ mod tests {
             vm("db", VmFate::Restarts, Some("n1")),
             vm("web", VmFate::Continues, Some("n3")),
         ];
-        let problem = Problem::new(pollux_api::ProblemCode::FaultStopsVm, "VM cron would be down", "protect it");
-        let other = Problem::new(pollux_api::ProblemCode::VolumeDegraded, "volume db is not in sync", "wait");
+        let problem = Problem::new(ProblemCode::FaultStopsVm, "VM cron would be down", "protect it");
+        let other = Problem::new(ProblemCode::VolumeDegraded, "volume db is not in sync", "wait");
         let problems = vec![other, problem.clone(), problem];
         let forecast = FaultForecast { node: "n2".into(), fault: FaultKind::Kill, vms, problems, impossible: None };
         assert_eq!(text(&forecast), "kill n2: cron would be down, db restarts on n1, web continues on n3\n");
@@ -83,11 +85,12 @@ mod tests {
         assert!(refused.todo.starts_with("protect it; or accept it"), "{refused:?}");
         assert_eq!(judge(std::iter::empty()), Ok(()));
 
-        let impossible = Some(Problem::new(
-            pollux_api::ProblemCode::FaultImpossible,
-            "nothing would start n2 again",
-            "make it a service",
-        ));
+        let mut older = forecast.clone();
+        older.problems.iter_mut().for_each(|problem| problem.code = ProblemCode::Unknown);
+        assert_eq!(losses(&older).count(), 2, "an older daemon sends no codes");
+
+        let impossible =
+            Some(Problem::new(ProblemCode::FaultImpossible, "nothing would start n2 again", "make it a service"));
         let refused = judge_all(&[FaultForecast { impossible, ..forecast }]).unwrap_err();
         assert!(refused.message.starts_with("refused: nothing would start n2 again; volume db"), "{refused:?}");
         assert_eq!(refused.todo, "make it a service", "nobody can accept that");

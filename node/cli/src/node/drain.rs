@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{DrainNode, DrainPlan, OperationResult};
+use pollux_api::{ApiError, DrainNode, DrainPlan, ErrorCode, OperationResult};
 
 use super::super::{
     Context,
-    exit::{Exit, Failure},
+    exit::Failure,
     exposed::Paired,
     follow::{conclude, follow, success},
     output::{Format, note, show, table},
@@ -63,7 +63,7 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
                 "" => "remove the obstacles above, or stop those VMs; nothing was started",
                 todo => todo,
             };
-            Err(Failure::new(Exit::Conflict, what).todo(todo))
+            Err(ApiError::new(ErrorCode::MigrationBlocked, what).node(&verb.name).todo(todo).into())
         };
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));

@@ -36,9 +36,9 @@ pub(crate) struct Readdress {
     dir: PathBuf,
 }
 
-fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), String> {
+fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), Failure> {
     let both = text.split_once('=').and_then(|(was, is)| Some((was.trim().parse().ok()?, is.trim().parse().ok()?)));
-    both.ok_or_else(|| "write it as 10.0.0.2:7700=10.1.0.2:7700".to_owned())
+    both.ok_or_else(|| Failure::usage("write it as 10.0.0.2:7700=10.1.0.2:7700"))
 }
 
 pub(crate) fn run(format: Format, verb: Readdress) -> Result<(), Failure> {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use pollux_api::{Health, Lost, NodeView, Phase, RemoveNode, RemovedView, VmView, VolumeView};
+use pollux_api::{ApiError, ErrorCode, Health, Lost, NodeView, Phase, RemoveNode, RemovedView, VmView, VolumeView};
 
 use super::super::{
     Context,
     confirm::confirm,
-    exit::{Exit, Failure},
+    exit::Failure,
     output::{list, show},
     suggest,
 };
@@ -93,7 +93,7 @@ fn in_vain(node: &NodeView, vms: &[VmView], lost: bool) -> Option<Failure> {
     if lost && matches!(node.health, Health::Alive | Health::Suspect) {
         let why = format!("node {name} is not lost: the cluster hears its daemon");
         let todo = if vms.is_empty() { "remove it without --lost" } else { "migrate its VMs away, or stop them" };
-        return Some(Failure::new(Exit::Conflict, why).todo(todo));
+        return Some(ApiError::new(ErrorCode::InvalidNodeState, why).node(&node.name).todo(todo).into());
     }
     if lost || vms.is_empty() {
         return None;
@@ -108,7 +108,7 @@ fn in_vain(node: &NodeView, vms: &[VmView], lost: bool) -> Option<Failure> {
              --help first)"
         ),
     };
-    Some(Failure::new(Exit::Conflict, why).todo(todo))
+    Some(ApiError::new(ErrorCode::NodeInUse, why).node(&node.name).todo(todo).into())
 }
 
 fn warning(node: &NodeView, vms: &[VmView], lost: bool) -> String {

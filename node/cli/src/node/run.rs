@@ -6,7 +6,7 @@ use clap::Args;
 use pollux_home::DEFAULT_DIR;
 
 use super::{
-    super::rate::rate,
+    super::{exit::Failure, rate::rate},
     check::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
 };
 
@@ -86,26 +86,33 @@ pub struct Run {
 #[derive(Debug, Clone, Copy)]
 pub struct Web(pub Option<SocketAddr>);
 
-fn web(text: &str) -> Result<Web, String> {
+fn web(text: &str) -> Result<Web, Failure> {
     match text {
         "off" | "no" | "" => Ok(Web(None)),
-        _ => text.parse().map(Some).map(Web).map_err(|_| "give an address such as 192.0.2.11:7443, or off".to_owned()),
+        _ => text
+            .parse()
+            .map(Some)
+            .map(Web)
+            .map_err(|_| Failure::usage("give an address such as 192.0.2.11:7443, or off")),
     }
 }
 
 /// Name of one directory in the cgroup hierarchy.
-fn group_name(text: &str) -> Result<String, String> {
+fn group_name(text: &str) -> Result<String, Failure> {
     let fine = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     if text.is_empty() || text.len() > 64 || !text.chars().all(fine) {
-        return Err("up to 64 letters, digits, '-' and '_'".to_owned());
+        return Err(Failure::usage("up to 64 letters, digits, '-' and '_'"));
     }
     Ok(text.to_owned())
 }
 
 /// The first and the last user number for VMs.
-fn users(text: &str) -> Result<RangeInclusive<u32>, String> {
-    let wanted =
-        || format!("'{text}' is no range of user numbers like 1879048192-1880096767, without 0 and 65534 to 65535");
+fn users(text: &str) -> Result<RangeInclusive<u32>, Failure> {
+    let wanted = || {
+        Failure::usage(format!(
+            "'{text}' is no range of user numbers like 1879048192-1880096767, without 0 and 65534 to 65535"
+        ))
+    };
     let (first, last) = text.split_once('-').ok_or_else(wanted)?;
     let range: RangeInclusive<u32> = first.parse().map_err(|_| wanted())?..=last.parse().map_err(|_| wanted())?;
     // Root, nobody, and the two numbers that mean "none".

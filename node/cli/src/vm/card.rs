@@ -9,45 +9,51 @@ use pollux_state::{
 };
 use pollux_wire::id::MacAddr;
 
+use crate::exit::Failure;
+
 /// The form of a card, for messages.
 const FORM: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES]";
 
 /// Parses a card of that form.
-pub(super) fn nic(text: &str) -> Result<CreateNic, String> {
+pub(super) fn nic(text: &str) -> Result<CreateNic, Failure> {
     let mut parts = text.split(',').peekable();
     let bridge = parts.next().unwrap_or_default();
     if bridge.is_empty() || bridge.contains('=') {
-        return Err(format!("the bridge comes first: {FORM}"));
+        return Err(Failure::usage(format!("the bridge comes first: {FORM}")));
     }
     let mut nic = CreateNic { bridge: bridge.to_owned(), ..CreateNic::default() };
     while let Some(part) = parts.next() {
         match part.split_once('=') {
             Some(("mac", mac)) if nic.mac.is_none() => {
-                MacAddr::from_str(mac)
-                    .map_err(|_| format!("{mac} is not an Ethernet address such as 52:54:00:12:34:56"))?;
+                MacAddr::from_str(mac).map_err(|_| {
+                    Failure::usage(format!("{mac} is not an Ethernet address such as 52:54:00:12:34:56"))
+                })?;
                 nic.mac = Some(mac.to_owned());
             }
             Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
-            Some(("vlan", number)) if nic.vlan.is_none() => nic.vlan = Some(vlan::parse(number)?),
+            Some(("vlan", number)) if nic.vlan.is_none() => {
+                nic.vlan = Some(vlan::parse(number).map_err(Failure::invalid)?);
+            }
             Some(("trunk", first)) if nic.trunk.is_none() => {
                 // Its ranges are separated by commas, too.
                 let more = std::iter::from_fn(|| parts.next_if(|part| !part.contains('=')));
                 let ranges: Vec<&str> = std::iter::once(first).chain(more).collect();
-                nic.trunk = Some(Trunk::from_str(&ranges.join(","))?.to_string());
+                nic.trunk = Some(Trunk::from_str(&ranges.join(",")).map_err(Failure::invalid)?.to_string());
             }
-            Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => return Err(format!("{word} is given twice")),
-            _ => return Err(format!("{part} is not an option of a network card; give {FORM}")),
+            Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => {
+                return Err(Failure::usage(format!("{word} is given twice")));
+            }
+            _ => return Err(Failure::usage(format!("{part} is not an option of a network card; give {FORM}"))),
         }
     }
     Ok(nic)
 }
 
 /// Parses the MTU of a network card, in bytes.
-pub(super) fn mtu(text: &str) -> Result<u32, String> {
-    text.parse()
-        .ok()
-        .filter(|bytes| NIC_MTU.contains(bytes))
-        .ok_or_else(|| format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
+pub(super) fn mtu(text: &str) -> Result<u32, Failure> {
+    text.parse().ok().filter(|bytes| NIC_MTU.contains(bytes)).ok_or_else(|| {
+        Failure::usage(format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
+    })
 }
 
 #[cfg(test)]
@@ -65,7 +71,7 @@ mod tests {
             ("br0,trunk=", "is no VLAN"),
             ("br0,trunk=30-10", "the lower VLAN first"),
         ] {
-            assert!(nic(wrong).unwrap_err().contains(words), "{wrong}: {:?}", nic(wrong));
+            assert!(nic(wrong).unwrap_err().message.contains(words), "{wrong}: {:?}", nic(wrong));
         }
     }
 }

@@ -7,8 +7,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection, VmView, Watchdog,
-    file::VmFile, size::memory_mib,
+    ApiError, CreateNic, CreateVm, ErrorCode, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection,
+    VmView, Watchdog, file::VmFile, size::memory_mib,
 };
 
 use super::{
@@ -237,8 +237,10 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
     let mut request = request(verb, file.clone(), &here)?;
     // The images would be sent first.
     if context.client.is_afar() && context.client.vm(&request.name).await.is_ok() {
-        return Err(Failure::new(Exit::Conflict, format!("VM {} already exists", request.name))
-            .todo("choose another name, or delete it first"));
+        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {} already exists", request.name))
+            .vm(&request.name)
+            .todo("choose another name, or delete it first")
+            .into());
     }
     let created = if let Some(disks) = disks {
         request.volumes.clear();
@@ -506,9 +508,9 @@ mod tests {
     fn a_network_card_is_a_bridge_and_perhaps_an_address() {
         assert_eq!(nic("br0"), Ok(CreateNic { bridge: "br0".into(), ..CreateNic::default() }));
         assert_eq!(nic("br0,mac=52:54:00:00:00:0a").unwrap().mac.as_deref(), Some("52:54:00:00:00:0a"));
-        assert!(nic("br0,mac=52:54").unwrap_err().contains("52:54 is not an Ethernet address"));
-        assert!(nic("br0,model=e1000").unwrap_err().contains("model=e1000"));
-        assert!(nic("mac=52:54:00:00:00:0a").unwrap_err().contains("bridge comes first"));
+        assert!(nic("br0,mac=52:54").unwrap_err().message.contains("52:54 is not an Ethernet address"));
+        assert!(nic("br0,model=e1000").unwrap_err().message.contains("model=e1000"));
+        assert!(nic("mac=52:54:00:00:00:0a").unwrap_err().message.contains("bridge comes first"));
         assert!(nic("").is_err());
     }
 
@@ -519,7 +521,7 @@ mod tests {
         for wrong in ["br0,mtu=1279", "br0,mtu=9001", "br0,mtu=", "br0,mtu=9k", "br0,mtu"] {
             assert!(nic(wrong).is_err(), "{wrong} was taken");
         }
-        assert!(nic("br0,mtu=1500,mtu=9000").unwrap_err().contains("twice"));
+        assert!(nic("br0,mtu=1500,mtu=9000").unwrap_err().message.contains("twice"));
 
         let flags = |nics| Create {
             name: Some("web".into()),

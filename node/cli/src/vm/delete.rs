@@ -1,16 +1,10 @@
 //! `pollux vm delete`: a VM alone, or with its volumes.
 
 use clap::Args;
-use pollux_api::{Desired, Phase, VmView};
+use pollux_api::{ApiError, Desired, ErrorCode, Phase, VmView};
 use pollux_words::vm::volumes;
 
-use super::super::{
-    Context,
-    confirm::confirm,
-    exit::{Exit, Failure},
-    output::show,
-    suggest,
-};
+use super::super::{Context, confirm::confirm, exit::Failure, output::show, suggest};
 
 /// Arguments of `vm delete`.
 #[derive(Debug, Args)]
@@ -36,8 +30,10 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
     let vm = suggest::vm_named(client, name).await?;
     if (vm.phase, vm.desired) != (Phase::Stopped, Desired::Stopped) {
         // A request that must fail is refused before the confirmation.
-        return Err(Failure::new(Exit::Conflict, format!("VM {name} is not stopped"))
-            .todo(format!("stop it first: `pollux vm stop {name}`")));
+        return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not stopped"))
+            .vm(&vm.name)
+            .todo(format!("stop it first: `pollux vm stop {name}`"))
+            .into());
     }
     let volumes = volumes(&vm);
     let with = if volumes.is_empty() { "no volumes".to_owned() } else { volumes.join(", ") };

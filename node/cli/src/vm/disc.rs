@@ -4,8 +4,8 @@ use std::path::Path;
 
 use clap::Args;
 use pollux_api::{
-    DeleteVolume, EjectDisc, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, InsertDisc, VmView,
-    disc_name,
+    ApiError, DeleteVolume, EjectDisc, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
+    InsertDisc, VmView, disc_name,
 };
 use pollux_http::client::Client;
 use pollux_state::limits::{DISC_DRIVES, REPLICAS_MAX};
@@ -84,15 +84,22 @@ async fn import(client: &Client, vm: &VmView, path: String, pools: &[String]) ->
     let name = &vm.name;
     // The copy takes long.
     if !vm.screen {
-        return Err(Failure::new(
-            Exit::Conflict,
+        return Err(ApiError::new(
+            ErrorCode::InvalidVmState,
             format!("VM {name} has no drive for discs, which come with a screen"),
         )
-        .todo(format!("run `pollux vm set {name} --screen yes`, and restart it if it runs")));
+        .vm(&vm.name)
+        .todo(format!("run `pollux vm set {name} --screen yes`, and restart it if it runs"))
+        .into());
     }
     if vm.discs.len() >= DISC_DRIVES.into() {
-        return Err(Failure::new(Exit::Conflict, format!("each of the {DISC_DRIVES} drives of VM {name} has a disc"))
-            .todo(format!("take one out first: `pollux vm eject {name} VOLUME`")));
+        return Err(ApiError::new(
+            ErrorCode::LimitExceeded,
+            format!("each of the {DISC_DRIVES} drives of VM {name} has a disc"),
+        )
+        .vm(&vm.name)
+        .todo(format!("take one out first: `pollux vm eject {name} VOLUME`"))
+        .into());
     }
     let volumes = client.volumes().await?;
     let first = volumes.iter().find(|volume| vm.disks.first().is_some_and(|disk| disk.volume == volume.name));
@@ -114,10 +121,7 @@ async fn import(client: &Client, vm: &VmView, path: String, pools: &[String]) ->
     match follow(client, client.import_volume(&volume, &request).await?).await?.error {
         None => Ok(volume),
         Some(error) if error.kind == ErrorKind::Unknown => Err(error.into()),
-        Some(error) => {
-            Err(Failure::new(Exit::Failed, format!("VM {name} did not get the disc: {}", error.message))
-                .todo(error.todo))
-        }
+        Some(error) => Err(Failure::wrap(Exit::Failed, format!("VM {name} did not get the disc"), error)),
     }
 }
 

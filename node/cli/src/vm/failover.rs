@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{FailOverVm, Protection, VmView};
+use pollux_api::{ApiError, ErrorCode, FailOverVm, Protection, VmView};
 
 use super::{
     super::{
         Context,
         confirm::confirm,
-        exit::{Exit, Failure},
+        exit::Failure,
         output::{note, now_ms, show},
         suggest,
     },
@@ -51,8 +51,10 @@ pub(crate) async fn run(context: &Context, verb: Failover) -> Result<(), Failure
     let before = suggest::vm_named(client, &verb.name).await?;
     if before.protection == Protection::None {
         let why = format!("VM {} is not protected: no other node can take it over", before.name);
-        return Err(Failure::new(Exit::Conflict, why)
-            .todo(format!("protect it first: `pollux vm protect {} lockstep`", before.name)));
+        return Err(ApiError::new(ErrorCode::VmUnprotected, why)
+            .vm(&before.name)
+            .todo(format!("protect it first: `pollux vm protect {} lockstep`", before.name))
+            .into());
     }
     if verb.hard && !verb.yes {
         let from = before.node.as_deref().unwrap_or("its node");

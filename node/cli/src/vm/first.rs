@@ -83,8 +83,10 @@ impl First {
 
     /// The disk for cloud-init.
     fn seed(&self, name: &str, image: &PathBuf) -> Result<Vec<u8>, Failure> {
-        let refused = |path: &PathBuf, why: String| Failure::usage(format!("{}: {why}", path.display()));
-        let read = |path: &PathBuf| fs::read(path).map_err(|error| refused(path, format!("cannot be read: {error}")));
+        let refused = |path: &PathBuf, why: Failure| why.context(path.display());
+        let read = |path: &PathBuf| {
+            fs::read(path).map_err(|error| refused(path, Failure::invalid(error).context("cannot be read")))
+        };
         let user_data = match &self.cloud_init {
             Some(path) => seed::user_data(&read(path)?).map_err(|why| refused(path, why))?,
             None => String::new(),
@@ -104,7 +106,7 @@ impl First {
         }
         let instance = format!("{name}-{}", super::now_ms());
         let hostname = self.hostname.clone().unwrap_or_else(|| name.to_owned());
-        Seed { instance, hostname, keys: all, user_data }.disk().map_err(Failure::usage)
+        Seed { instance, hostname, keys: all, user_data }.disk()
     }
 }
 
@@ -146,8 +148,7 @@ pub(super) async fn created(client: &Client, name: &str, begun: TransferView) ->
     if error.kind == ErrorKind::Unknown || client.vm(name).await.is_ok() {
         return Err(error.into());
     }
-    Err(Failure::new(Exit::Failed, format!("VM {name} was not created, and nothing is left of it: {}", error.message))
-        .todo(error.todo))
+    Err(Failure::wrap(Exit::Failed, format!("VM {name} was not created, and nothing is left of it"), error))
 }
 
 /// Suggests a name for the node or the pool that does not exist. The lists of names tell which of the two it is.

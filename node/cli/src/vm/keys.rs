@@ -2,6 +2,8 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
+use crate::exit::Failure;
+
 /// A part of a key that may have any length.
 const ANY: usize = 0;
 /// The types of keys that OpenSSH accepts, each with the lengths of the parts after the type's name, in bytes (RFC 4253, 5656 and 8709; OpenSSH's
@@ -41,19 +43,21 @@ pub(crate) struct Keys {
     /// Public keys, as `authorized_keys` has them.
     pub(crate) usable: Vec<String>,
     /// Numbers of the lines with which nobody could log in, each with the reason.
-    pub(crate) left_out: Vec<(usize, String)>,
+    pub(crate) left_out: Vec<(usize, Failure)>,
 }
 
 /// Public keys of a file, one a line. Takes off what surrounds them in a list of YAML or JSON.
 ///
 /// # Errors
 /// The mistake in it, if it has no key that can be used.
-pub(crate) fn keys(text: &str) -> Result<Keys, String> {
+pub(crate) fn keys(text: &str) -> Result<Keys, Failure> {
     if text.contains("PRIVATE KEY") || text.contains("PuTTY-User-Key-File") {
-        return Err("it is a private key; give the one that ends in .pub".to_owned());
+        return Err(Failure::usage("it is a private key; give the one that ends in .pub"));
     }
     if text.contains("BEGIN SSH2 PUBLIC KEY") {
-        return Err("it is in the format of PuTTY; `ssh-keygen -i -f FILE` prints the key as OpenSSH has it".to_owned());
+        return Err(Failure::usage(
+            "it is in the format of PuTTY; `ssh-keygen -i -f FILE` prints the key as OpenSSH has it",
+        ));
     }
     let mut keys = Keys::default();
     for (number, line) in (1_usize..).zip(text.lines().map(str::trim)) {
@@ -70,10 +74,10 @@ pub(crate) fn keys(text: &str) -> Result<Keys, String> {
         return Ok(keys);
     }
     match &keys.left_out[..] {
-        [] => Err("it contains no key".to_owned()),
-        [(number, why)] => Err(format!("line {number}: {why}")),
+        [] => Err(Failure::usage("it contains no key")),
+        [(number, why)] => Err(Failure::usage(format!("line {number}: {why}"))),
         [(number, why), others @ ..] => {
-            Err(format!("line {number}: {why}; other lines that cannot be used: {}", others.len()))
+            Err(Failure::usage(format!("line {number}: {why}; other lines that cannot be used: {}", others.len())))
         }
     }
 }
@@ -85,7 +89,7 @@ fn bare(line: &str) -> &str {
     inside('"').or_else(|| inside('\'')).unwrap_or(line).trim()
 }
 
-fn check(line: &str) -> Result<(), String> {
+fn check(line: &str) -> Result<(), Failure> {
     let (first, rest) = split(line, |letter| letter == ' ' || letter == '\t');
     let lengths = |name: &str| TYPES.iter().find(|(known, _)| *known == name).map(|(_, lengths)| *lengths);
     let (options, key) = if lengths(first).is_some() { ("", line) } else { (first, rest) };
@@ -93,24 +97,28 @@ fn check(line: &str) -> Result<(), String> {
     let (name, blob) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let Some(lengths) = lengths(name) else {
         if [first, name].iter().any(|word| word.ends_with(CERTIFICATE)) {
-            return Err(
-                "it is a certificate, and only a key lets its owner in; give the file without `-cert` in its name"
-                    .into(),
-            );
+            return Err(Failure::usage(
+                "it is a certificate, and only a key lets its owner in; give the file without `-cert` in its name",
+            ));
         }
         if [first, name].contains(&"ssh-dss") {
-            return Err("OpenSSH refuses keys of type ssh-dss; make another with `ssh-keygen -t ed25519`".into());
+            return Err(Failure::usage(
+                "OpenSSH refuses keys of type ssh-dss; make another with `ssh-keygen -t ed25519`",
+            ));
         }
-        return Err(format!("{:?} is not a public key; one begins with its type, such as ssh-ed25519", shown(line)));
+        return Err(Failure::usage(format!(
+            "{:?} is not a public key; one begins with its type, such as ssh-ed25519",
+            shown(line)
+        )));
     };
     if let Some(unknown) = unknown_option(options) {
-        return Err(format!(
+        return Err(Failure::usage(format!(
             "{:?} before the key is no option of it; lines of known_hosts hold keys of hosts, with which nobody logs in",
             shown(unknown)
-        ));
+        )));
     }
     if !is_whole(name, lengths, blob) {
-        return Err(format!("the key after {name} is cut off or damaged; copy the whole line"));
+        return Err(Failure::usage(format!("the key after {name} is cut off or damaged; copy the whole line")));
     }
     Ok(())
 }
@@ -228,10 +236,10 @@ mod tests {
             ("ssh_authorized_keys:".to_owned(), "is not a public key"),
             ("hello".to_owned(), "is not a public key"),
         ] {
-            let why = keys(&format!("# mine\n{line}\n")).unwrap_err();
+            let why = keys(&format!("# mine\n{line}\n")).unwrap_err().message;
             assert!(why.starts_with("line 2: ") && why.contains(told), "{line}: {why}");
         }
-        assert!(keys("\n# none\n").unwrap_err().contains("no key"));
+        assert!(keys("\n# none\n").unwrap_err().message.contains("no key"));
     }
 
     #[test]
@@ -247,18 +255,18 @@ mod tests {
         let told: Vec<(usize, bool)> = left_out
             .iter()
             .zip(["ssh-dss", "known_hosts", "certificate"])
-            .map(|((number, why), told)| (*number, why.contains(told)))
+            .map(|((number, why), told)| (*number, why.message.contains(told)))
             .collect();
         assert_eq!(told, [(1, true), (4, true), (5, true)], "{left_out:?}");
 
-        let none = keys(&text.replace(&format!("\n{key}\n"), "\n")).unwrap_err();
+        let none = keys(&text.replace(&format!("\n{key}\n"), "\n")).unwrap_err().message;
         assert!(none.starts_with("line 1: ") && none.ends_with("cannot be used: 2"), "{none}");
     }
 
     #[test]
     fn a_private_key_stays_at_home() {
-        assert!(keys("-----BEGIN OPENSSH PRIVATE KEY-----\nb3Bl\n").unwrap_err().contains(".pub"));
-        assert!(keys("PuTTY-User-Key-File-3: ssh-ed25519\n").unwrap_err().contains(".pub"));
-        assert!(keys("---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n").unwrap_err().contains("ssh-keygen -i"));
+        assert!(keys("-----BEGIN OPENSSH PRIVATE KEY-----\nb3Bl\n").unwrap_err().message.contains(".pub"));
+        assert!(keys("PuTTY-User-Key-File-3: ssh-ed25519\n").unwrap_err().message.contains(".pub"));
+        assert!(keys("---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n").unwrap_err().message.contains("ssh-keygen -i"));
     }
 }

@@ -3,6 +3,8 @@
 use pollux_seed::user_data;
 use serde_json::Value;
 
+use crate::exit::Failure;
+
 /// Fields of those that give somebody a key or a password, or may do so by a command.
 const WAYS_IN: [&str; 15] = [
     "ssh_authorized_keys",
@@ -33,26 +35,27 @@ const KEY_IS_IDLE: &str = "nobody gets the key of --ssh-key: it is for the image
 ///
 /// # Errors
 /// cloud-init would ignore the instructions, or the only key.
-pub(crate) fn check(has_key: bool, text: &str) -> Result<Option<&'static str>, String> {
+pub(crate) fn check(has_key: bool, text: &str) -> Result<Option<&'static str>, Failure> {
     let config = match user_data::config(text) {
-        Some(config) => config?,
+        Some(config) => config.map_err(Failure::invalid)?,
         None if text.is_empty() => Value::Null,
         // Scripts can do anything.
         None => return Ok(None),
     };
     if !config.is_object() && !config.is_null() {
-        return Err(
-            "cloud-init ignores it: after the first line it takes fields, such as `packages: [nginx]`".to_owned()
-        );
+        return Err(Failure::usage(
+            "cloud-init ignores it: after the first line it takes fields, such as `packages: [nginx]`",
+        ));
     }
     match (has_key, has_default_user(&config) || root_may_log_in(&config), lets_in(&config)) {
         (true, true, _) | (false, _, true) => Ok(None),
         (false, _, false) => Ok(Some(NOBODY)),
         // Scripts give the same key to every VM, also to one whose users bring their own.
         (true, false, true) => Ok(Some(KEY_IS_IDLE)),
-        (true, false, false) => Err("the key of --ssh-key is for the image's own user, whom its `users:` leaves out; add `- default` there, or \
-                                     give those users keys by `ssh_authorized_keys:`"
-            .to_owned()),
+        (true, false, false) => Err(Failure::usage(
+            "the key of --ssh-key is for the image's own user, whom its `users:` leaves out; add `- default` there, or \
+                                     give those users keys by `ssh_authorized_keys:`",
+        )),
     }
 }
 
@@ -96,7 +99,7 @@ fn lets_in(config: &Value) -> bool {
 mod tests {
     use super::*;
 
-    fn checked(has_key: bool, config: &str) -> Result<Option<&'static str>, String> {
+    fn checked(has_key: bool, config: &str) -> Result<Option<&'static str>, Failure> {
         check(has_key, &format!("#cloud-config\n{config}\n"))
     }
 
@@ -108,7 +111,7 @@ mod tests {
             ("- nginx", "`packages: [nginx]`"),
             ("packages nginx", "`packages: [nginx]`"),
         ] {
-            assert!(checked(true, config).unwrap_err().contains(told), "{config}");
+            assert!(checked(true, config).unwrap_err().message.contains(told), "{config}");
         }
         for config in [
             "",
@@ -134,7 +137,7 @@ mod tests {
             "users: [bob]",
             "users: {default: false}",
         ] {
-            assert!(checked(true, config).unwrap_err().contains("- default"), "{config}");
+            assert!(checked(true, config).unwrap_err().message.contains("- default"), "{config}");
             assert!(checked(false, config).is_ok(), "{config}");
         }
         for config in [

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{DiskMoveView, ForecastView, MigrateVm, Preflight, PreflightView, Storage, TargetView};
-use pollux_state::operation::TOO_FAST;
+use pollux_api::{
+    ApiError, DiskMoveView, ErrorCode, ForecastView, MigrateVm, Preflight, PreflightView, Storage, TargetView,
+};
+use pollux_state::frozen::is_not_converging;
 
 use super::super::{
     Context,
@@ -107,7 +109,7 @@ pub(crate) async fn run(context: &Context, verb: Migrate) -> Result<(), Failure>
         });
     }
     let end = follow(&context.client, begun).await?;
-    let stalled = end.reason.as_ref().is_some_and(|why| why.contains(TOO_FAST));
+    let stalled = end.reason.as_deref().is_some_and(is_not_converging);
     conclude(context.format, &end).map_err(|failure| if stalled { failure.todo(help) } else { failure })
 }
 
@@ -140,7 +142,7 @@ async fn rehearse(context: &Context, verb: Migrate) -> Result<(), Failure> {
             Some(to) => format!("VM {name} cannot move to {to}"),
             None => format!("VM {name} cannot move to any node"),
         };
-        return Err(Failure::new(Exit::Conflict, what).todo(stays));
+        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo(stays).into());
     }
     match view.targets.iter().find_map(|target| target.forecast.as_ref()?.why_not.as_ref()) {
         Some(why) => {
@@ -243,13 +245,13 @@ fn expected(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) 
 }
 
 /// A time in whole milliseconds, at least one.
-pub(super) fn milliseconds(text: &str) -> Result<u32, String> {
+pub(super) fn milliseconds(text: &str) -> Result<u32, Failure> {
     let time: Duration =
-        humantime::parse_duration(text).map_err(|error| format!("{error}; write it as 300ms or 1s"))?;
+        humantime::parse_duration(text).map_err(|error| Failure::usage(format!("{error}; write it as 300ms or 1s")))?;
     match u32::try_from(time.as_millis()) {
-        Ok(0) => Err("give at least 1ms".to_owned()),
+        Ok(0) => Err(Failure::usage("give at least 1ms")),
         Ok(ms) => Ok(ms),
-        Err(_) => Err("give less than 49 days".to_owned()),
+        Err(_) => Err(Failure::usage("give less than 49 days")),
     }
 }
 
@@ -336,7 +338,10 @@ mod tests {
         assert_eq!(milliseconds("1s 500ms"), Ok(1500));
         assert!(milliseconds("0s").is_err());
         assert!(milliseconds("100us").is_err());
-        assert!(milliseconds("300").unwrap_err().contains("300ms"), "a number without a unit says how to write it");
+        assert!(
+            milliseconds("300").unwrap_err().message.contains("300ms"),
+            "a number without a unit says how to write it"
+        );
         assert!(milliseconds("50days").is_err());
     }
 }

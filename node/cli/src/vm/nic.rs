@@ -1,16 +1,11 @@
 //! `pollux vm nic`: network cards that come and go.
 
 use clap::{Args, Subcommand};
-use pollux_api::{CreateNic, VmView};
+use pollux_api::{ApiError, CreateNic, ErrorCode, VmView};
 use pollux_words::vm::bridge_and_vlans;
 
 use super::{
-    super::{
-        Context,
-        exit::{Exit, Failure},
-        output::show,
-        suggest,
-    },
+    super::{Context, exit::Failure, output::show, suggest},
     card::nic,
 };
 
@@ -77,7 +72,7 @@ fn address(vm: &VmView, card: &str) -> Result<String, Failure> {
             let cards: Vec<String> = vm.nics.iter().map(|nic| format!("{} on {}", nic.mac, nic.bridge)).collect();
             let has = if cards.is_empty() { "none".to_owned() } else { cards.join(", ") };
             let why = format!("VM {} has no network card {card}; its cards are: {has}", vm.name);
-            Err(Failure::new(Exit::NotFound, why))
+            Err(ApiError::new(ErrorCode::DeviceNotFound, why).vm(&vm.name).into())
         }
         _ => {
             let why =

@@ -114,11 +114,11 @@ pub(crate) async fn run(context: &Context, verb: Protect) -> Result<(), Failure>
 }
 
 /// A part of a whole, as `50` or `50%`.
-fn percent(text: &str) -> Result<u8, String> {
+fn percent(text: &str) -> Result<u8, Failure> {
     let number = text.trim().trim_end_matches('%').trim_end();
     let part = number.parse().ok().filter(|part| HELD_BACK_PERCENT.contains(part));
     let (least, most) = (HELD_BACK_PERCENT.start(), HELD_BACK_PERCENT.end());
-    part.ok_or_else(|| format!("write it as 50%, from {least}% to {most}%"))
+    part.ok_or_else(|| Failure::usage(format!("write it as 50%, from {least}% to {most}%")))
 }
 
 /// Shows the obstacles and the cost of lockstep. The exit code is the one with which the protection itself would fail.
@@ -197,7 +197,7 @@ mod tests {
             assert_eq!(percent(text), Ok(part), "{text}");
         }
         for text in ["0", "100%", "half", "", "0.5", "-1"] {
-            assert!(percent(text).unwrap_err().contains("50%"), "{text}");
+            assert!(percent(text).unwrap_err().message.contains("50%"), "{text}");
         }
     }
 

@@ -1,15 +1,9 @@
 //! `pollux vm release`: an operator releases a VM whose host is permanently lost (safety rule 17).
 
 use clap::Args;
-use pollux_api::{Phase, ReleaseVm, VmView};
+use pollux_api::{ApiError, ErrorCode, Phase, ReleaseVm, VmView};
 
-use super::super::{
-    Context,
-    confirm::confirm,
-    exit::{Exit, Failure},
-    output::show,
-    suggest,
-};
+use super::super::{Context, confirm::confirm, exit::Failure, output::show, suggest};
 
 pub(crate) const DANGER: &str = "Override: release a VM whose host is permanently lost.
 
@@ -42,7 +36,10 @@ pub(crate) async fn run(context: &Context, verb: Release) -> Result<(), Failure>
     let vm = suggest::vm_named(client, &verb.name).await?;
     let Some(host) = vm.node.clone() else {
         let why = format!("VM {} is stopped: no node owns it", vm.name);
-        return Err(Failure::new(Exit::Conflict, why).todo(format!("`pollux vm start {} --node NODE`", vm.name)));
+        return Err(ApiError::new(ErrorCode::InvalidVmState, why)
+            .vm(&vm.name)
+            .todo(format!("`pollux vm start {} --node NODE`", vm.name))
+            .into());
     };
     if vm.phase == Phase::Arriving {
         let source = vm.peer.as_deref().unwrap_or("its source");

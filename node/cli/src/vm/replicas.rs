@@ -2,14 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{AddReplica, VolumeView};
+use pollux_api::{AddReplica, ApiError, ErrorCode, VolumeView};
 use pollux_http::client::Client;
 
-use super::super::{
-    choosing::roomiest,
-    exit::{Exit, Failure},
-    output::note,
-};
+use super::super::{choosing::roomiest, exit::Failure, output::note};
 
 /// Gives each volume of a VM that is on one node only a replica on another.
 pub(super) async fn add_where_alone(client: &Client, vm: &str) -> Result<(), Failure> {
@@ -41,6 +37,6 @@ fn lonely(volume: &VolumeView) -> Option<BTreeSet<String>> {
 
 fn nowhere(volume: &VolumeView) -> Failure {
     let what = format!("volume {} is on one node only, and no pool on another node has enough free space", volume.name);
-    Failure::new(Exit::Conflict, what)
-        .todo("nothing was changed; see the free space with `pollux pool list`, or add a pool with `pollux pool add NODE:NAME DIRECTORY`")
+    ApiError::new(ErrorCode::InsufficientSpace, what).volume(&volume.name)
+        .todo("nothing was changed; see the free space with `pollux pool list`, or add a pool with `pollux pool add NODE:NAME DIRECTORY`").into()
 }

@@ -5,7 +5,7 @@ mod door;
 use std::{io, path::PathBuf, time::Duration};
 
 use clap::Args;
-use pollux_api::{Desired, Phase};
+use pollux_api::{ApiError, Desired, ErrorCode, Phase};
 use pollux_screen::{Chord, Password, Viewer};
 
 use super::super::{
@@ -58,8 +58,7 @@ pub(super) async fn run(
     Screen { name, picture, text, keys, key_delay, password, port }: Screen,
 ) -> Result<(), Failure> {
     let client = &context.client;
-    let typed =
-        Chord::of_text(text.as_deref().unwrap_or_default()).map_err(|error| Failure::usage(error.to_string()))?;
+    let typed = Chord::of_text(text.as_deref().unwrap_or_default()).map_err(Failure::invalid)?;
     let stream = match client.screen(&name).await {
         Ok(stream) => stream,
         Err(error) => return Err(suggest::for_vm(client, &name, error).await),
@@ -111,5 +110,8 @@ async fn runs(context: &Context, name: &str) -> Result<(), Failure> {
         _ if vm.runtime == pollux_api::Runtime::Unknown => ("is on a node that does not respond", "why"),
         _ => return Ok(()),
     };
-    Err(Failure::new(Exit::Conflict, format!("VM {name} {why}")).todo(format!("run `pollux vm {todo} {name}`")))
+    Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} {why}"))
+        .vm(&vm.name)
+        .todo(format!("run `pollux vm {todo} {name}`"))
+        .into())
 }

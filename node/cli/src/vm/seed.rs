@@ -6,7 +6,7 @@
 use pollux_seed::cidata;
 use serde_json::json;
 
-use super::super::text;
+use crate::{exit::Failure, text};
 
 /// The largest user data that is taken, in bytes.
 const USER_DATA_BYTES_MAX: usize = 512 << 10;
@@ -44,7 +44,7 @@ impl Seed {
     ///
     /// # Errors
     /// The reason, for people.
-    pub(crate) fn disk(&self) -> Result<Vec<u8>, String> {
+    pub(crate) fn disk(&self) -> Result<Vec<u8>, Failure> {
         let mut who = json!({ "instance-id": self.instance, "local-hostname": self.hostname });
         if !self.keys.is_empty() {
             who["public-keys"] = json!(self.keys);
@@ -52,7 +52,7 @@ impl Seed {
         let who = format!("{who:#}\n");
         let user_data = if self.user_data.is_empty() { pollux_seed::user_data::NOTHING } else { &self.user_data };
         cidata::disk(&[("meta-data", who.as_str()), ("user-data", user_data)])
-            .map_err(|error| format!("cannot create the disk for cloud-init: {error}"))
+            .map_err(|error| Failure::usage(format!("cannot create the disk for cloud-init: {error}")))
     }
 }
 
@@ -60,9 +60,9 @@ impl Seed {
 ///
 /// # Errors
 /// The mistake in it.
-pub(crate) fn user_data(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn user_data(bytes: &[u8]) -> Result<String, Failure> {
     if bytes.len() > USER_DATA_BYTES_MAX {
-        return Err(format!("it is larger than {} KiB", USER_DATA_BYTES_MAX >> 10));
+        return Err(Failure::usage(format!("it is larger than {} KiB", USER_DATA_BYTES_MAX >> 10)));
     }
     // An editor on Windows writes such ends of lines; cloud-init does not take them in its first one.
     let text = text::decode(bytes)?.replace("\r\n", "\n");
@@ -70,16 +70,16 @@ pub(crate) fn user_data(bytes: &[u8]) -> Result<String, String> {
         return Ok(text);
     }
     let first = text.lines().next().unwrap_or_default();
-    Err(format!(
+    Err(Failure::usage(format!(
         "its first line is {first:?}, which cloud-init ignores; it must be `#cloud-config`, or the first line of a script"
-    ))
+    )))
 }
 
 /// Checks a host name, alone or with its domain. Refuses only what no Linux takes.
 ///
 /// # Errors
 /// The mistake in it.
-pub(crate) fn hostname(text: &str) -> Result<String, String> {
+pub(crate) fn hostname(text: &str) -> Result<String, Failure> {
     // In DNS a whole name may end with a dot.
     let name = text.strip_suffix('.').unwrap_or(text);
     let why = if text.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
@@ -91,7 +91,7 @@ pub(crate) fn hostname(text: &str) -> Result<String, String> {
     } else {
         return Ok(text.to_owned());
     };
-    Err(format!("{why}; give one such as web-1 or web-1.example.com"))
+    Err(Failure::usage(format!("{why}; give one such as web-1 or web-1.example.com")))
 }
 
 #[cfg(test)]
@@ -119,9 +119,9 @@ mod tests {
             user_data("\u{feff}#cloud-config\r\nusers: []\r\n".as_bytes()).unwrap(),
             "#cloud-config\nusers: []\n"
         );
-        assert!(user_data(b"users: []\n").unwrap_err().contains("#cloud-config"));
-        assert!(user_data(b"#\xf6").unwrap_err().contains("UTF-8"));
-        assert!(user_data(&vec![b'#'; USER_DATA_BYTES_MAX + 1]).unwrap_err().contains("512 KiB"));
+        assert!(user_data(b"users: []\n").unwrap_err().message.contains("#cloud-config"));
+        assert!(user_data(b"#\xf6").unwrap_err().message.contains("UTF-8"));
+        assert!(user_data(&vec![b'#'; USER_DATA_BYTES_MAX + 1]).unwrap_err().message.contains("512 KiB"));
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
             (long.as_str(), "too long"),
             (deep.as_str(), "too long"),
         ] {
-            let why = hostname(name).unwrap_err();
+            let why = hostname(name).unwrap_err().message;
             assert!(why.contains(told) && why.contains("web-1.example.com"), "{name:?}: {why}");
         }
     }

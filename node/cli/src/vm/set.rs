@@ -209,10 +209,10 @@ fn request(wishes: Wishes) -> Result<SetVm, Failure> {
     })
 }
 
-fn yes_or_no(text: &str) -> Result<bool, String> {
+fn yes_or_no(text: &str) -> Result<bool, Failure> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "on" | "true" => Ok(true),
         "no" | "off" | "false" => Ok(false),
-        _ => Err("give yes or no".into()),
+        _ => Err(Failure::usage("give yes or no")),
     }
 }

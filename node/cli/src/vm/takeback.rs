@@ -1,15 +1,9 @@
 //! `pollux vm takeback`: the override for a move whose target won and fell silent, which no program can decide (safety rule 17).
 
 use clap::Args;
-use pollux_api::{Phase, TakeBack, VmView};
+use pollux_api::{ApiError, ErrorCode, Phase, TakeBack, VmView};
 
-use super::super::{
-    Context,
-    confirm::confirm,
-    exit::{Exit, Failure},
-    output::show,
-    suggest,
-};
+use super::super::{Context, confirm::confirm, exit::Failure, output::show, suggest};
 
 pub(crate) const DANGER: &str = "Override: return a VM to the source of its move.
 
@@ -40,11 +34,13 @@ pub(crate) async fn run(context: &Context, verb: Takeback) -> Result<(), Failure
     let client = &context.client;
     let vm = suggest::vm_named(client, &verb.name).await?;
     if vm.phase != Phase::Arriving {
-        return Err(Failure::new(
-            Exit::Conflict,
+        return Err(ApiError::new(
+            ErrorCode::InvalidVmState,
             format!("VM {} is not arriving from a move: there is nothing to take back", vm.name),
         )
-        .todo(format!("`pollux vm show {}` shows its state", vm.name)));
+        .vm(&vm.name)
+        .todo(format!("`pollux vm show {}` shows its state", vm.name))
+        .into());
     }
     if !verb.yes {
         confirm(&warning(&vm), "VM", &vm.name, "once the target is off")?;

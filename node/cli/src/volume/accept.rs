@@ -1,12 +1,12 @@
 //! `pollux volume accept`: an older replica becomes all there is of a volume, on a person's word (safety rule 17).
 
 use clap::Args;
-use pollux_api::{AcceptReplica, ReplicaView, VolumeView};
+use pollux_api::{AcceptReplica, ApiError, ErrorCode, ReplicaView, VolumeView};
 
 use super::super::{
     Context,
     confirm::confirm,
-    exit::{Exit, Failure},
+    exit::Failure,
     output::{age, moment, now_ms, show},
     suggest,
 };
@@ -43,16 +43,22 @@ pub(crate) async fn run(context: &Context, verb: Accept) -> Result<(), Failure> 
         Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
     };
     let Some(copy) = volume.replicas.iter().find(|replica| replica.place == verb.from) else {
-        return Err(Failure::new(Exit::NotFound, format!("volume {} has no replica in {}", volume.name, verb.from))
-            .todo(format!("`pollux volume show {}` shows where it has some", volume.name)));
+        return Err(ApiError::new(
+            ErrorCode::ReplicaNotFound,
+            format!("volume {} has no replica in {}", volume.name, verb.from),
+        )
+        .volume(&volume.name)
+        .pool(&verb.from)
+        .todo(format!("`pollux volume show {}` shows where it has some", volume.name))
+        .into());
     };
     let later = volume.replicas.iter().filter(|other| !other.in_sync && other.lacks_since > copy.lacks_since);
     if let Some(later) = later.max_by_key(|other| other.lacks_since) {
         let why = format!("{} was in sync for longer than {}, and would be deleted", later.place, copy.place);
-        return Err(Failure::new(Exit::Conflict, why).todo(format!(
+        return Err(ApiError::new(ErrorCode::DataLossRisk, why).volume(&volume.name).todo(format!(
             "go on with that: `--from {}`. If it cannot be used, remove it first: `pollux volume replica remove {} {0}`",
             later.place, volume.name
-        )));
+        )).into());
     }
     if !verb.yes {
         confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are lost for good")?;

@@ -31,7 +31,7 @@ pub(super) trait Work: Clone {
         wait: Duration,
     ) -> Result<Tagged<Self>, ApiError>;
     /// Nobody knows how it is any more.
-    fn lost(&self, error: &ApiError) -> Failure;
+    fn lost(&self, error: ApiError) -> Failure;
 }
 
 /// Until it is over. A daemon that does not answer is asked again for a while.
@@ -62,7 +62,7 @@ pub(super) async fn until_over<W: Work>(client: &Client, first: W) -> Result<W, 
     }
     end.map_err(|unseen| {
         let (last, error) = unseen.lost();
-        last.lost(&error)
+        last.lost(error)
     })
 }
 

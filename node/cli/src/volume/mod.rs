@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use pollux_api::{
-    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorKind, GrowVolume, RenameVolume, SetVolume,
-    VolumeHealth, VolumeView, size::size,
+    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, RenameVolume,
+    SetVolume, VolumeHealth, VolumeView, size::size,
 };
 use pollux_state::limits::REPLICAS_AT_FIRST_MAX;
 
@@ -25,7 +25,7 @@ pub(crate) use view::serial;
 use super::{
     Context, choosing,
     confirm::confirm,
-    exit::{Exit, Failure},
+    exit::Failure,
     exposed::Paired,
     output::{bytes, note, now_ms, show},
     suggest,
@@ -291,7 +291,7 @@ async fn delete(context: &Context, name: &str, yes: bool) -> Result<(), Failure>
         // A request that must fail is refused before the confirmation.
         let why = format!("volume {name} is attached to VM {vm}");
         let todo = format!("detach it first: `pollux volume detach {name}`");
-        return Err(Failure::new(Exit::Conflict, why).todo(todo));
+        return Err(ApiError::new(ErrorCode::InvalidVolumeState, why).volume(name).vm(vm.as_str()).todo(todo).into());
     }
     if !yes {
         let what = format!(

@@ -142,8 +142,8 @@ async fn follow(client: &Client, name: &str, begun: OperationView) -> Result<Ope
     until((begun, None), Patience::Unlimited, look, judge).await.map_err(|unseen| {
         let ((last, _), why) = unseen.lost();
         // Whatever the error says of itself: the move was accepted.
-        let what = format!("cannot follow the move of volume {} any more; it continues: {why}", last.vm);
-        Failure::new(Exit::TimedOut, what).todo(format!("try again with `pollux op watch {}`", short(&last.id)))
+        let what = format!("cannot follow the move of volume {} any more; it continues", last.vm);
+        Failure::wrap(Exit::TimedOut, what, why).todo(format!("try again with `pollux op watch {}`", short(&last.id)))
     })
 }
 

@@ -7,8 +7,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, TransferKind, TransferView,
-    size::size,
+    ApiError, ErrorCode, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, TransferKind,
+    TransferView, size::size,
 };
 use pollux_http::client::{Client, Tagged};
 
@@ -101,13 +101,13 @@ pub(crate) struct Export {
 }
 
 /// A format of images by its name.
-pub(crate) fn image_format(text: &str) -> Result<ImageFormat, String> {
+pub(crate) fn image_format(text: &str) -> Result<ImageFormat, Failure> {
     match text.to_ascii_lowercase().as_str() {
         "raw" => Ok(ImageFormat::Raw),
         "qcow2" => Ok(ImageFormat::Qcow2),
         "vmdk" => Ok(ImageFormat::Vmdk),
         "iso" => Ok(ImageFormat::Iso),
-        _ => Err(format!("{text} is not a supported format; give raw, qcow2, vmdk or iso")),
+        _ => Err(Failure::usage(format!("{text} is not a supported format; give raw, qcow2, vmdk or iso"))),
     }
 }
 
@@ -178,7 +178,7 @@ async fn finish(
             TransferKind::Import => format!("volume {} was not imported and does not exist", end.volume),
             TransferKind::Export => format!("volume {} was not exported to {}", end.volume, end.path),
         };
-        return Err(Failure::new(Exit::Failed, format!("{what}: {}", error.message)).todo(error.todo));
+        return Err(Failure::wrap(Exit::Failed, what, error));
     }
     show(context.format, &end, text)
 }
@@ -247,16 +247,18 @@ impl Work for TransferView {
         let now = client.transfer_after(&self.id.to_string(), seen, wait).await?;
         // Each daemon counts from 1, and another one may have answered.
         let is_it = (now.view.started, &now.view.volume) == (self.started, &self.volume);
-        is_it.then_some(now).ok_or_else(|| ApiError::not_found("the daemon that did it does not answer any more"))
+        is_it.then_some(now).ok_or_else(|| {
+            ApiError::new(ErrorCode::OperationNotFound, "the daemon that did it does not answer any more")
+        })
     }
 
     /// A daemon that was started again knows nothing of it, and has ended it.
-    fn lost(&self, error: &ApiError) -> Failure {
+    fn lost(&self, error: ApiError) -> Failure {
         let (of, see) = match &self.vm {
             Some(vm) => (format!("the creation of VM {vm}"), "`pollux vm list`".to_owned()),
             None => (format!("the work on volume {}", self.volume), format!("`pollux volume show {}`", self.volume)),
         };
-        Failure::new(Exit::Unknown, format!("cannot follow {of} any more: {error}"))
+        Failure::wrap(Exit::Unknown, format!("cannot follow {of} any more"), error)
             .todo(format!("a restart of the daemon ends this work; see {see}"))
     }
 }

@@ -61,8 +61,8 @@ pub(super) async fn run(context: &Context, verb: Verify) -> Result<(), Failure> 
     }
     let end = follow(client, begun).await?;
     if let Some(error) = end.error.clone() {
-        let what = format!("the replicas of volume {} were not compared: {}", end.volume, error.message);
-        return Err(Failure::new(Exit::Failed, what).todo(error.todo));
+        let what = format!("the replicas of volume {} were not compared", end.volume);
+        return Err(Failure::wrap(Exit::Failed, what, error));
     }
     show(context.format, &end, told)?;
     judge(&end)
@@ -198,9 +198,9 @@ impl Work for VerificationView {
     }
 
     /// A daemon that was started again knows nothing of it, and has ended it. Comparing changes nothing that counts.
-    fn lost(&self, error: &ApiError) -> Failure {
-        let why = format!("the comparison of volume {1} on {0} was lost: {error}", self.node, self.volume);
-        Failure::new(Exit::Failed, why).todo("start the comparison again")
+    fn lost(&self, error: ApiError) -> Failure {
+        let why = format!("the comparison of volume {1} on {0} was lost", self.node, self.volume);
+        Failure::wrap(Exit::Failed, why, error).todo("start the comparison again")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_home::dir::{self, Dir, DirError};
 use pollux_http::server;
 use pollux_state::chaos::FAULT_MS;
@@ -63,7 +63,7 @@ pub(crate) async fn stay_away(dir: &Dir, stop: &CancellationToken, socket: &Path
 async fn wait(state: &str, left: Duration, stop: &CancellationToken, socket: &Path) -> bool {
     tracing::warn!(?left, "this node was killed on purpose, and stays away");
     let over = CancellationToken::new();
-    let why = ApiError::unavailable(format!("this node is {state}"))
+    let why = ApiError::new(ErrorCode::DaemonNotReady, format!("this node is {state}"))
         .todo("none: it then comes back by itself, and at once after `systemctl restart pollux` here");
     let answering = async {
         if let Err(error) = server::refuse(why, socket, over.clone()).await {

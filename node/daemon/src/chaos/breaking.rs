@@ -6,10 +6,10 @@
 //!                                '-------- EndFault ----> log          also what an earlier daemon of this node has left
 //! ```
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use pollux_agent::Clock;
-use pollux_api::{ApiError, FaultView};
+use pollux_api::{ApiError, ErrorCode, FaultView};
 use pollux_state::{
     ChaosCommand, View,
     chaos::{FaultKind, left_of},
@@ -36,7 +36,8 @@ pub(crate) async fn begin_here(daemon: &Daemon, order: FaultOrder) -> Result<Fau
     let (id, clock) = (daemon.minter().mint(), Clock::start());
     let FaultOrder { permission, kind, ms, vm, .. } = order;
     let reserved = daemon.faults.reserve(id, order).ok_or_else(|| {
-        ApiError::conflict(format!("{} has a fault on purpose already", daemon.identity.name()))
+        ApiError::new(ErrorCode::FaultRejected, format!("{} has a fault on purpose already", daemon.identity.name()))
+            .node(daemon.identity.name())
             .todo("wait until it is over, or end it with `pollux chaos abort`")
     })?;
     let asked = clock.now();
@@ -45,8 +46,12 @@ pub(crate) async fn begin_here(daemon: &Daemon, order: FaultOrder) -> Result<Fau
     let state = daemon.applied();
     let accepted = state.chaos.fault.as_ref().filter(|fault| fault.id == id);
     let Some((left, accepted)) = left_of(ms, asked, clock.now()).zip(accepted) else {
-        return Err(ApiError::conflict("the log accepted the fault too late, so nothing was broken")
-            .todo("see `pollux cluster status` for the reason why the log is slow, and repeat the request"));
+        return Err(ApiError::new(
+            ErrorCode::FaultRejected,
+            "the log accepted the fault too late, so nothing was broken",
+        )
+        .node(daemon.identity.name())
+        .todo("see `pollux cluster status` for the reason why the log is slow, and repeat the request"));
     };
     reserved.begin(Instant::now() + Duration::from_millis(left));
     Ok(fault_view(&state, accepted))
@@ -95,7 +100,7 @@ pub(crate) async fn suffer(daemon: &Daemon) {
 ///
 /// # Errors
 /// It did not take hold.
-async fn carry_out(daemon: &Daemon, fault: &Suffered, until: Instant) -> io::Result<()> {
+async fn carry_out(daemon: &Daemon, fault: &Suffered, until: Instant) -> Result<(), effects::InjectError> {
     tokio::select! {
         () = sleep(Duration::from_millis(ANSWER_LEAVES_MS)) => {}
         () = aborted(daemon, fault.id) => return Ok(()),

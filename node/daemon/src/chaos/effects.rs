@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
-use pollux_api::{ApiError, FaultWay, FaultyStorage};
+use pollux_api::{ApiError, ErrorCode, FaultWay, FaultyStorage};
 use pollux_disk::Harm as PoolHarm;
 use pollux_link::{Disturbance, Harm as LinkHarm, Way};
 use pollux_raft::LogHarm;
@@ -19,6 +19,19 @@ use crate::{daemon::Daemon, question::FaultOrder, systemd};
 const DELAY_MS_MAX: u32 = 10_000;
 /// Greatest difference between the daemon's clock and that of the host, in milliseconds: one day.
 const APART_MS_MAX: u64 = 86_400_000;
+
+/// The reason why an accepted fault did not take effect.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InjectError {
+    #[error("no VM was named")]
+    NoVm,
+    #[error(transparent)]
+    Vm(#[from] pollux_agent::VmError),
+    #[error(transparent)]
+    Reset(#[from] reset::ResetError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// Refuses what cannot take hold on this node, before the log is asked.
 pub(crate) async fn check(daemon: &Daemon, order: &FaultOrder) -> Result<(), ApiError> {
@@ -38,20 +51,22 @@ pub(crate) async fn check(daemon: &Daemon, order: &FaultOrder) -> Result<(), Api
         && !daemon.vms().is_some_and(|vms| vms.has_machine(vm))
     {
         let todo = "nothing was done; see `pollux vm list` for where it is now";
-        return Err(ApiError::conflict(format!("the VM has no process on {name}")).todo(todo));
+        return Err(ApiError::new(ErrorCode::FaultRejected, format!("the VM has no process on {name}"))
+            .node(name)
+            .todo(todo));
     }
     if order.kind == FaultKind::Reset {
         return reset::check(name, daemon.reset_by.as_deref()).await;
     }
     if order.kind.is_of_storage() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
         let todo = "nothing was done; choose another node, or this node's log";
-        return Err(ApiError::conflict(format!("{name} has no pools")).todo(todo));
+        return Err(ApiError::new(ErrorCode::FaultRejected, format!("{name} has no pools")).node(name).todo(todo));
     }
     let ends = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
     if ends && !order.restarted_by_caller && systemd::reviver().await.is_none() {
         let why = format!("nothing would start the daemon of {name} again: it is no service that systemd restarts");
         let todo = "nothing was done; run it as the package's `pollux.service`, which has `Restart=on-failure`";
-        return Err(ApiError::conflict(why).todo(todo));
+        return Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).todo(todo));
     }
     Ok(())
 }
@@ -61,7 +76,7 @@ fn has_pools(daemon: &Daemon) -> bool {
 }
 
 /// Has the fault take hold, until a deadline.
-pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -> io::Result<()> {
+pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -> Result<(), InjectError> {
     let left = until.saturating_duration_since(Instant::now());
     let delay = Duration::from_millis(order.delay_ms.into());
     match order.kind {
@@ -72,10 +87,12 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -
             process::kill()?;
         }
         FaultKind::KillVm => {
-            let killed = order.vm.zip(daemon.vms()).ok_or("no VM was named").and_then(|(vm, vms)| vms.kill(vm));
-            killed.map_err(io::Error::other)?;
+            let (vm, vms) = order.vm.zip(daemon.vms()).ok_or(InjectError::NoVm)?;
+            vms.kill(vm)?;
         }
-        FaultKind::Pause => tokio::task::spawn_blocking(move || process::pause(left)).await??,
+        FaultKind::Pause => {
+            tokio::task::spawn_blocking(move || process::pause(left)).await.map_err(io::Error::from)??
+        }
         FaultKind::Restart => process::restart().await?,
         FaultKind::Cut => disturb_network(daemon, order, LinkHarm::Cut, until),
         FaultKind::Slow => disturb_network(daemon, order, LinkHarm::Slow(delay), until),
@@ -86,7 +103,7 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -
             disturb_storage(daemon, order.storage, PoolHarm::Slow(delay), LogHarm::Slow(delay), until);
         }
         FaultKind::Clock => daemon.wall.disturb(order.ahead_ms, until),
-        FaultKind::Reset => return Err(reset::reset(daemon.reset_by.as_deref()).await),
+        FaultKind::Reset => return Err(reset::reset(daemon.reset_by.as_deref()).await.into()),
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The look at the cluster before a fault on purpose: each problem that there is, or would be with it, has to be accepted by the user.
 
-use pollux_api::{ApiError, FaultForecast, InjectFault, Problem, ProblemCode, VmFate, VmForecast};
+use pollux_api::{ApiError, ErrorCode, FaultForecast, InjectFault, Problem, ProblemCode, VmFate, VmForecast};
 use pollux_http::Cluster as _;
 use pollux_state::{
     ClusterState,
@@ -25,7 +25,10 @@ impl Api {
             0 => String::new(),
             more => format!(" (and {more} more)"),
         };
-        Err(ApiError::conflict(format!("nothing was broken: {}{more}", first.what)).todo(first.todo_or_accept()))
+        Err(ApiError::new(ErrorCode::FaultRejected, format!("nothing was broken: {}{more}", first.what))
+            .about(first.subjects.clone())
+            .node(&target.node.name)
+            .todo(first.todo_or_accept()))
     }
 
     /// The fate of each VM, and the problems that speak against a fault, without those that the request accepts.

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 
 use crate::systemd;
 
@@ -21,6 +21,23 @@ const SETTING: &str = "/proc/sys/kernel/sysrq";
 const ALLOWS_RESETS: u32 = 128;
 /// The namespace of the processes of a whole host. The kernel gives it this number, and others to containers.
 const PROCESSES_OF_HOST: &str = "pid:[4026531836]";
+
+/// The reason why a host is not reset.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResetError {
+    #[error("its daemon was not told how")]
+    NoTrigger,
+    #[error("it shares its kernel with others, as nodes of a lab and containers do")]
+    SharedKernel,
+    #[error("nothing would start its daemon after the boot")]
+    NoAutostart,
+    #[error("its `kernel.sysrq` forbids resets")]
+    SysrqDisabled,
+    #[error("the kernel did not reset the host")]
+    Ignored,
+    #[error(transparent)]
+    Io(io::Error),
+}
 
 /// This daemon's place, as far as it matters for a reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,28 +66,19 @@ impl Place {
     ///
     /// # Errors
     /// The first reason against it, and the remedy.
-    fn may_reset(&self) -> Result<&Path, (&'static str, &'static str)> {
+    fn may_reset(&self) -> Result<&Path, ResetError> {
         let Some(trigger) = &self.trigger else {
-            return Err((
-                "its daemon was not told how",
-                "run it as the package's `pollux.service`, which has `POLLUX_RESET_BY`",
-            ));
+            return Err(ResetError::NoTrigger);
         };
         if !self.is_whole_host {
-            return Err((
-                "it shares its kernel with others, as nodes of a lab and containers do",
-                "choose another fault; `kill` is the nearest",
-            ));
+            return Err(ResetError::SharedKernel);
         }
         if !self.starts_at_boot {
-            return Err((
-                "nothing would start its daemon after the boot",
-                "run it as the package's `pollux.service`, and enable that: `systemctl enable pollux`",
-            ));
+            return Err(ResetError::NoAutostart);
         }
         let setting: u32 = self.setting.trim().parse().unwrap_or(0);
         if setting != 1 && setting & ALLOWS_RESETS == 0 {
-            return Err(("its `kernel.sysrq` forbids resets", "allow them there with `sysctl kernel.sysrq=176`"));
+            return Err(ResetError::SysrqDisabled);
         }
         Ok(trigger)
     }
@@ -84,19 +92,29 @@ fn is_whole_host() -> io::Result<bool> {
 /// Refuses a reset of the host of node `name` that could not happen, or should not.
 pub(super) async fn check(name: &str, trigger: Option<&Path>) -> Result<(), ApiError> {
     let place = Place::of(trigger).await;
-    let refused = |(why, todo): (&str, &str)| {
-        ApiError::conflict(format!("the host of {name} is not reset on purpose: {why}"))
+    let refused = |why: ResetError| {
+        let todo = match why {
+            ResetError::NoTrigger => "run it as the package's `pollux.service`, which has `POLLUX_RESET_BY`",
+            ResetError::SharedKernel => "choose another fault; `kill` is the nearest",
+            ResetError::NoAutostart => {
+                "run it as the package's `pollux.service`, and enable that: `systemctl enable pollux`"
+            }
+            ResetError::SysrqDisabled => "allow them there with `sysctl kernel.sysrq=176`",
+            ResetError::Ignored | ResetError::Io(_) => "see the kernel log",
+        };
+        ApiError::new(ErrorCode::FaultRejected, format!("the host of {name} is not reset on purpose: {why}"))
+            .node(name)
             .todo(format!("nothing was done; {todo}"))
     };
     place.may_reset().map(drop).map_err(refused)
 }
 
 /// Resets the host, if that is still allowed. Returns only if it has not happened.
-pub(super) async fn reset(trigger: Option<&Path>) -> io::Error {
+pub(super) async fn reset(trigger: Option<&Path>) -> ResetError {
     let place = Place::of(trigger).await;
     match place.may_reset() {
-        Ok(trigger) => pull(trigger).err().unwrap_or_else(|| io::Error::other("the kernel did not reset the host")),
-        Err((why, _)) => io::Error::other(why),
+        Ok(trigger) => pull(trigger).err().map_or(ResetError::Ignored, ResetError::Io),
+        Err(error) => error,
     }
 }
 
@@ -114,10 +132,10 @@ mod tests {
         Place { trigger: Some(trigger.to_owned()), is_whole_host: true, starts_at_boot: true, setting: "438\n".into() }
     }
 
-    fn against(spoil: fn(&mut Place)) -> Option<&'static str> {
+    fn against(spoil: fn(&mut Place)) -> Option<String> {
         let mut place = place(Path::new("/nonexistent/trigger"));
         spoil(&mut place);
-        place.may_reset().err().map(|(why, _)| why)
+        place.may_reset().err().map(|error| error.to_string())
     }
 
     #[test]

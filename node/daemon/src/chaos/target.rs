@@ -1,6 +1,6 @@
 //! The victim of a fault on purpose, as a request names it. Pure.
 
-use pollux_api::{ApiError, FaultKind, InjectFault};
+use pollux_api::{ApiError, ErrorCode, FaultKind, InjectFault};
 use pollux_state::{ClusterState, node::Node, vm::Vm};
 
 use crate::lookup::{node_named, vm_named};
@@ -43,12 +43,16 @@ fn place<'a>(state: &'a ClusterState, wanted: Option<&'a Node>, vm: &Vm) -> Resu
     let Some(wanted) = wanted else {
         let owner = owner.and_then(|owner| state.nodes.get(&owner));
         let todo = format!("nothing was done; start it with `pollux vm start {name}`");
-        return owner.ok_or_else(|| ApiError::conflict(format!("VM {name} does not run")).todo(todo));
+        return owner.ok_or_else(|| {
+            ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} does not run")).vm(name).todo(todo)
+        });
     };
     if [owner, second].contains(&Some(wanted.id)) {
         return Ok(wanted);
     }
-    Err(ApiError::conflict(format!("VM {name} is not on {}", wanted.name))
+    Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not on {}", wanted.name))
+        .vm(name)
+        .node(&wanted.name)
         .todo("nothing was done; leave the node out, and it is the one that runs the VM"))
 }
 

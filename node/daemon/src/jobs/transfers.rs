@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use pollux_api::{ApiError, TransferKind, TransferView};
+use pollux_api::{ApiError, ErrorCode, TransferKind, TransferView};
 use pollux_state::UnixMs;
 use tokio::sync::watch;
 
@@ -42,7 +42,8 @@ impl Transfers {
         let running = kept.transfers.values().filter(|transfer| !transfer.borrow().ended()).count();
         if running >= RUNNING_MAX {
             let why = format!("{RUNNING_MAX} imports and exports are already running on this node");
-            return Err(ApiError::conflict(why).todo("wait until one of them has ended, or use another node"));
+            return Err(ApiError::new(ErrorCode::LimitExceeded, why)
+                .todo("wait until one of them has ended, or use another node"));
         }
         kept.last += 1;
         let (teller, told) = watch::channel(TransferView {

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use bytesize::ByteSize;
 use futures::{StreamExt, stream::BoxStream};
-use pollux_api::{ApiError, BeginUpload, UPLOAD_PREFIX, UploadView};
+use pollux_api::{ApiError, BeginUpload, ErrorCode, UPLOAD_PREFIX, UploadView};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
 use tokio::{
@@ -87,7 +87,8 @@ pub(super) fn for_people(paths: &str) -> String {
 }
 
 fn unknown() -> ApiError {
-    ApiError::not_found(
+    ApiError::new(
+        ErrorCode::UploadNotFound,
         "this node has no such upload: it has waited for an hour, was imported, or went to another node",
     )
     .todo("send the file again")
@@ -129,8 +130,11 @@ impl Uploads {
         }
         let _alone = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
         if self.waiting().len() >= UPLOADS_MAX {
-            return Err(ApiError::unavailable(format!("{UPLOADS_MAX} uploads wait on this node already"))
-                .todo("use another node"));
+            return Err(ApiError::new(
+                ErrorCode::TooManyRequests,
+                format!("{UPLOADS_MAX} uploads wait on this node already"),
+            )
+            .todo("use another node"));
         }
         let made = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
         let dir = made.map_err(|error| not_kept(&error))?;
@@ -142,9 +146,8 @@ impl Uploads {
                 "{name} has {size}, and this node has {free} free in {}, of which {reserve} stay free",
                 self.dir.display()
             );
-            return Err(
-                ApiError::conflict(why).todo("use another node, or copy the file to a host and import it there")
-            );
+            return Err(ApiError::new(ErrorCode::InsufficientSpace, why)
+                .todo("use another node, or copy the file to a host and import it there"));
         }
         let upload = Upload { dir, name, size_bytes, is_whole: false, since: Instant::now() };
         let file = File::create_new(upload.file()).map_err(|error| not_kept(&error))?;
@@ -158,16 +161,18 @@ impl Uploads {
     pub(crate) async fn fill(
         &self,
         id: &str,
-        mut content: BoxStream<'_, Result<Bytes, String>>,
+        mut content: BoxStream<'_, io::Result<Bytes>>,
     ) -> Result<UploadView, ApiError> {
         let upload = self.waiting().extract_if(|it, upload| it == id && !upload.is_whole).next();
         let (_, upload) = upload.ok_or_else(unknown)?;
-        let wrong =
-            |why: &str| ApiError::invalid(format!("{} did not arrive: {why}", upload.name)).todo("send the file again");
+        let wrong = |why: &str| {
+            ApiError::new(ErrorCode::UploadIncomplete, format!("{} did not arrive: {why}", upload.name))
+                .todo("send the file again")
+        };
         let mut file = tokio::fs::File::options().write(true).open(upload.file()).await.map_err(|it| not_kept(&it))?;
         let (mut written, mut synced) = (0, 0);
         while let Some(piece) = timeout(PIECE_MAX, content.next()).await.map_err(|_| wrong("its sender is silent"))? {
-            let piece = piece.map_err(|why| wrong(&why))?;
+            let piece = piece.map_err(|error| wrong(&error.to_string()))?;
             written += piece.len() as u64;
             if written > upload.size_bytes {
                 return Err(wrong("it is longer than was said"));

@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use pollux_api::{ApiError, VerificationView};
+use pollux_api::{ApiError, ErrorCode, VerificationView};
 use pollux_state::id::OpId;
 use tokio::sync::watch;
 
@@ -39,7 +39,9 @@ impl Verifications {
         let goes_on = |told: &watch::Receiver<VerificationView>| told.borrow().ended.is_none();
         if kept.told.values().filter(|told| goes_on(told)).count() >= RUNNING_MAX {
             let why = format!("{} is already comparing the replicas of {RUNNING_MAX} volumes", view.node);
-            return Err(ApiError::conflict(why).todo("wait until one of them is done"));
+            return Err(ApiError::new(ErrorCode::LimitExceeded, why)
+                .node(view.node)
+                .todo("wait until one of them is done"));
         }
         let (teller, told) = watch::channel(view);
         kept.order.push(op);

@@ -12,7 +12,7 @@ use pollux_state::{
     id::{Owner, VmId},
     vm::{Desired, Vm},
 };
-use pollux_wire::{limits::Limit, method, record};
+use pollux_wire::{fault::RemoteError, limits::Limit, method, record};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     time::{Instant, sleep, sleep_until, timeout},
@@ -37,6 +37,21 @@ const CONFIRM_MAX: Duration = Duration::from_millis(200);
 const PRIORITY: i32 = 4;
 
 type Session = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
+
+/// The reason why a viewer was disconnected.
+#[derive(Debug, thiserror::Error)]
+enum ViewerError {
+    #[error("the screen is gone")]
+    NoScreen,
+    #[error(transparent)]
+    Stopping(#[from] tokio::sync::watch::error::RecvError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Protocol(#[from] pollux_screen::Broken),
+    #[error(transparent)]
+    Refused(#[from] RemoteError),
+}
 
 /// The way to the VM's machine.
 enum Link {
@@ -75,12 +90,12 @@ pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) 
     let mut following =
         Following { daemon, vm, name, relay, owner: None, link: Link::Off, dark_at: None, unconfirmed: None };
     if let Err(why) = following.run(viewer).await {
-        tracing::debug!(vm = following.name, why, "a viewer of its screen is gone");
+        tracing::debug!(vm = following.name, %why, "a viewer of its screen is gone");
     }
 }
 
 impl Following {
-    async fn run(&mut self, viewer: DuplexStream) -> Result<(), String> {
+    async fn run(&mut self, viewer: DuplexStream) -> Result<(), ViewerError> {
         let ((mut viewer, mut shown), mut unsent) = (tokio::io::split(viewer), Bytes::new());
         let mut applied = self.daemon.consensus.watch();
         applied.mark_changed();
@@ -90,17 +105,17 @@ impl Following {
             tokio::select! {
                 biased;
                 changed = applied.changed() => {
-                    changed.map_err(|error| error.to_string())?;
+                    changed?;
                     let state = applied.borrow_and_update().state.clone();
-                    self.look(state.vms.get(&self.vm).filter(|vm| has_screen(vm)).ok_or("the screen is gone")?).await;
+                    self.look(state.vms.get(&self.vm).filter(|vm| has_screen(vm)).ok_or(ViewerError::NoScreen)?).await;
                 }
                 read = viewer.read(&mut typed), if !has_left && self.relay.hears_viewer() => {
-                    let read = read.map_err(|error| error.to_string())?;
+                    let read = read?;
                     has_left = read == 0;
                     if has_left {
                         self.relay.release_all();
                     }
-                    self.relay.heard_viewer(&typed[..read]).map_err(|error| error.to_string())?;
+                    self.relay.heard_viewer(&typed[..read])?;
                 }
                 // Keys do not wait for a picture on a slow line.
                 written = shown.write_buf(&mut unsent), if !unsent.is_empty() => if written.is_err() {
@@ -109,7 +124,7 @@ impl Following {
                 event = self.link.next() => match event {
                     Event::Refused(why) => {
                         tracing::warn!(vm = self.name, why, "a viewer of its screen was refused");
-                        return Err(why);
+                        return Err(RemoteError(why).into());
                     }
                     Event::Opened(_) | Event::Heard(_) => self.on(event),
                 },

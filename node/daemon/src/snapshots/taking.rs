@@ -13,12 +13,13 @@ use std::{
 };
 
 use pollux_agent::Still;
-use pollux_api::{ApiError, CLONE_MS_MAX};
+use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
 use pollux_disk::{Operation, perform};
 use pollux_http::caller::carry;
 use pollux_pools::{Held, Volumes};
 use pollux_state::{
     ClusterState, Outcome, VolumeCommand,
+    frozen::is_pool_full,
     id::{Generation, ReplicaId, VolumeId},
     level::BACKGROUND_CLONES_SINCE,
     volume::{Purpose, Volume},
@@ -26,10 +27,9 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use crate::{
-    api::propose,
+    api::{hold_failed, propose},
     daemon::Daemon,
     forward,
-    names::is_full,
     question::{Taken, Taking, ask},
     storage::forget,
 };
@@ -51,11 +51,11 @@ type Sources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
 pub(crate) async fn take(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
     let (volumes, here) = (daemon.volumes().ok_or_else(starting)?, daemon.itself.upgrade().ok_or_else(starting)?);
     let taken = volumes.finish(carry(Box::pin(async move { take_here(&here, taking).await }))).await;
-    taken.unwrap_or_else(|| Err(ApiError::unavailable("the daemon is stopping")))
+    taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
 pub(super) fn starting() -> ApiError {
-    ApiError::unavailable("that node's daemon is still starting").todo("try again in a moment")
+    ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
 }
 
 async fn take_here(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
@@ -64,7 +64,10 @@ async fn take_here(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
     match taking.vm {
         Some(vm) => {
             let paused = vms.hold_still(vm, Duration::from_millis(STILL_MS_MAX)).await;
-            still = Some(paused.map_err(|why| ApiError::conflict(format!("the VM cannot be paused: {why}")))?);
+            still =
+                Some(paused.map_err(|why| {
+                    ApiError::new(ErrorCode::InvalidVmState, format!("the VM cannot be paused: {why}"))
+                })?);
         }
         None => held = hold(volumes, &taking.volumes).await?,
     }
@@ -101,7 +104,7 @@ async fn take_here(daemon: &Daemon, taking: Taking) -> Result<Taken, ApiError> {
 async fn resume(still: Option<Still>, taken: &mut Taken) -> Result<(), ApiError> {
     let Some(still) = still else { return Ok(()) };
     if !still.lasts() {
-        return Err(ApiError::unavailable("the nodes did not respond while the guest was paused")
+        return Err(ApiError::new(ErrorCode::Timeout, "the nodes did not respond while the guest was paused")
             .todo("nothing was kept; try again"));
     }
     taken.frozen = still.is_frozen();
@@ -116,7 +119,7 @@ async fn hold(volumes: &Volumes, ids: &[VolumeId]) -> Result<Vec<Held>, ApiError
             Ok(volume) => held.push(volume),
             Err(why) => {
                 release(held).await;
-                return Err(ApiError::conflict(why));
+                return Err(hold_failed(why));
             }
         }
     }
@@ -138,7 +141,7 @@ async fn hold(volumes: &Volumes, ids: &[VolumeId]) -> Result<Vec<Held>, ApiError
 async fn release(held: Vec<Held>) {
     for volume in held {
         if let Err(error) = volume.release(true).await {
-            tracing::warn!(error, "a volume of which a snapshot was taken could not be released");
+            tracing::warn!(%error, "a volume of which a snapshot was taken could not be released");
         }
     }
 }
@@ -147,14 +150,17 @@ async fn release(held: Vec<Held>) {
 fn sources(state: &ClusterState, volumes: &Volumes, taking: &Taking, held: &[Generation]) -> Result<Sources, ApiError> {
     let mut all = Sources::new();
     for (number, id) in taking.volumes.iter().enumerate() {
-        let volume = state.volumes.get(id).ok_or_else(|| ApiError::not_found("the volume is gone"))?;
+        let volume =
+            state.volumes.get(id).ok_or_else(|| ApiError::new(ErrorCode::VolumeNotFound, "the volume is gone"))?;
         let status = volumes.status(*id).unwrap_or_default();
         let whole = status.replicas.iter().filter(|replica| replica.sound && replica.lacks == 0);
         let able = |id: &ReplicaId| volume.replicas.get(id).is_some_and(|it| taking.pools.contains(&it.pool));
         let sources: BTreeSet<ReplicaId> = whole.map(|replica| replica.id).filter(able).collect();
         if sources.is_empty() {
             let why = format!("no replica of volume {} in a pool that can share data is up to date", volume.name);
-            return Err(ApiError::conflict(why).todo("try again when `pollux volume show` says that it is in sync"));
+            return Err(ApiError::new(ErrorCode::InvalidVolumeState, why)
+                .volume(&volume.name)
+                .todo("try again when `pollux volume show` says that it is in sync"));
         }
         all.insert(*id, (held.get(number).copied().unwrap_or(volume.generation), sources));
     }
@@ -168,7 +174,11 @@ async fn pin(daemon: &Daemon, state: &ClusterState, sources: &mut Sources, momen
     let failures = each.into_iter().map(|(id, replica)| async move {
         let volume = state.volumes.get(&id)?;
         let answer = forward::ask(daemon, state.node_of_replica(volume, replica)?, ask::Pin(id, replica, moment)).await;
-        Some((volume, replica, answer.unwrap_or_else(|| Err("its node does not respond".to_owned())).err()?))
+        let why = match answer {
+            Some(pinned) => pinned.err()?.0,
+            None => "its node does not respond".to_owned(),
+        };
+        Some((volume, replica, why))
     });
     for (volume, replica, why) in futures::future::join_all(failures).await.into_iter().flatten() {
         let (_, left) = sources.entry(volume.id).or_default();
@@ -221,7 +231,10 @@ pub(super) async fn until_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<C
 async fn keep(daemon: &Daemon, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
     let mut index = 0;
     for id in made {
-        let volume = state.volumes.get(id).ok_or_else(|| ApiError::not_found("the snapshot was deleted meanwhile"))?;
+        let volume = state
+            .volumes
+            .get(id)
+            .ok_or_else(|| ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile"))?;
         let made = volume.replicas.iter().filter(|(_, replica)| replica.is_sound());
         let made: BTreeSet<ReplicaId> = made.map(|(id, _)| *id).collect();
         if made.is_empty()
@@ -242,10 +255,11 @@ fn not_copied(state: &ClusterState, snapshot: &Volume) -> Option<ApiError> {
 }
 
 fn not_made(name: &str, place: &str, why: &str) -> ApiError {
-    let todo = if is_full(why) {
+    let code = if is_pool_full(why) { ErrorCode::InsufficientSpace } else { ErrorCode::StorageFailed };
+    let todo = if code == ErrorCode::InsufficientSpace {
         "nothing was kept; make room in that pool, for example by deleting old snapshots (`pollux snapshot list`), then take the snapshot"
     } else {
         "nothing was kept; repair the cause, then take the snapshot"
     };
-    ApiError::conflict(format!("{name} could not be made in {place}: {why}")).todo(todo)
+    ApiError::new(code, format!("{name} could not be made in {place}: {why}")).pool(place).todo(todo)
 }

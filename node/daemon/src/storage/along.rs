@@ -15,6 +15,17 @@ use pollux_state::{
 use super::usage_on;
 use crate::daemon::Daemon;
 
+/// The reason why no pool of the target node can be chosen.
+#[derive(Debug, thiserror::Error)]
+enum TargetPoolError {
+    #[error("{0} has no pool (`pollux pool add {0}:NAME DIRECTORY`)")]
+    NoPool(String),
+    #[error("{0} has no pool {1}, but {2}")]
+    NotFound(String, String, String),
+    #[error("{0} has the pools {1}; say which: --pool")]
+    Ambiguous(String, String),
+}
+
 /// The user's wishes for the volumes of a VM that moves.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Wish {
@@ -77,7 +88,7 @@ async fn plan_of(
                 (view.from, view.to) = (Some(state.place_of_replica(it, from)), place(pool));
                 plan.along.push(Along { volume: it.id, from, pool, version: it.version });
             }
-            Err(why) => plan.obstacles.push(Obstacle::new("storage", why)),
+            Err(obstacle) => plan.obstacles.push(obstacle),
         }
         plan.disks.push(view);
     }
@@ -132,10 +143,11 @@ fn mib(bytes: u64) -> u64 {
 }
 
 /// The effect on `it` of a move of its VM `from` one node `to` another, or the reason why that is impossible.
-fn fate(state: &ClusterState, it: &Volume, from: NodeId, to: NodeId, wish: &Wish) -> Result<Fate, String> {
+fn fate(state: &ClusterState, it: &Volume, from: NodeId, to: NodeId, wish: &Wish) -> Result<Fate, Obstacle> {
     let (name, on) =
         (&it.name, |node: NodeId| it.replicas.keys().find(|id| state.node_of_replica(it, **id) == Some(node)));
     let (target, source) = (state.name_of(to).unwrap_or("the target"), state.name_of(from).unwrap_or("the source"));
+    let blocker = |why: String| Obstacle::new("storage", why);
     if wish.storage == Storage::FromAfar {
         return Ok(Fate::Afar);
     }
@@ -144,49 +156,54 @@ fn fate(state: &ClusterState, it: &Volume, from: NodeId, to: NodeId, wish: &Wish
     if let Some(whole) = there.iter().find(|id| it.set.contains(id)) {
         let stays = on(from).filter(|_| wish.storage == Storage::With);
         if let Some(stays) = stays.map(|id| state.place_of_replica(it, *id)) {
-            return Err(format!(
+            return Err(blocker(format!(
                 "volume {name} is on {target} already, and its replica in {stays} would stay on {source}; move that replica elsewhere \
                  (`pollux volume move {name} --from {stays} --to NODE:POOL`), or remove --with-storage"
-            ));
+            )));
         }
-        return it.replicas.get(whole).map(|it| Fate::There(it.pool)).ok_or_else(|| format!("{whole} is gone"));
+        return it
+            .replicas
+            .get(whole)
+            .map(|it| Fate::There(it.pool))
+            .ok_or_else(|| blocker(format!("{whole} is gone")));
     }
     if let Some(behind) = there.first().map(|id| state.place_of_replica(it, *id)) {
-        return Err(format!(
+        return Err(blocker(format!(
             "the replica of volume {name} in {behind} is not in sync yet; wait until it is (`pollux volume show {name}`), or \
              use it over the network with --from-afar"
-        ));
+        )));
     }
     if wish.storage == Storage::ComputeOnly {
-        return Err(format!(
+        return Err(blocker(format!(
             "volume {name} has no replica on {target}; remove --compute-only to copy it there first, or use it over the \
              network with --from-afar"
-        ));
+        )));
     }
     if let Some(moving) = &it.moving {
-        return Err(format!("operation {} moves a replica of volume {name}; wait for it, or cancel it", moving.op));
+        return Err(blocker(format!(
+            "operation {} moves a replica of volume {name}; wait for it, or cancel it",
+            moving.op
+        )));
     }
     let goes = on(from).copied().unwrap_or(it.authority);
     let like = it.replicas.get(&goes).and_then(|it| state.pools.get(&it.pool)).map(|pool| pool.name.as_str());
     pool(state, to, wish.pool.as_deref(), like).map(|pool| Fate::Along(goes, pool)).map_err(|why| {
-        format!("volume {name} has no replica on {target}, and none can be created there: {why}; or use it over the network with --from-afar")
+        blocker(format!("volume {name} has no replica on {target}, and none can be created there: {why}; or use it over the network with --from-afar"))
     })
 }
 
 /// Chooses a pool of `to`: the `named` one, or the only one, or the one with the same name as the volume's current
 /// pool.
-fn pool(state: &ClusterState, to: NodeId, named: Option<&str>, like: Option<&str>) -> Result<PoolId, String> {
+fn pool(state: &ClusterState, to: NodeId, named: Option<&str>, like: Option<&str>) -> Result<PoolId, TargetPoolError> {
     let node = state.name_of(to).unwrap_or("the target");
     let pools: Vec<_> = state.pools.values().filter(|pool| pool.node == to).collect();
     let called = |name: &str| pools.iter().find(|pool| pool.name == name).map(|pool| pool.id);
     let names = || pools.iter().map(|pool| pool.name.as_str()).collect::<Vec<_>>().join(", ");
     match (named, pools.as_slice()) {
-        (_, []) => Err(format!("{node} has no pool (`pollux pool add {node}:NAME DIRECTORY`)")),
-        (Some(name), _) => called(name).ok_or_else(|| format!("{node} has no pool {name}, but {}", names())),
+        (_, []) => Err(TargetPoolError::NoPool(node.into())),
+        (Some(name), _) => called(name).ok_or_else(|| TargetPoolError::NotFound(node.into(), name.into(), names())),
         (None, [only]) => Ok(only.id),
-        (None, _) => {
-            like.and_then(called).ok_or_else(|| format!("{node} has the pools {}; say which: --pool", names()))
-        }
+        (None, _) => like.and_then(called).ok_or_else(|| TargetPoolError::Ambiguous(node.into(), names())),
     }
 }
 
@@ -237,7 +254,7 @@ mod tests {
     }
 
     /// From n1 to n3.
-    fn fate_of(it: &Volume, wish: &Wish) -> Result<Fate, String> {
+    fn fate_of(it: &Volume, wish: &Wish) -> Result<Fate, Obstacle> {
         fate(&cluster(), it, N1, N3, wish)
     }
 
@@ -256,7 +273,7 @@ mod tests {
     #[test]
     fn what_cannot_be_is_told_with_what_to_do() {
         let told = |it: &Volume, wish: &Wish, words: &[&str]| {
-            let why = fate_of(it, wish).expect_err("it cannot be");
+            let why = fate_of(it, wish).expect_err("it cannot be").what;
             assert!(words.iter().all(|word| why.contains(word)), "{why} says {words:?}");
         };
         told(&volume(&[1, 3], &[1]), &wish(Storage::Auto), &["n3:fast is not in sync", "--from-afar"]);
@@ -269,11 +286,11 @@ mod tests {
 
         let mut state = cluster();
         state.pools.retain(|_, pool| pool.node != N3);
-        let why = fate(&state, &volume(&[1], &[1]), N1, N3, &Wish::default()).expect_err("no pool");
+        let why = fate(&state, &volume(&[1], &[1]), N1, N3, &Wish::default()).expect_err("no pool").what;
         assert!(why.contains("pollux pool add n3:NAME"), "{why}");
         let mut state = cluster();
         state.pools.get_mut(&PoolId(3)).expect("there").name = "quick".into();
-        let why = fate(&state, &volume(&[1], &[1]), N1, N3, &Wish::default()).expect_err("two pools");
+        let why = fate(&state, &volume(&[1], &[1]), N1, N3, &Wish::default()).expect_err("two pools").what;
         assert!(why.contains("quick, slow; say which: --pool"), "{why}");
     }
 

@@ -4,7 +4,7 @@
 //! that boots from it is deleted as well; any other just loses the disk. Where it had the variables of a VM's firmware, an empty one takes its
 //! place. A copy that another host has and that cannot be used now is given up by nobody but the operator, by name.
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
     id::{NodeId, ReplicaId, VmId, VolumeId},
@@ -154,7 +154,7 @@ impl Trial<'_> {
         }
         if let Some(snapshot) = self.snapshot_of(id) {
             let why = format!("only the lost host has volume {}, but not its snapshot {}", volume.name, snapshot.name);
-            return Err(ApiError::conflict(why).todo(
+            return Err(ApiError::new(ErrorCode::DataLossRisk, why).volume(&volume.name).todo(
                 "nothing was done; return to that snapshot (`pollux snapshot rollback --help`), or delete it if you do not need it",
             ));
         }
@@ -215,13 +215,19 @@ fn older(state: &ClusterState, volume: &Volume, node: NodeId, down: &Down) -> Re
         (None, None) if !replica.made => "is still being made".to_owned(),
         (None, None) if copies.last().is_some_and(|(next, ..)| *next == newest) => {
             let why = format!("volume {name} has several older copies, and it is unknown which one is the most recent");
-            return Err(ApiError::conflict(why).todo(format!(
+            return Err(ApiError::new(ErrorCode::DataLossRisk, why).volume(name).todo(format!(
                 "nothing was done; choose one yourself: `pollux volume accept {name} --from NODE:POOL --operator YOU`"
             )));
         }
         (None, None) => return Ok(Some(id)),
     };
-    Err(ApiError::conflict(format!("there is another copy of volume {name}: the one in {place} {why}")).todo(format!(
+    Err(ApiError::new(
+        ErrorCode::DataLossRisk,
+        format!("there is another copy of volume {name}: the one in {place} {why}"),
+    )
+    .volume(name)
+    .pool(&place)
+    .todo(format!(
         "nothing was done; mend that first, or give up that copy as well: `pollux volume replica remove {name} {place}`"
     )))
 }

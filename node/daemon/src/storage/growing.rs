@@ -24,7 +24,7 @@ pub(super) async fn tell_guest(daemon: &Arc<Daemon>, volume: VolumeId) -> bool {
             let user = state.volumes.get(&volume).and_then(|volume| state.vms.get(&volume.user?));
             let Some((vm, owner)) = user.and_then(|vm| Some((vm, vm.phase.owner()?))) else { return };
             let Err(why) = forward::grow(&daemon, owner.node, vm.id, volume).await else { return };
-            tracing::info!(vm = vm.spec.name, %volume, why, "the guest does not see the new size of its disk yet");
+            tracing::info!(vm = vm.spec.name, %volume, %why, "the guest does not see the new size of its disk yet");
             sleep(RETRY).await;
         }
     };

@@ -24,9 +24,9 @@ use std::{
 };
 
 use pollux_api::{
-    AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ExportVolume, GrowVolume,
-    ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView, UploadView,
-    VerificationView, VerifyVolume, VolumeView,
+    AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ErrorCode, ExportVolume,
+    GrowVolume, ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView,
+    UploadView, VerificationView, VerifyVolume, VolumeView,
 };
 use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
@@ -75,10 +75,13 @@ impl Storage for Api {
             Some(name) => node_named(&state, name)?.id,
             None => self.0.identity.node(),
         };
-        let (id, index) = forward::add_pool(&self.0, node, request.name, request.path).await?;
+        let place = format!("{}:{}", state.node_name(node), request.name);
+        let (id, index) =
+            forward::add_pool(&self.0, node, request.name, request.path).await.map_err(|error| error.pool(&place))?;
         self.caught_up(index).await;
         self.pool_view(id).await.ok_or_else(|| {
             ApiError::unknown(format!("{id} was added, but is not known on this node yet"))
+                .pool(place)
                 .todo("`pollux pool list` will show it in a moment")
         })
     }
@@ -87,7 +90,9 @@ impl Storage for Api {
         let pool = pool_named(&*self.state().await, place)?.id;
         let view = self.pool_view(pool).await;
         self.propose(Command::RemovePool { pool }).await?;
-        view.ok_or_else(|| ApiError::not_found(format!("there is no pool called {place} any more")))
+        view.ok_or_else(|| {
+            ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool called {place} any more")).pool(place)
+        })
     }
 
     async fn volumes(&self) -> Result<Vec<VolumeView>, ApiError> {
@@ -114,7 +119,7 @@ impl Storage for Api {
         let pools = pools.collect::<Result<Vec<PoolId>, ApiError>>()?;
         let (name, size) = (request.name.clone(), request.size_bytes);
         pools::check_size(&self.0, &pools, size).await?;
-        self.propose(Command::CreateVolume { name, size, pools }).await?;
+        self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;
         self.volume(&request.name).await
     }
 
@@ -138,7 +143,10 @@ impl Storage for Api {
         let (volume, vm) = (volume_named(&state, name)?, vm_named(&state, &request.vm)?);
         if volume.user == Some(vm.id) {
             let why = format!("VM {} has volume {name} already", vm.spec.name);
-            return Err(ApiError::conflict(why).todo("nothing was changed"));
+            return Err(ApiError::new(ErrorCode::AlreadyExists, why)
+                .vm(&vm.spec.name)
+                .volume(name)
+                .todo("nothing was changed"));
         }
         let (volume, expect) = (volume.id, volume.generation);
         if plugs::is_plugged_live(&state, vm) && !request.boot {
@@ -153,7 +161,9 @@ impl Storage for Api {
     async fn detach_volume(&self, name: &str) -> Result<VolumeView, ApiError> {
         let state = self.state().await;
         let volume = volume_named(&state, name)?;
-        let vm = volume.user.ok_or_else(|| ApiError::conflict(format!("volume {name} is not attached to a VM")))?;
+        let vm = volume.user.ok_or_else(|| {
+            ApiError::new(ErrorCode::InvalidVolumeState, format!("volume {name} is not attached to a VM")).volume(name)
+        })?;
         let (volume, expect) = (volume.id, volume.generation);
         if let Some(vm) = state.vms.get(&vm).filter(|vm| plugs::is_plugged_live(&state, vm)) {
             let device = vm.spec.device_of(volume).unwrap_or(Device::Disk(volume));
@@ -171,12 +181,14 @@ impl Storage for Api {
             Some(place) => replica_in(&state, it, place)?,
             None => {
                 let mut all = it.replicas.keys();
-                let first = *all.next().ok_or_else(|| ApiError::internal(format!("volume {name} has no replica")))?;
+                let first = *all
+                    .next()
+                    .ok_or_else(|| ApiError::internal(format!("volume {name} has no replica")).volume(name))?;
                 if all.next().is_some() {
                     let places: Vec<String> =
                         it.replicas.keys().map(|replica| state.place_of_replica(it, *replica)).collect();
                     let why = format!("volume {name} has replicas in {}", places.join(" and "));
-                    return Err(ApiError::invalid(why).todo("say which one to move: --from NODE:POOL"));
+                    return Err(ApiError::invalid(why).volume(name).todo("say which one to move: --from NODE:POOL"));
                 }
                 first
             }
@@ -233,7 +245,7 @@ impl Storage for Api {
 
     async fn transfer(&self, id: &str) -> Result<TransferView, ApiError> {
         id.parse().ok().and_then(|id| self.0.transfers.find(id)).ok_or_else(|| {
-            ApiError::not_found(format!("this daemon has no transfer {id}"))
+            ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
                 .todo("a restart of the daemon ends its transfers; start the transfer again")
         })
     }
@@ -307,7 +319,9 @@ pub(super) fn replica_in(state: &ClusterState, volume: &Volume, place: &str) -> 
     let pool = pool_named(state, place)?;
     let within = volume.replicas.iter().find(|(_, replica)| replica.pool == pool.id);
     within.map(|(id, _)| *id).ok_or_else(|| {
-        ApiError::not_found(format!("volume {} has no replica in {place}", volume.name))
+        ApiError::new(ErrorCode::ReplicaNotFound, format!("volume {} has no replica in {place}", volume.name))
+            .volume(&volume.name)
+            .pool(place)
             .todo(format!("see its replicas with `pollux volume show {}`", volume.name))
     })
 }
@@ -321,12 +335,15 @@ pub(super) fn pool_named<'a>(state: &'a ClusterState, place: &str) -> Result<&'a
     let node = node_named(state, node)?.id;
     let found = state.pools.values().find(|pool| pool.node == node && pool.name == name);
     let places: Vec<String> = state.pools.keys().map(|pool| state.place_of(*pool)).collect();
-    found.ok_or_else(|| no_such("pool", place, places.iter().map(String::as_str), "pollux pool list"))
+    found.ok_or_else(|| {
+        no_such(ErrorCode::PoolNotFound, "pool", place, places.iter().map(String::as_str), "pollux pool list")
+            .pool(place)
+    })
 }
 
 /// A volume by its name.
 pub(super) fn volume_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
     let names = || state.volumes.values().map(|volume| volume.name.as_str());
     let found = state.volumes.values().find(|volume| volume.name == name);
-    found.ok_or_else(|| no_such("volume", name, names(), "pollux volume list"))
+    found.ok_or_else(|| no_such(ErrorCode::VolumeNotFound, "volume", name, names(), "pollux volume list").volume(name))
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_disk::PoolError;
 use pollux_state::{
     ClusterState, Command, Outcome,
@@ -48,7 +48,7 @@ pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> 
             let why = format!(
                 "the file system of pool {place} supports volumes of up to {max} bytes, and this one would have {size}"
             );
-            return Err(ApiError::invalid(why).todo("give a smaller size, or use a pool on XFS"));
+            return Err(ApiError::invalid(why).pool(place).todo("give a smaller size, or use a pool on XFS"));
         }
     }
     Ok(())
@@ -71,10 +71,9 @@ pub(crate) async fn usage_here(daemon: &Daemon) -> Vec<PoolUsage> {
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
 /// the pool, and the index of the log entry that added it.
 pub(crate) async fn add_here(daemon: &Daemon, op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError> {
-    let volumes = daemon
-        .volumes()
-        .cloned()
-        .ok_or_else(|| ApiError::unavailable("that node's daemon is still starting").todo("try again in a moment"))?;
+    let volumes = daemon.volumes().cloned().ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
+    })?;
     if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
         tracing::debug!(%error, "a pool is judged by the state that this node has");
     }
@@ -92,7 +91,8 @@ pub(crate) async fn add_here(daemon: &Daemon, op: OpId, name: String, path: Stri
     let marked = tokio::time::timeout(Duration::from_millis(LOOK_MS_MAX), told).await;
     let marked = marked.map_err(|_| {
         let why = format!("{path} has not responded for {} s; its storage may be hanging", LOOK_MS_MAX / 1000);
-        ApiError::unavailable(why).todo("nothing was added; check that host's disks and its kernel log")
+        ApiError::new(ErrorCode::PoolUnavailable, why)
+            .todo("nothing was added; check that host's disks and its kernel log")
     })?;
     let marked = marked.map_err(|error| ApiError::internal(error.to_string()))?;
     let command = match marked.map_err(|fault| unusable(&state, &fault))? {
@@ -116,9 +116,10 @@ pub(crate) async fn add_here(daemon: &Daemon, op: OpId, name: String, path: Stri
 fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(), ApiError> {
     check_name("pool", name).map_err(|refusal| refused(&refusal))?;
     if !path.starts_with('/') || path.len() > POOL_PATH_MAX || path.chars().any(char::is_control) {
-        return Err(ApiError::invalid(format!(
-            "the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes"
-        )));
+        return Err(ApiError::new(
+            ErrorCode::InvalidPath,
+            format!("the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes"),
+        ));
     }
     if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
         host_named(state, &node.name)?;
@@ -131,7 +132,7 @@ fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(),
     } else {
         format!("{path} is pool {place} already")
     };
-    Err(ApiError::conflict(why).todo("see `pollux pool list`"))
+    Err(ApiError::new(ErrorCode::AlreadyExists, why).pool(place).todo("see `pollux pool list`"))
 }
 
 fn unusable(state: &ClusterState, fault: &PoolFault) -> ApiError {
@@ -141,26 +142,26 @@ fn unusable(state: &ClusterState, fault: &PoolFault) -> ApiError {
     let is_foreign = matches!(fault, PoolFault::Taken { cluster, .. } if !is_ours(cluster));
     let message = if is_foreign { message } else { state.in_names(&message) };
     match fault {
-        PoolFault::Pool(PoolError::NoDirectory { .. }) => ApiError::invalid(message)
+        PoolFault::Pool(PoolError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
             .todo("create the directory on that node; if it has a file system of its own, mount that first"),
-        PoolFault::Within { .. } => ApiError::invalid(message).todo("use another directory, or give the device itself"),
-        PoolFault::Pool(PoolError::NoHoles { .. }) => ApiError::conflict(message),
-        PoolFault::Taken { found, .. } => ApiError::conflict(message).todo(format!(
+        PoolFault::Within { .. } => ApiError::new(ErrorCode::InvalidPath, message).todo("use another directory, or give the device itself"),
+        PoolFault::Pool(PoolError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
+        PoolFault::Taken { found, .. } => ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
             "to take over the pool of a host that is down, with everything in it, add it under its own name, {found}. If that node was removed \
              from the cluster, its replicas were given up: delete `.pollux-pool` and the directories `volume-*` in it, then add it"
         )),
-        PoolFault::Unmarked { .. } | PoolFault::Device(DeviceFault::Empty { .. }) => ApiError::conflict(message),
+        PoolFault::Unmarked { .. } | PoolFault::Device(DeviceFault::Empty { .. }) => ApiError::new(ErrorCode::StorageFailed, message),
         PoolFault::Device(DeviceFault::Occupied { device, .. }) => {
             let device = device.display();
-            ApiError::conflict(message).todo(format!(
+            ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
                 "if its data is no longer needed, wipe it on that node: `wipefs --all {device}`, then `dd if=/dev/zero of={device} \
                  bs=1M count=1`"
             ))
         }
-        PoolFault::Device(DeviceFault::Tool { .. } | DeviceFault::Kernel { .. }) => ApiError::conflict(message).todo(
+        PoolFault::Device(DeviceFault::Tool { .. } | DeviceFault::Kernel { .. }) => ApiError::new(ErrorCode::StorageFailed, message).todo(
             "check that node's kernel log; `mkfs.xfs` and `blkid` come with the packages xfsprogs and util-linux",
         ),
-        PoolFault::Opening { .. } => ApiError::unavailable(message).todo("check that host's disks and its kernel log"),
+        PoolFault::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
         PoolFault::Pool(PoolError::Kernel { .. }) | PoolFault::Io { .. } => ApiError::internal(message),
     }
 }

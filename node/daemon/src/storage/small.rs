@@ -1,7 +1,7 @@
 //! The small volumes of a VM, for the variables of its UEFI firmware and for the state of its TPM: created with the VM, unless a
 //! user names them.
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{
     ClusterState, Command, Outcome,
     id::{PoolId, ReplicaId, VolumeId},
@@ -53,7 +53,7 @@ impl SmallVolume {
         if state.volumes.values().any(|volume| volume.name == name) {
             let why =
                 format!("there is a volume {name} already, and the new volume for {content} would have the same name");
-            return Err(ApiError::conflict(why).todo(format!(
+            return Err(ApiError::new(ErrorCode::AlreadyExists, why).volume(&name).todo(format!(
                 "if it has {content} of an earlier VM of this name, use it: {option} {name}; or give another volume, such as an \
                  empty one of 1 MiB; to begin anew delete it: `pollux volume delete {name}`"
             )));
@@ -77,14 +77,15 @@ impl SmallVolume {
         let first = vm.data_disks().next().and_then(|disk| state.volumes.get(&disk.volume));
         if kind == FIRMWARE && (first.is_none() || !vm.kernel.is_empty()) {
             return Err(ApiError::invalid("UEFI boots from a volume, and the VM has a kernel, or no volume")
+                .vm(&vm.name)
                 .todo("give --volume and no --kernel, or go without UEFI, Secure Boot and --windows"));
         }
         let Some(first) = first else {
             let why = format!("{content} is kept in the pools of a VM's first volume, and VM {} has none", vm.name);
-            return Err(ApiError::invalid(why).todo(todo));
+            return Err(ApiError::invalid(why).vm(&vm.name).todo(todo));
         };
         check_name(&format!("the volume for {content}"), &name)
-            .map_err(|refusal| ApiError::invalid(refusal.to_string()).todo(todo))?;
+            .map_err(|refusal| ApiError::invalid(refusal.to_string()).vm(&vm.name).todo(todo))?;
         Ok(Self { kind, name, pools: beside(state, first, down) })
     }
 
@@ -108,11 +109,11 @@ pub(crate) fn check_named(
 ) -> Result<(), ApiError> {
     if let (false, Some(vars)) = (uefi, vars) {
         let why = format!("VM {vm} boots by a BIOS, which has no variables to keep in volume {vars}");
-        return Err(ApiError::invalid(why).todo("add --firmware uefi, or remove --firmware-vars"));
+        return Err(ApiError::invalid(why).vm(vm).volume(vars).todo("add --firmware uefi, or remove --firmware-vars"));
     }
     if let (false, Some(state)) = (tpm, state) {
         let why = format!("VM {vm} is to have no TPM, and so no state to keep in volume {state}");
-        return Err(ApiError::invalid(why).todo("give it a TPM, or remove --tpm-state"));
+        return Err(ApiError::invalid(why).vm(vm).volume(state).todo("give it a TPM, or remove --tpm-state"));
     }
     Ok(())
 }

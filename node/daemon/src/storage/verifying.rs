@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, ByteRange, VerificationResult, VerificationView, VerifiedReplica};
+use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
 use pollux_http::Backend as _;
 use pollux_pools::{Unverified, Verified, VerifyStep};
 use pollux_state::{
@@ -34,7 +34,10 @@ impl Api {
         if let Some(hold) = it.holder.filter(|hold| state.lives(hold.owner) && !hold.purpose.yields()) {
             let node = state.name_of(hold.owner.node).unwrap_or_default();
             let why = format!("volume {name} is in use: {node} is {}", hold.purpose.doing());
-            return Err(ApiError::conflict(why).todo("wait until that has ended"));
+            return Err(ApiError::new(ErrorCode::OperationInProgress, why)
+                .volume(name)
+                .node(node)
+                .todo("wait until that has ended"));
         }
         let writer = state.writer(it).filter(|writer| state.lives(*writer));
         if writer.is_none() {
@@ -43,7 +46,7 @@ impl Api {
             self.current().await?;
         }
         let node = writer.map_or_else(|| self.0.identity.node(), |writer| writer.node);
-        forward::verify(&self.0, node, it.id, repair).await
+        forward::verify(&self.0, node, it.id, repair).await.map_err(|error| error.volume(name))
     }
 
     /// The progress of a comparison on `node`.
@@ -51,14 +54,16 @@ impl Api {
         let state = self.applied();
         let by = node_named(&state, node)?.id;
         let unknown = || {
-            ApiError::not_found(format!("the daemon of {node} has no comparison {id}"))
+            ApiError::new(ErrorCode::OperationNotFound, format!("the daemon of {node} has no comparison {id}"))
+                .node(node)
                 .todo("a restart of the daemon ends its comparisons; start the comparison again")
         };
         let op = id.parse::<OpId>().map_err(|_| unknown())?;
         match forward::ask(&self.0, by, ask::Verification(op)).await {
             Some(Some(view)) => Ok(view),
             Some(None) => Err(unknown()),
-            None => Err(ApiError::unavailable(format!("the daemon of {node} does not respond"))
+            None => Err(ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {node} does not respond"))
+                .node(node)
                 .todo("check with `pollux node list` that the node is alive")),
         }
     }
@@ -74,9 +79,9 @@ pub(crate) fn begin_here(daemon: &Daemon, op: OpId, id: VolumeId, repair: bool) 
     if let Some(begun) = daemon.verifications.find(op) {
         return Ok(begun);
     }
-    let volumes = daemon
-        .volumes()
-        .ok_or_else(|| ApiError::unavailable("the daemon is still starting").todo("try again in a moment"))?;
+    let volumes = daemon.volumes().ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment")
+    })?;
     volumes.may_verify(id).map_err(|why| refused(&why))?;
     let state = daemon.applied();
     let it = state.volumes.get(&id).ok_or_else(|| refused(&Unverified::Gone(id)))?;
@@ -88,7 +93,7 @@ pub(crate) fn begin_here(daemon: &Daemon, op: OpId, id: VolumeId, repair: bool) 
         teller.send_modify(|view| {
             match verified {
                 Ok(verified) => conclude(view, &verified),
-                Err(why) => view.error = Some(refused(&why)),
+                Err(why) => view.error = Some(refused(&why).volume(&view.volume)),
             }
             "ended".clone_into(&mut view.phase);
             view.ended = Some(wall.now());
@@ -179,25 +184,28 @@ fn conclude(view: &mut VerificationView, verified: &Verified) {
 }
 
 fn refused(why: &Unverified) -> ApiError {
-    let (error, todo) = match why {
-        Unverified::Gone(_) => return ApiError::not_found(why.to_string()).todo("see `pollux volume list`"),
+    let (code, todo) = match why {
+        Unverified::Gone(_) => (ErrorCode::VolumeNotFound, "see `pollux volume list`".to_owned()),
         Unverified::Alone { volume, .. } => (
-            why,
+            ErrorCode::InvalidVolumeState,
             format!(
                 "see the reason with `pollux volume show {volume}`; add a replica with `pollux volume replica add {volume} NODE:POOL`"
             ),
         ),
-        Unverified::Elsewhere { .. } | Unverified::Interrupted { .. } => (why, "start the comparison again".to_owned()),
+        Unverified::Elsewhere { .. } | Unverified::Interrupted { .. } => {
+            (ErrorCode::ConcurrentModification, "start the comparison again".to_owned())
+        }
         Unverified::Moving { volume } => (
-            why,
+            ErrorCode::OperationInProgress,
             format!("wait until the move has ended (`pollux volume show {volume}`), then start the comparison again"),
         ),
-        Unverified::Already { volume } => {
-            (why, format!("wait for its end, and see the result with `pollux volume show {volume}`"))
-        }
-        Unverified::NotHeld(_) => (why, String::new()),
+        Unverified::Already { volume } => (
+            ErrorCode::OperationInProgress,
+            format!("wait for its end, and see the result with `pollux volume show {volume}`"),
+        ),
+        Unverified::NotHeld(_) => (ErrorCode::InvalidVolumeState, String::new()),
     };
-    ApiError::conflict(error.to_string()).todo(todo)
+    ApiError::new(code, why.to_string()).todo(todo)
 }
 
 #[cfg(test)]

@@ -6,7 +6,8 @@ use pollux_api::{
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
-    event::{Event, LEFT_SET},
+    event::Event,
+    frozen,
     id::{NodeId, ReplicaId},
     operation::OperationKind,
     volume::{Pool, Replica, Stage, Volume},
@@ -14,7 +15,6 @@ use pollux_state::{
 
 use crate::{
     api::Down,
-    names::is_full,
     question::{Live, LiveReplica},
 };
 
@@ -39,7 +39,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, told: Option<&[PoolUsage]>
             };
             (PoolState::Ready, warning.map(str::to_owned), Some(space))
         }
-        Some(Some(Err(why))) => (PoolState::Failed, Some(why.clone()), None),
+        Some(Some(Err(why))) => (PoolState::Failed, Some(why.to_string()), None),
     };
     PoolView {
         place: state.place_of(pool.id),
@@ -136,7 +136,9 @@ fn replica(
 
 /// Time at which the replica on that node last left the in-sync set, as far as the cluster's events go back.
 pub(super) fn left_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
-    let of_it = |event: &&Event| event.volume == Some(volume.id) && event.node == node && event.text.contains(LEFT_SET);
+    let of_it = |event: &&Event| {
+        event.volume == Some(volume.id) && event.node == node && frozen::is_replica_dropped(&event.text)
+    };
     state.events.iter().rev().find(of_it).map(|event| event.at)
 }
 
@@ -157,7 +159,7 @@ fn judge(
     if let Some(seen) = seen {
         let why = seen.why.clone();
         // A replica without room refuses sessions until there is some.
-        let full = why.as_deref().is_some_and(is_full);
+        let full = why.as_deref().is_some_and(frozen::is_pool_full);
         return match (seen.reached, in_sync && seen.sound) {
             (true, true) => (ReplicaState::Insync, None),
             (true, false) => (ReplicaState::Behind, why),

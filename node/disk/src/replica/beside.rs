@@ -18,6 +18,15 @@ use crate::engine::DataFile;
 /// Suffix of a file's name while it is being written.
 const UNFINISHED: &str = ".unfinished";
 
+/// The reason why a file is not read.
+#[derive(Debug, thiserror::Error)]
+enum InvalidFile {
+    #[error("it is no regular file with one name")]
+    NotRegular,
+    #[error("it has more than {0} bytes")]
+    TooLarge(u64),
+}
+
 /// The directory of an open replica. While it exists nobody else can open the replica. All methods block on storage.
 #[derive(Debug, Clone)]
 pub struct Beside {
@@ -46,10 +55,10 @@ impl Beside {
         };
         let stat = fstat(&file)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile || stat.st_nlink != 1 {
-            return Err(io::Error::other("it is no regular file with one name"));
+            return Err(io::Error::other(InvalidFile::NotRegular));
         }
         if u64::try_from(stat.st_size).is_ok_and(|size| size > bytes_max) {
-            return Err(io::Error::other(format!("it has more than {bytes_max} bytes")));
+            return Err(io::Error::other(InvalidFile::TooLarge(bytes_max)));
         }
         let (mut file, mut bytes) = (File::from(file), Vec::new());
         file.read_to_end(&mut bytes)?;

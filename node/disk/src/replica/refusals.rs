@@ -192,7 +192,7 @@ pub enum GrowError {
         max: u64,
     },
     /// The file system has no space for a longer file.
-    #[error("the replica '{name}' cannot grow to {to} bytes: its pool is full")]
+    #[error("the replica '{name}' cannot grow to {to} bytes: the pool is full")]
     NoSpace {
         /// The name.
         name: String,

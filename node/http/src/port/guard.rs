@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use pollux_api::{ApiError, ErrorKind, UserRole, UserView};
+use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
 use pollux_trust::{Key, Secret};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -105,7 +105,8 @@ impl Guard {
         if least == UserRole::Viewer || self.backend.age_ms().is_some_and(|age| age <= CUT_OFF_MS_MAX) {
             return Ok(());
         }
-        Err(ApiError::unavailable(
+        Err(ApiError::new(
+            ErrorCode::NoQuorum,
             "this node has no contact with the cluster, and cannot know whether your key still counts",
         )
         .todo("use another node, or the command line on this host"))
@@ -174,7 +175,7 @@ impl Guard {
         if is_for_page(&request) {
             return page::sign_in(request.headers());
         }
-        let error = ApiError::new(ErrorKind::Unauthorized, why);
+        let error = ApiError::new(ErrorCode::Unauthenticated, why);
         Refused(error.todo("an admin makes a key with `pollux user add NAME` or `pollux user key NAME`"))
             .into_response()
     }
@@ -208,15 +209,17 @@ fn is_own_page(headers: &HeaderMap, proof: Proof, acts: bool) -> Result<(), ApiE
     if is_own && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin" || site == "none") {
         return Ok(());
     }
-    Err(ApiError::new(ErrorKind::Forbidden, "the request comes from a page that this node has not served")
+    Err(ApiError::new(ErrorCode::CrossOriginRequest, "the request comes from a page that this node has not served")
         .todo("programs send a key in the header `Authorization: Bearer KEY`, and no `Origin`"))
 }
 
 async fn sign_in(State(guard): State<Arc<Guard>>, Extension(proof): Extension<Proof>) -> Answer {
     let Proof::Key(key) = proof else {
-        return Err(
-            ApiError::new(ErrorKind::Unauthorized, "a session begins with a key, and cannot prolong itself").into()
-        );
+        return Err(ApiError::new(
+            ErrorCode::Unauthenticated,
+            "a session begins with a key, and cannot prolong itself",
+        )
+        .into());
     };
     let secret = Secret::random().ok_or_else(|| ApiError::internal("this host has no random numbers"))?;
     guard.sessions.begin(&secret, key);

@@ -120,7 +120,7 @@ fn render(page: Page<'_>, overview: &Overview) -> Answer {
     let user = caller::current().ok_or_else(|| ApiError::internal("a page was asked for without a user"))?;
     Ok(match pollux_page::render(page, overview, &user) {
         Ok(text) => html(StatusCode::OK, text),
-        Err(text) => html(StatusCode::NOT_FOUND, text),
+        Err(pollux_page::NotFound(text)) => html(StatusCode::NOT_FOUND, text),
     })
 }
 

@@ -17,7 +17,7 @@ use super::{Asked, Mirror, Purpose};
 use crate::{
     Millis,
     conflict::overlap,
-    event::Effect,
+    event::{CompareError, Effect},
     grains::{Extents, GRAIN_BYTES},
     request::{Digest, Hash, Part, Tag},
 };
@@ -143,8 +143,8 @@ impl Mirror {
             self.leave_rounds(0);
             if in_vain {
                 let why = match asked {
-                    Some(_) => "a replica did not send its digest in time",
-                    None => "requests of the guest there took too long",
+                    Some(_) => CompareError::DigestTimeout,
+                    None => CompareError::GuestBusy,
                 };
                 self.compared(piece, Err(why), None, fx);
             }
@@ -297,7 +297,7 @@ impl Mirror {
         let Some((authority, repair)) = self.comparing.as_ref().map(|it| (it.authority, it.repair)) else { return };
         let counts = digests.get(&authority).or(digests.values().next()).copied();
         let Some(counts) = counts else {
-            return self.compared(range, Err("no in-sync replica sent its digest"), None, fx);
+            return self.compared(range, Err(CompareError::NoDigest), None, fx);
         };
         let differs = digests.iter().filter(|(_, digest)| **digest != counts).map(|(id, _)| *id);
         let differs: BTreeSet<ReplicaId> = differs.collect();
@@ -322,7 +322,7 @@ impl Mirror {
     fn compared(
         &mut self,
         range: Range<u64>,
-        outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
         digest: Option<Digest>,
         fx: &mut Vec<Effect>,
     ) {

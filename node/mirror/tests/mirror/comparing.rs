@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_mirror::{
-    Digest, EXTENT_BYTES, Effect, Event, GRAIN_BYTES, Grains, Hash, Kind, Limits, Part, RequestId, Tag,
+    CompareError, Digest, EXTENT_BYTES, Effect, Event, GRAIN_BYTES, Grains, Hash, Kind, Limits, Part, RequestId, Tag,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -15,7 +15,7 @@ use crate::world::{R1, R2, R3, SIZE, World, broken};
 const COPY: u64 = 512 * 1024;
 const DIGEST: Part = Part::Digest(Hash::Blake3);
 
-type Differs = Result<BTreeSet<ReplicaId>, &'static str>;
+type Differs = Result<BTreeSet<ReplicaId>, CompareError>;
 
 impl World {
     fn compares(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
@@ -293,7 +293,7 @@ fn a_guest_whose_own_requests_take_long_is_waited_for_and_not_kept_back_for_long
     // And if it never is, there is an end all the same.
     let mut hot = Hot::new();
     hot.write_ms = 20_000;
-    assert_eq!(hot.is_told_nothing(), [(0..GRAIN_BYTES, Err("requests of the guest there took too long"))]);
+    assert_eq!(hot.is_told_nothing(), [(0..GRAIN_BYTES, Err(CompareError::GuestBusy))]);
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn pieces_are_cut_on_grains() {
 #[test]
 fn what_is_not_told_in_any_time_is_left_out_and_the_guest_goes_on() {
     let mut hot = Hot::new();
-    assert_eq!(hot.is_told_nothing(), [(0..GRAIN_BYTES, Err("a replica did not send its digest in time"))]);
+    assert_eq!(hot.is_told_nothing(), [(0..GRAIN_BYTES, Err(CompareError::DigestTimeout))]);
     assert!(hot.waited_ms_max < 250, "the guest waited for {} ms", hot.waited_ms_max);
 }
 
@@ -388,7 +388,7 @@ fn one_that_cannot_tell_leaves_and_the_others_are_compared() {
     let mut world = World::new(&[R1], &[]);
     world.compares(0..COPY, R1, false);
     world.does(R1, &broken());
-    assert_eq!(world.compared(), [(0..COPY, Err("no in-sync replica sent its digest"))]);
+    assert_eq!(world.compared(), [(0..COPY, Err(CompareError::NoDigest))]);
 }
 
 #[test]

@@ -7,11 +7,11 @@ use std::{
 };
 
 use pollux_api::{
-    BODY_BYTES_MAX, CreateVm, Desired, ErrorKind, Phase, Runtime, StartVm, StopVm, TakeBack, WAIT_MS_MAX,
+    BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, Phase, Runtime, StartVm, StopVm, TakeBack, WAIT_MS_MAX,
 };
 use pollux_http::client::Age;
 
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, reason, until};
 
 /// Far longer than anything here takes, and shorter than the longest wait.
 const PATIENCE: Duration = Duration::from_millis(WAIT_MS_MAX / 2);
@@ -19,6 +19,11 @@ const PATIENCE: Duration = Duration::from_millis(WAIT_MS_MAX / 2);
 fn vm(name: &str) -> CreateVm {
     let request = format!(r#"{{"name":"{name}","kernel":"/boot/vmlinuz","start":false}}"#);
     serde_json::from_str(&request).unwrap()
+}
+
+/// The code and subjects in an HTTP response.
+fn reason_in(response: &str) -> String {
+    reason(response.split_once("\r\n\r\n").unwrap().1)
 }
 
 #[test]
@@ -48,7 +53,10 @@ fn a_vm_lives_through_the_api() {
 
     let takes_back = TakeBack { operator: "me".into(), generation: 77 };
     assert_eq!(cluster.wait(client.take_back_vm("web", &takes_back)).unwrap_err().kind, ErrorKind::Conflict);
-    assert_eq!(cluster.wait(client.delete_vm("web")).unwrap_err().kind, ErrorKind::Conflict, "it runs");
+    let running = cluster.wait(client.delete_vm("web")).unwrap_err();
+    assert_eq!((running.kind, running.code), (ErrorKind::Conflict, ErrorCode::InvalidVmState));
+    assert_eq!(running.subjects.vms, ["web"]);
+    assert_eq!(cluster.wait(client.create_vm(&vm("web"))).unwrap_err().code, ErrorCode::AlreadyExists);
     cluster.wait(client.stop_vm("web", &StopVm { force: true })).unwrap();
     until("the VM to be stopped", || {
         let vm = cluster.wait(client.vm("web")).unwrap();
@@ -72,6 +80,16 @@ fn bad_requests_are_told_what_is_wrong_with_them() {
     ] {
         let answer = cluster.raw(head, body);
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(told), "{head}: {answer}");
+    }
+    for (head, expected) in [
+        ("DELETE /v1/cluster", "invalid_argument"),
+        ("GET /v2/vms", "route_not_found"),
+        ("GET /v1/vms/web", "vm_not_found vms=web"),
+        ("GET /v1/nodes/n9", "node_not_found nodes=n9"),
+        ("GET /v1/volumes/data", "volume_not_found volumes=data"),
+        ("DELETE /v1/pools/n1:fast", "pool_not_found pools=n1:fast"),
+    ] {
+        assert_eq!(reason_in(&cluster.raw(head, "")), expected, "{head}");
     }
 
     let client = cluster.client("n1");
@@ -104,6 +122,8 @@ fn a_delete_ignores_what_it_does_not_know_in_its_query() {
     assert!(unseen.starts_with("HTTP/1.1 400") && unseen.contains("lacks the generation"), "{unseen}");
     let stale = delete("", r#"{"generation":99}"#);
     assert!(stale.starts_with("HTTP/1.1 409"), "{stale}");
+    assert_eq!(reason_in(&stale), "concurrent_modification volumes=data");
+    assert_eq!(reason_in(&cluster.raw("DELETE /v1/pools/n1:fast", "")), "pool_in_use pools=n1:fast");
     // What stands in the body counts, whatever the query says.
     let seen = format!(r#"{{"generation":{}}}"#, cluster.json("volume show data")["generation"]);
     let gone = delete("&generation=99", &seen);
@@ -181,7 +201,8 @@ fn without_a_quorum_a_read_fails_unless_the_client_is_content_with_what_was() {
     cluster.stop("n3");
 
     let refused = cluster.wait(client.vms()).unwrap_err();
-    assert_eq!(refused.kind, ErrorKind::Unavailable);
+    assert_eq!((refused.kind, refused.code), (ErrorKind::Unavailable, ErrorCode::NoQuorum));
+    assert_eq!(refused.subjects.nodes, ["n1"]);
     let stale = client.clone().stale();
     assert_eq!(cluster.wait(stale.vms()).unwrap().len(), 1);
     assert!(matches!(stale.age(), Some(Age::Ms(_))), "{:?}", stale.age());

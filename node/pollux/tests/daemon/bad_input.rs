@@ -3,7 +3,7 @@
 use pollux_api::Obstacle;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, reason, until};
 
 #[test]
 fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
@@ -44,6 +44,27 @@ fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
         for (words, code, told) in table {
             cluster.on(node, &words.split(' ').collect::<Vec<_>>()).failed(*code, told);
         }
+    }
+
+    // Scripts get a reason code and the subjects, next to the fields of earlier releases.
+    for (words, exit, expected) in [
+        ("vm show wbe", 3, "vm_not_found vms=wbe"),
+        ("vm migrate web --to n9", 3, "node_not_found nodes=n9"),
+        ("volume show data", 3, "volume_not_found volumes=data"),
+        ("pool remove n1:fast", 3, "pool_not_found pools=n1:fast"),
+        ("op show ffffffff", 3, "operation_not_found"),
+        ("vm migrate web --to n1", 4, "migration_blocked nodes=n1 vms=web"),
+        ("vm delete web", 4, "invalid_vm_state vms=web"),
+        // The CLI detects these itself.
+        ("vm delete web --volumes --yes", 4, "invalid_vm_state vms=web"),
+        ("vm nic remove web br9", 3, "device_not_found vms=web"),
+        ("vm failover web", 4, "vm_unprotected vms=web"),
+        ("vm create a --nic br0,vlan=0", 2, "invalid_argument"),
+        ("--socket /nowhere/api.sock vm list", 5, "daemon_unreachable"),
+    ] {
+        let said =
+            cluster.run(&format!("{words} -o json")).failed(exit, &[r#""error":"#, r#""todo":"#, r#""exit_code":"#]);
+        assert_eq!(reason(said.err.lines().last().unwrap()), expected, "{words}");
     }
 
     // Nothing came of any of it.

@@ -352,6 +352,18 @@ impl Said {
     }
 }
 
+/// The code and subjects of an error in JSON, such as `vm_not_found vms=web`.
+#[track_caller]
+pub(crate) fn reason(json: &str) -> String {
+    let error: Value = serde_json::from_str(json).unwrap_or_else(|error| panic!("{error}: {json}"));
+    let mut words = vec![error["code"].as_str().unwrap().to_owned()];
+    for kind in ["nodes", "vms", "volumes", "pools"] {
+        let names = error["subjects"][kind].as_array().unwrap();
+        words.extend(names.iter().map(|name| format!("{kind}={}", name.as_str().unwrap())));
+    }
+    words.join(" ")
+}
+
 /// Looks until `look` finds what it looks for, and returns it.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {

@@ -38,6 +38,17 @@ struct Standstill {
     lasted: Option<Duration>,
 }
 
+/// A migration did not complete.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum MigrationError {
+    /// QEMU's last status.
+    #[error("{0}")]
+    Status(String),
+    #[error("the connection ended")]
+    ConnectionLost,
+}
+
 /// The status of the latest migration; `run` counts those that began.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct MigrationRun {
@@ -47,10 +58,10 @@ pub(crate) struct MigrationRun {
 
 impl MigrationRun {
     /// The outcome: `Ok` if it completed, or else its last status; `None` while it runs.
-    pub(crate) fn ended(&self) -> Option<Result<(), String>> {
+    pub(crate) fn ended(&self) -> Option<Result<(), MigrationError>> {
         match self.status.as_str() {
             "completed" => Some(Ok(())),
-            "failed" | "cancelled" | "cancelling" => Some(Err(self.status.clone())),
+            "failed" | "cancelled" | "cancelling" => Some(Err(MigrationError::Status(self.status.clone()))),
             _ => None,
         }
     }
@@ -200,6 +211,9 @@ mod tests {
         };
         assert_eq!(told("setup").ended(), None);
         assert_eq!((told("completed").run, told("completed").ended()), (1, Some(Ok(()))));
-        assert_eq!((told("setup").run, told("failed").ended()), (2, Some(Err("failed".to_owned()))));
+        assert_eq!(
+            (told("setup").run, told("failed").ended()),
+            (2, Some(Err(MigrationError::Status("failed".into()))))
+        );
     }
 }

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-pub use events::Event;
+pub use events::{Event, MigrationError};
 pub(crate) use events::{EventQueue, MigrationRun};
 use outbox::Outbox;
 
@@ -288,10 +288,10 @@ impl Qmp {
     ///
     /// # Errors
     /// QEMU's last status of a migration that did not complete.
-    pub async fn migration_ended(&self) -> Result<(), String> {
+    pub async fn migration_ended(&self) -> Result<(), MigrationError> {
         let mut migration = self.migration();
         let ended = migration.wait_for(|now| now.ended().is_some()).await.ok().and_then(|run| run.ended());
-        ended.unwrap_or_else(|| Err("the connection ended".to_owned()))
+        ended.unwrap_or(Err(MigrationError::ConnectionLost))
     }
 
     pub(crate) fn migration(&self) -> watch::Receiver<MigrationRun> {
@@ -339,7 +339,7 @@ async fn read(
             wire::Message::Reply { id, outcome } => {
                 let waiting = shared.waiting.lock().expect("no holder panics").remove(&id);
                 let Some(Waiting { command, reply }) = waiting else {
-                    break format!("QEMU answered command {id}, which was never sent");
+                    break wire::ReadError::UnexpectedReply(id);
                 };
                 if let Some(Err(outcome)) = reply.map(|reply| reply.send(outcome)) {
                     shared.late.fetch_add(1, Ordering::Relaxed);
@@ -349,10 +349,10 @@ async fn read(
             wire::Message::Other(text) => tracing::debug!(text, "QMP: a message of an unknown kind"),
         }
     };
-    tracing::debug!(reason, "QMP: the connection ended");
+    tracing::debug!(%reason, "QMP: the connection ended");
     {
         let mut waiting = shared.waiting.lock().expect("no holder panics");
-        closing.send_replace(Some(reason));
+        closing.send_replace(Some(reason.to_string()));
         waiting.clear();
     }
     shared.events.close();

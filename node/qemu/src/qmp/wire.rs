@@ -22,6 +22,21 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// Bytes per read.
 const READ_BYTES: usize = 16 * 1024;
 
+/// The reason why the connection ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error("QEMU closed it")]
+    Closed,
+    #[error("QEMU sent a line longer than {LINE_BYTES_MAX} bytes")]
+    LineTooLong,
+    #[error("QEMU sent `{0}`, which is not QMP: {1}")]
+    Malformed(String, #[source] serde_json::Error),
+    #[error("QEMU answered command {0}, which was never sent")]
+    UnexpectedReply(u64),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// One line from QEMU.
 #[derive(Debug)]
 pub(super) enum Message {
@@ -84,7 +99,7 @@ impl Reader {
     }
 
     /// Returns the next message; the error is the reason why no more will come.
-    pub(super) async fn next(&mut self) -> Result<Message, String> {
+    pub(super) async fn next(&mut self) -> Result<Message, ReadError> {
         loop {
             if let Some(at) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(self.searched + at);
@@ -94,24 +109,23 @@ impl Reader {
             }
             self.searched = self.buffer.len();
             if self.searched > LINE_BYTES_MAX {
-                return Err(format!("QEMU sent a line longer than {LINE_BYTES_MAX} bytes"));
+                return Err(ReadError::LineTooLong);
             }
             self.buffer.reserve(READ_BYTES);
-            self.socket.readable().await.map_err(|error| error.to_string())?;
+            self.socket.readable().await?;
             match self.socket.try_read_buf(&mut self.buffer) {
-                Ok(0) => return Err("QEMU closed it".to_owned()),
+                Ok(0) => return Err(ReadError::Closed),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
     }
 }
 
-pub(super) fn parse(line: &[u8]) -> Result<Message, String> {
+pub(super) fn parse(line: &[u8]) -> Result<Message, ReadError> {
     let shown = || String::from_utf8_lossy(&line[..line.len().min(120)]).into_owned();
-    let parsed: Line =
-        serde_json::from_slice(line).map_err(|error| format!("QEMU sent `{}`, which is not QMP: {error}", shown()))?;
+    let parsed: Line = serde_json::from_slice(line).map_err(|error| ReadError::Malformed(shown(), error))?;
     Ok(match parsed {
         Line { greeting: Some(_), .. } => Message::Greeting,
         Line { event: Some(name), data, timestamp, .. } => {

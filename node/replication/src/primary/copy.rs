@@ -14,7 +14,7 @@ use pollux_hooks::fault_points::{self, Place};
 use pollux_memory::PageSet;
 use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_vm::message::ToTarget;
-use pollux_wire::limits::PAGE_BYTES;
+use pollux_wire::{fault::RemoteError, limits::PAGE_BYTES};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -25,9 +25,9 @@ use super::{
     resync::{Lacking, Proof},
 };
 use crate::{
+    ReplicationError, Result,
     control::send_message,
     flow::Link,
-    guest::{as_reason, tracked},
     pages::{Way, unless_stalled},
     readers::Reader,
     source::LANDING_MS_MAX,
@@ -97,8 +97,8 @@ struct Specimen {
 impl Session {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
-    pub(super) async fn copy(self: &Arc<Self>, proof: Proof) -> Result<Copied, String> {
-        let reader = self.guest.track().await.map_err(tracked)?;
+    pub(super) async fn copy(self: &Arc<Self>, proof: Proof) -> Result<Copied> {
+        let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
@@ -112,7 +112,7 @@ impl Session {
     }
 
     /// Refuses a secondary whose acknowledgements would be too late to release any output.
-    async fn is_near(self: &Arc<Self>) -> Result<(), String> {
+    async fn is_near(self: &Arc<Self>) -> Result<()> {
         let mut shortest = Duration::MAX;
         for _ in 0..ROUND_TRIPS {
             let (mut landed, asked) = (self.landed.subscribe(), Instant::now());
@@ -123,13 +123,12 @@ impl Session {
                 return Ok(());
             }
         }
-        let took = shortest.as_millis();
-        Err(format!("a round trip to the second node takes {took} ms, and lockstep needs {ROUND_TRIP_MS_MAX} at most"))
+        Err(ReplicationError::LatencyTooHigh { ms: shortest.as_millis(), ms_max: ROUND_TRIP_MS_MAX })
     }
 
     /// Sends pending pages, and those written meanwhile, until few are left or further rounds do not help. With
     /// `brakes`, a guest that writes too fast is held back more and more.
-    async fn approach(self: &Arc<Self>, copied: &mut Copied, brakes: bool) -> Result<(), String> {
+    async fn approach(self: &Arc<Self>, copied: &mut Copied, brakes: bool) -> Result<()> {
         for round in 1..=ROUNDS_MAX {
             let (set, began) = (mem::replace(&mut copied.pending, PageSet::empty(self.greeting.pages)), Instant::now());
             let pages = set.len();
@@ -143,7 +142,7 @@ impl Session {
             .await?;
             self.has_landed().await?;
             copied.link.carried(pages, began.elapsed());
-            self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(tracked)?;
+            self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(ReplicationError::Tracking)?;
             copied.scanned = Instant::now();
             let left = copied.pending.len();
             if left <= LEFT_PAGES_LEAST || (left <= LEFT_PAGES_MAX && copied.link.carries_in_time(left)) {
@@ -161,24 +160,22 @@ impl Session {
         Ok(())
     }
 
-    fn brake(&self, percent: u8) -> Result<Brake, String> {
+    fn brake(&self, percent: u8) -> Result<Brake> {
         let most = self.terms.borrow().max_held_back_percent;
         if let Some(most) = most.filter(|most| percent > *most) {
-            return Err(format!(
-                "it writes faster than its memory can be copied, and a user wants it to be held back for {most} % of its time at most"
-            ));
+            return Err(ReplicationError::CopyThrottleLimit(most));
         }
         tracing::info!(percent, "the guest writes faster than its memory can be copied, and is held back");
         Ok(Brake::pull(&self.services, &self.guest, percent))
     }
 
     /// The secondary loads the guest's current state into a machine that is then discarded (safety rule 8).
-    async fn have_it_tried(self: &Arc<Self>, copied: &mut Copied) -> Result<(), String> {
+    async fn have_it_tried(self: &Arc<Self>, copied: &mut Copied) -> Result<()> {
         let pending = mem::replace(&mut copied.pending, PageSet::empty(self.greeting.pages));
         let (session, reader) = (self.clone(), copied.reader.clone());
         // A separate task, so that dropping this future cannot leave the guest halted.
         let taken = self.services.tasks.spawn(async move { session.specimen(&reader, pending).await });
-        let Specimen { set, aside, mut state, written, halted } = taken.await.map_err(|error| error.to_string())??;
+        let Specimen { set, aside, mut state, written, halted } = taken.await??;
         let lacks = copied.link.lacks_percent(halted - copied.scanned, written);
         if lacks > 0 {
             copied.brake = Some(self.brake(lacks)?);
@@ -191,44 +188,49 @@ impl Session {
         self.say_trial(&state).await?;
         let mut tried = self.tried.subscribe();
         let refused = match timeout(Duration::from_millis(TRIAL_MS_MAX), tried.wait_for(Option::is_some)).await {
-            Ok(tried) => tried.ok().and_then(|tried| tried.clone()).flatten(),
-            Err(_) => Some(format!("it did not report the result within {} s", TRIAL_MS_MAX / 1000)),
+            Ok(tried) => tried
+                .ok()
+                .and_then(|tried| tried.clone())
+                .flatten()
+                .map(RemoteError)
+                .map(ReplicationError::TrialRefused),
+            Err(_) => Some(ReplicationError::TrialTimeout { ms: TRIAL_MS_MAX }),
         };
         // The guest ran meanwhile.
-        self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(tracked)?;
-        refused.map_or(Ok(()), |why| Err(format!("the second node could not load the guest: {why}")))
+        self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(ReplicationError::Tracking)?;
+        refused.map_or(Ok(()), Err)
     }
 
     /// Halts the guest briefly to copy its state.
-    async fn specimen(&self, reader: &Reader, mut pending: PageSet) -> Result<Specimen, String> {
+    async fn specimen(&self, reader: &Reader, mut pending: PageSet) -> Result<Specimen> {
         self.guest.before_halt().await;
-        self.guest.halt_to_save().await.map_err(as_reason)?;
+        self.guest.halt_to_save().await?;
         let (halted, mut written) = (Instant::now(), PageSet::empty(self.greeting.pages));
         let looked = async {
-            let state = self.guest.sample_state().await.map_err(as_reason)?;
-            self.guest.scan(reader, &mut written).await.map_err(tracked)?;
+            let state = self.guest.sample_state().await?;
+            self.guest.scan(reader, &mut written).await.map_err(ReplicationError::Tracking)?;
             pending.union_with(&written);
             if pending.len() > ASIDE_PAGES_MAX {
-                let left = (pending.len() * PAGE_BYTES as u64) >> 20;
-                return Err(format!("the guest writes faster than its memory can be copied: {left} MiB are left"));
+                let left_mib = (pending.len() * PAGE_BYTES as u64) >> 20;
+                return Err(ReplicationError::NotConverging { left_mib });
             }
             let aside = Aside::copy(&pending, &*self.guest.memory());
             Ok(Specimen { set: pending, aside, state, written: written.len(), halted })
         };
         let looked = looked.await;
-        self.guest.go_on().await.map_err(as_reason)?;
+        self.guest.go_on().await?;
         looked
     }
 
-    async fn say_trial(self: &Arc<Self>, state: &Bytes) -> Result<(), String> {
+    async fn say_trial(self: &Arc<Self>, state: &Bytes) -> Result<()> {
         let (connection, packed) = (self.connected()?, lz4_flex::block::compress(state));
         let frames = connection.frames().await;
         let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
         let said = async {
             let mut control = connection.control.lock().await;
             send_message(&mut control, &ToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
-            control.write_all(&packed).await.map_err(|error| error.to_string())
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        unless_stalled(&FirstCopy(self.clone()), said).await.map_err(|error| error.to_string())
+        unless_stalled(&FirstCopy(self.clone()), said).await
     }
 }

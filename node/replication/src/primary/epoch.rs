@@ -28,12 +28,11 @@ use tracing::Instrument as _;
 
 use super::{Epochs, Session, aside::Aside, copy::ROUND_TRIP_MS_MAX};
 use crate::{
-    ConsoleLog,
+    ConsoleLog, ReplicationError, Result,
     control::{send_console, send_message},
     copies::Copies,
     cost::Took,
     flow::Link,
-    guest::as_reason,
     pages::{BUSY_BYTES, unless_stalled},
     readers::Reader,
     staging::STAGED_BYTES_MAX,
@@ -98,7 +97,7 @@ struct Pages {
 
 enum Whereabouts {
     /// They are few, and this task sends copies of them. It returns the number of bytes.
-    Leaving(JoinHandle<Result<u64, String>>),
+    Leaving(JoinHandle<Result<u64>>),
     /// They have been copied.
     Aside(Aside),
     /// They were too many for that, and have been sent.
@@ -136,9 +135,9 @@ impl Session {
         reader: &Reader,
         dirty: &mut PageSet,
         sent: &mut Sent,
-    ) -> Result<Ended, String> {
+    ) -> Result<Ended> {
         let began = Instant::now();
-        self.guest.halt_to_save().await.map_err(as_reason)?;
+        self.guest.halt_to_save().await?;
         let worked = self.guest.worked();
         tracing::trace!(epoch, "the guest stands still");
         fault_points::at(Place::EpochHalted).await;
@@ -146,7 +145,7 @@ impl Session {
         let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
         tracing::trace!(epoch, pages, "its changes are copied aside");
         let go_on = async {
-            let went_on = self.guest.go_on().await.map_err(as_reason);
+            let went_on = self.guest.go_on().await.map_err(ReplicationError::Guest);
             tracing::trace!(epoch, "the guest goes on");
             went_on.map(|()| began.elapsed())
         };
@@ -180,7 +179,7 @@ impl Session {
         reader: &Reader,
         dirty: &mut PageSet,
         there: &mut Sent,
-    ) -> Result<Option<Bytes>, String> {
+    ) -> Result<Option<Bytes>> {
         let snapshot = self.snapshot(epoch, reader, dirty, &mut there.copies).await?;
         let sent = self.unless_lost(self.send_epoch(epoch, snapshot, there, (reader, dirty))).await?;
         let is_last = sent.is_some() && there.late == 0 && self.is_tried() && !self.lost.is_cancelled();
@@ -195,12 +194,12 @@ impl Session {
         Snapshot { pages: Pages { mut set, place, slice, .. }, said, state }: Snapshot,
         there: &mut Sent,
         (reader, dirty): (&Reader, &mut PageSet),
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<Option<u64>> {
         let counts = self.guest.can_go_on_from(&state);
         let packed = Packed::of(&state, &there.state);
         let mut wire_bytes = match place {
             // Also of an epoch that is merged: later copies of these pages must not overtake them.
-            Whereabouts::Leaving(task) => self.unless_silent(task).await?.map_err(|error| error.to_string())??,
+            Whereabouts::Leaving(task) => self.unless_silent(task).await???,
             Whereabouts::Aside(mut aside) if counts => {
                 aside.reduce(&mut set, &mut there.copies);
                 self.unless_silent(Box::pin(self.send(
@@ -254,8 +253,7 @@ impl Session {
         let round_trip = self.services.round_trip(&self.to);
         let slowness: u32 = SLOW_LINK_MS.map(|ms| u32::from(round_trip >= Duration::from_millis(ms))).iter().sum();
         if there.late + slowness >= LATE_MAX {
-            let took = noted.elapsed().as_millis();
-            return Err(format!("the secondary takes {took} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}"));
+            return Err(ReplicationError::AckTooLate { ms: noted.elapsed().as_millis() });
         }
         Ok(Some(wire_bytes))
     }
@@ -267,11 +265,11 @@ impl Session {
         reader: &Reader,
         dirty: &mut PageSet,
         copies: &mut Copies,
-    ) -> Result<Snapshot, String> {
+    ) -> Result<Snapshot> {
         let state = async {
             let state = self.guest.checkpoint(epoch).await;
             tracing::trace!(epoch, "its devices are saved");
-            state.map_err(|error| error.to_string())
+            state
         };
         let (pages, state) = tokio::join!(biased; self.pages(epoch, reader, dirty, copies), state);
         let (state, mut pages) = (state?, pages?);
@@ -289,8 +287,8 @@ impl Session {
         reader: &Reader,
         dirty: &mut PageSet,
         copies: &mut Copies,
-    ) -> Result<Pages, String> {
-        self.guest.scan(reader, dirty).await.map_err(|error| error.to_string())?;
+    ) -> Result<Pages> {
+        self.guest.scan(reader, dirty).await?;
         tracing::trace!(epoch, "its memory is scanned");
         let wrong = std::mem::take(&mut *self.wrong.lock().unwrap_or_else(PoisonError::into_inner));
         for page in wrong {
@@ -305,10 +303,7 @@ impl Session {
         }
         let slice = self.comparing.next(&*memory);
         if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
-            return Err(format!(
-                "the guest has written {} pages within an epoch, more than a secondary takes at once",
-                set.len()
-            ));
+            return Err(ReplicationError::EpochTooLarge(set.len()));
         }
         let way = Arc::new(Epochs(self.clone()));
         if set.len() > ASIDE_PAGES_MAX {
@@ -341,7 +336,7 @@ impl Session {
         said: &ConsoleLog,
         Packed { bytes: packed, state_bytes, difference }: Packed,
         slice: Option<Slice>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64> {
         let connection = self.connected()?;
         let frames = connection.frames().await;
         let packed_bytes = packed.len() as u64;
@@ -350,25 +345,21 @@ impl Session {
             self.said.store(send_console(&mut control, said).await?, Ordering::Relaxed);
             let epoch = ToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
             send_message(&mut control, &epoch).await?;
-            control.write_all(&packed).await.map_err(|error| error.to_string())
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        unless_stalled(&Epochs(self.clone()), said).await.map_err(|error| error.to_string())?;
+        unless_stalled(&Epochs(self.clone()), said).await?;
         Ok(packed_bytes)
     }
 
     /// Waits until the secondary has `acknowledged` this epoch.
-    pub(super) async fn is_acknowledged(
-        &self,
-        mut acknowledged: watch::Receiver<u64>,
-        epoch: u64,
-    ) -> Result<(), String> {
+    pub(super) async fn is_acknowledged(&self, mut acknowledged: watch::Receiver<u64>, epoch: u64) -> Result<()> {
         // The sender lives as long as this.
         let has = async { acknowledged.wait_for(|acknowledged| *acknowledged >= epoch).await.is_ok() };
         self.unless_silent(has).await.map(drop)
     }
 
     /// Waits for a step of an epoch that needs the secondary. The guest's clients wait, too, so the link's own time limits are too long.
-    async fn unless_silent<T>(&self, step: impl Future<Output = T>) -> Result<T, String> {
+    async fn unless_silent<T>(&self, step: impl Future<Output = T>) -> Result<T> {
         let mut step = pin!(step);
         loop {
             let before = self.services.sent_bytes(&self.to);
@@ -377,7 +368,7 @@ impl Session {
             }
             // Data that has left the guest's node may still be in transit on a slow link.
             if self.services.sent_bytes(&self.to).saturating_sub(before) < BUSY_BYTES {
-                return Err(format!("the secondary has not acknowledged an epoch for {SILENCE_MS_MAX} ms"));
+                return Err(ReplicationError::AckTimeout { ms: SILENCE_MS_MAX });
             }
         }
     }

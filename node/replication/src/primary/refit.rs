@@ -4,13 +4,14 @@ use pollux_hooks::fault_points::{self, Place};
 use pollux_vm::message::{Refit, ToTarget};
 
 use super::Primary;
+use crate::ReplicationError;
 
 impl Primary {
     /// Waits until the secondary has a standby with these devices, which has passed its trial. No new pair begins meanwhile.
     ///
     /// # Errors
     /// The reason why the secondary is lost. The standby may have either devices then.
-    pub fn refit(&self, refit: Refit) -> impl Future<Output = Result<(), String>> + Send + use<> {
+    pub fn refit(&self, refit: Refit) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
         let session = self.session.clone();
         async move {
             if fault_points::once(Place::SkipRefit) {

@@ -30,9 +30,8 @@ use tokio::{
 
 use super::{Epochs, Primary, Session, Successor, copy::Copied, epoch::Sent};
 use crate::{
-    Heir,
+    Heir, ReplicationError, Result,
     control::{send_console, send_message},
-    guest::{as_reason, tracked},
     millis,
     pages::unless_stalled,
     readers::Reader,
@@ -160,13 +159,13 @@ impl Session {
         reader: &Reader,
         dirty: &mut PageSet,
         there: &mut Sent,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let halted = Instant::now();
-        self.guest.halt_to_save().await.map_err(as_reason)?;
+        self.guest.halt_to_save().await?;
         let state = self.epoch_at_rest(epoch, reader, dirty, there).await;
         let handed = match &state {
             Ok(Some(state)) => Some(self.hand_on(&stand, self.after + epoch, state, halted, (reader, dirty)).await),
-            Ok(None) => self.has_tried_enough().then(|| Err("no epoch could be the last one of its pair".into())),
+            Ok(None) => self.has_tried_enough().then_some(Err(ReplicationError::NoFinalEpoch)),
             Err(_) => None,
         };
         let (op, mut wanted) = (stand.op, self.regrouping.wanted.subscribe());
@@ -179,17 +178,17 @@ impl Session {
                 // Also if the secondary is lost: the log may have the new pair already.
                 self.cancel.run_until_cancelled(async { wanted.wait_for(is_another).await.is_ok() }).await;
                 if self.regrouping.take_stood().is_none() {
-                    return Err("the next pair has the guest".into());
+                    return Err(ReplicationError::Superseded);
                 }
             }
             Some(Err(why)) => {
                 self.regrouping.wanted.send_if_modified(|wanted| wanted.take_if(|wanted| wanted.op == op).is_some());
-                let _ = self.events.send(Event::SuccessorLost { op, why }).await;
+                let _ = self.events.send(Event::SuccessorLost { op, why: why.to_string() }).await;
             }
             None => {}
         }
         self.guest.take_back().await;
-        self.guest.go_on().await.map_err(as_reason)?;
+        self.guest.go_on().await?;
         if matches!(state, Ok(None)) {
             // The guest has to get on with it.
             tokio::time::sleep(halted.elapsed()).await;
@@ -209,9 +208,9 @@ impl Session {
         state: &Bytes,
         halted: Instant,
         (reader, dirty): (&Reader, &mut PageSet),
-    ) -> Result<Stood, String> {
+    ) -> Result<Stood> {
         let me = self.greeting.from.node;
-        let state_for = async |heir| self.guest.state_for(heir, *secondary, state.clone()).await.map_err(as_reason);
+        let state_for = async |heir| self.guest.state_for(heir, *secondary, state.clone()).await;
         let own = if *secondary == me { Some(state_for(Heir::Secondary).await?) } else { None };
         let heir = if *owner == me { Heir::Secondary } else { Heir::Owner };
         let (state, report) = match successor {
@@ -226,7 +225,7 @@ impl Session {
             // Its scan has shared all that QEMU wrote since the epoch's. The successor has that, and the state does not know of it.
             reader.take(dirty);
             if !dirty.is_empty() {
-                return Err("its memory changed after its last epoch; try again".into());
+                return Err(ReplicationError::MemoryChanged);
             }
         }
         let pause_ms = u32::try_from(millis(halted.elapsed())).unwrap_or(u32::MAX);
@@ -237,7 +236,7 @@ impl Session {
     }
 
     /// Sends the last state, and waits until the other node has it.
-    async fn say_last(self: &Arc<Self>, epoch: u64, state: &Bytes, report: Option<MoveReport>) -> Result<(), String> {
+    async fn say_last(self: &Arc<Self>, epoch: u64, state: &Bytes, report: Option<MoveReport>) -> Result<()> {
         let (connection, packed) = (self.connected()?, lz4_flex::block::compress(state));
         let (frames, has_last) = (connection.frames().await, self.regrouping.has_last.subscribe());
         let (state_bytes, packed_bytes, number) = (state.len() as u64, packed.len() as u64, *has_last.borrow() + 1);
@@ -247,14 +246,14 @@ impl Session {
                 send_console(&mut control, &self.guest.said_since(self.said.load(Ordering::Relaxed))).await?;
             }
             send_message(&mut control, &ToTarget::Last { epoch, frames, state_bytes, packed_bytes, report }).await?;
-            control.write_all(&packed).await.map_err(|error| error.to_string())
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        unless_stalled(&Epochs(self.clone()), said).await.map_err(|error| error.to_string())?;
+        unless_stalled(&Epochs(self.clone()), said).await?;
         self.is_acknowledged(has_last, number).await
     }
 
     /// Begins with a secondary that has the guest as it stands. Returns when the guest runs, and the secondary takes epochs.
-    pub(super) async fn begin_after(self: &Arc<Self>, base: Base) -> Result<Copied, String> {
+    pub(super) async fn begin_after(self: &Arc<Self>, base: Base) -> Result<Copied> {
         // At once and beside the rest: the secondary takes over from an owner that it does not hear.
         let connecting = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
@@ -264,28 +263,28 @@ impl Session {
                 let _ = connecting.ready.subscribe().wait_for(|ready| *ready).await;
                 Ok(())
             };
-            let late = |_| Err(format!("its new secondary was not ready within {READY_MS_MAX} ms"));
+            let late = |_| Err(ReplicationError::ReadyTimeout { ms: READY_MS_MAX });
             if let Err(why) = timeout(Duration::from_millis(READY_MS_MAX), ready).await.unwrap_or_else(late) {
-                connecting.give_up(Event::SessionLost(why));
+                connecting.give_up(Event::SessionLost(why.to_string()));
             }
         }));
         let held = async {
             let reader = match base.halted.clone() {
                 Some(reader) => reader,
-                None => self.guest.track().await.map_err(tracked)?,
+                None => self.guest.track().await.map_err(ReplicationError::Tracking)?,
             };
             self.guest.begins_epochs(self.greeting.op, &reader);
-            self.hold_output(base.epoch).await.map_err(as_reason)?;
-            Ok::<_, String>(reader)
+            self.hold_output(base.epoch).await?;
+            Ok::<_, ReplicationError>(reader)
         };
         let held = held.await;
         if base.halted.is_some() {
             if let Err(why) = &held {
                 // The secondary could not undo its writes: it runs when the log has ended the pair.
-                self.give_up(Event::SessionLost(why.clone()));
+                self.give_up(Event::SessionLost(why.to_string()));
                 self.cancel.cancelled().await;
             }
-            self.guest.go_on().await.map_err(as_reason)?;
+            self.guest.go_on().await?;
         }
         let reader = held?;
         let _ = self.events.send(Event::PairCopied).await;

@@ -16,8 +16,8 @@ use tokio::{sync::watch, time::Instant};
 
 use super::Session;
 use crate::{
+    ReplicationError, Result,
     comparing::{self, Compared, SLICE_PAGES},
-    guest::{as_reason, tracked},
     readers::Reader,
 };
 
@@ -72,13 +72,13 @@ fn sample(slices: &mut impl Iterator<Item = u64>, deadline: Instant) -> impl Ite
 
 impl Session {
     /// The secondary has a remnant, and has written these pages.
-    pub(super) fn hears_of_remnant(&self, of: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<(), String> {
+    pub(super) fn hears_of_remnant(&self, of: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<()> {
         let (none, mut fit) = (|| PageSet::empty(self.greeting.pages), false);
         self.remnant.send_modify(|offer| {
             let offer = offer.get_or_insert_with(|| Offer { of, written: none(), differ: none(), answers: 0 });
             fit = offer.written.insert_runs(runs);
         });
-        if fit { Ok(()) } else { Err("the secondary names pages that are not in the guest".into()) }
+        if fit { Ok(()) } else { Err(ReplicationError::ResyncOutOfRange) }
     }
 
     /// The secondary has compared a slice of its remnant.
@@ -91,10 +91,10 @@ impl Session {
     }
 
     /// The pages that a secondary lacks which is ready, besides those that `reader` will find.
-    pub(super) async fn lacking(self: &Arc<Self>, reader: &Reader, proof: Proof) -> Result<Lacking, String> {
+    pub(super) async fn lacking(self: &Arc<Self>, reader: &Reader, proof: Proof) -> Result<Lacking> {
         let offer = self.remnant.borrow().as_ref().map(|offer| (offer.of, offer.written.clone()));
         let Some((of, mut pages)) = offer else {
-            return Ok(Lacking { pages: self.guest.populated().await.map_err(as_reason)?, is_unproven: false });
+            return Ok(Lacking { pages: self.guest.populated().await?, is_unproven: false });
         };
         let traces = self.guest.traces();
         let trace = traces.iter().find(|(pair, _)| Some(*pair) == of).map(|(_, trace)| trace);
@@ -107,7 +107,7 @@ impl Session {
                 deadline += SAMPLE;
             }
             let differ = self.compare_digests(sample(&mut slices, deadline)).await?;
-            self.guest.scan(reader, &mut pages).await.map_err(tracked)?;
+            self.guest.scan(reader, &mut pages).await.map_err(ReplicationError::Tracking)?;
             let surprises = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
             is_traced = surprises == 0;
             if !is_traced {
@@ -129,7 +129,7 @@ impl Session {
     }
 
     /// Has the slices with these first pages compared. Returns all pages that have differed so far.
-    async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet, String> {
+    async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
         let mut told = self.remnant.subscribe();
         let answers = |offer: &Option<Offer>| offer.as_ref().map_or(0, |offer| offer.answers);
         let mut asked = answers(&told.borrow());
@@ -142,8 +142,8 @@ impl Session {
             self.say(&ToTarget::Digests { first, digests }).await?;
             asked += 1;
         }
-        let all = told.wait_for(|offer| answers(offer) >= asked).await.map_err(|error| error.to_string())?;
-        all.as_ref().map(|offer| offer.differ.clone()).ok_or_else(|| "the secondary has no remnant".into())
+        let all = told.wait_for(|offer| answers(offer) >= asked).await?;
+        all.as_ref().map(|offer| offer.differ.clone()).ok_or(ReplicationError::NoRetainedMemory)
     }
 }
 

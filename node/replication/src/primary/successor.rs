@@ -16,7 +16,7 @@ use pollux_wire::limits::PAGE_BYTES;
 use tokio::{sync::mpsc, time::sleep};
 
 use super::{Epochs, Rounds, Session, copy::Copied, regroup::Regrouping};
-use crate::{Budget, GuestState, Services, guest::tracked, pages::Tally};
+use crate::{Budget, GuestState, ReplicationError, Result, Services, pages::Tally};
 
 /// Interval at which the progress is reported.
 const PROGRESS: Duration = Duration::from_millis(200);
@@ -67,7 +67,7 @@ impl Successor {
                 *self.copied.lock().unwrap_or_else(PoisonError::into_inner) = Some(copied);
                 let _ = session.events.send(Event::Prepared { op: session.greeting.op }).await;
             }
-            Err(why) => session.give_up(Event::SessionLost(why)),
+            Err(why) => session.give_up(Event::SessionLost(why.to_string())),
         }
     }
 
@@ -76,12 +76,12 @@ impl Successor {
     }
 
     /// Sends the pages that it still lacks of a guest that stands. Returns the totals.
-    pub(super) async fn send_rest(&self) -> Result<MoveReport, String> {
+    pub(super) async fn send_rest(&self) -> Result<MoveReport> {
         let session = &self.session;
         let copied = self.copied.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Copied { reader, mut pending, brake, .. } = copied.ok_or("its copy has ended")?;
+        let Copied { reader, mut pending, brake, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
         let throttle_percent = brake.map_or(0, |brake| brake.percent());
-        session.guest.scan(&reader, &mut pending).await.map_err(tracked)?;
+        session.guest.scan(&reader, &mut pending).await.map_err(ReplicationError::Tracking)?;
         let (memory, at_once) = (session.guest.memory(), Arc::new(Epochs(session.clone())));
         session.unless_lost(session.send_counted(0, pending, memory, at_once, session.next_round())).await?;
         let (rounds, RoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds().all();

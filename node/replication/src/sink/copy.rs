@@ -19,7 +19,7 @@ use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
 use super::Gathering;
 use crate::{
-    ConsoleLog, GuestError, Memory, comparing,
+    ConsoleLog, GuestError, Memory, ReplicationError, Result, comparing,
     control::send_message,
     staging::{Epoch, STAGED_BYTES_MAX, Staging},
 };
@@ -102,9 +102,9 @@ impl Copy {
     }
 
     /// Writes these epochs to the memory. After an error the copy is not whole any more.
-    fn apply(&mut self, staging: &Staging, epochs: impl IntoIterator<Item = Epoch>) -> Result<(), String> {
+    fn apply(&mut self, staging: &Staging, epochs: impl IntoIterator<Item = Epoch>) -> Result<()> {
         let at = self.at.take();
-        epochs.into_iter().try_for_each(|epoch| staging.apply(epoch)).map_err(|error| error.to_string())?;
+        epochs.into_iter().try_for_each(|epoch| staging.apply(epoch))?;
         self.at = at;
         Ok(())
     }
@@ -119,9 +119,9 @@ pub(super) async fn end_of(trial: &mut Option<Trial>) -> Result<(), GuestError> 
 }
 
 impl Gathering {
-    async fn copy(&self) -> Result<(MutexGuard<'_, Copy>, &Staging), String> {
+    async fn copy(&self) -> Result<(MutexGuard<'_, Copy>, &Staging)> {
         let (Some(copy), Some(staging)) = (&self.copy, self.staging.get()) else {
-            return Err("an epoch came where a move was expected".into());
+            return Err(ReplicationError::UnexpectedEpoch);
         };
         Ok((copy.lock().await, staging))
     }
@@ -136,7 +136,7 @@ impl Gathering {
         if let (Some(aside), Some(staging)) = (copy.aside.take(), self.staging.get())
             && let Err(why) = copy.apply(staging, aside)
         {
-            tracing::error!(pair = %self.op, why, "the last epochs cannot be written to the memory");
+            tracing::error!(pair = %self.op, %why, "the last epochs cannot be written to the memory");
         }
         self.show_console(&mut copy);
         self.vouch(&mut copy);
@@ -154,7 +154,7 @@ impl Gathering {
     }
 
     /// Lets go of the standby, and of its trial: the core has another one made.
-    pub(super) async fn refit(&self, refit: Refit) -> Result<(), String> {
+    pub(super) async fn refit(&self, refit: Refit) -> Result<()> {
         let (mut copy, staging) = self.copy().await?;
         if copy.closed {
             return Ok(());
@@ -181,14 +181,14 @@ impl Gathering {
         Whole { epoch, state, difference, said, may_change }: Whole,
         slice: Option<Slice>,
         trial: &mut Option<Trial>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let arrived = Instant::now();
         let (mut copy, staging) = self.copy().await?;
         if copy.closed {
             return Ok(());
         }
         if epoch != copy.epoch + 1 || (difference && state.len() != copy.state.len()) {
-            return Err(format!("epoch {epoch} does not follow epoch {}", copy.epoch));
+            return Err(ReplicationError::EpochOutOfOrder { epoch, last: copy.epoch });
         }
         let state = if difference {
             state.iter().zip(&copy.state).map(|(change, then)| change ^ then).collect::<Bytes>()
@@ -199,7 +199,7 @@ impl Gathering {
             && let Err(error) = self.standby()?.check_state(&state)
         {
             if !may_change || !self.standby()?.is_state(&state) {
-                return Err(format!("the device state of epoch {epoch} is invalid: {error}"));
+                return Err(ReplicationError::InvalidState(epoch, error));
             }
             copy.is_untried = true;
             send_message(send, &ToSource::Trying).await?;
@@ -209,7 +209,7 @@ impl Gathering {
         let pages = staging.take();
         match &mut copy.aside {
             Some(aside) if aside.iter().chain([&pages]).map(Epoch::bytes).sum::<usize>() > STAGED_BYTES_MAX => {
-                return Err(format!("more than {STAGED_BYTES_MAX} bytes of pages came during its trial"));
+                return Err(ReplicationError::TrialOverflow);
             }
             Some(aside) => aside.push(pages),
             None => copy.apply(staging, [pages])?,
@@ -239,24 +239,20 @@ impl Gathering {
     }
 
     /// The reason, if a trial has failed.
-    pub(super) fn refusal(&self, tried: Result<(), GuestError>) -> Option<String> {
-        let why = tried.err()?.to_string();
-        tracing::error!(pair = %self.op, why, "the guest cannot be loaded here, and would be lost with its owner");
+    pub(super) fn refusal(&self, tried: Result<(), GuestError>) -> Option<GuestError> {
+        let why = tried.err()?;
+        tracing::error!(pair = %self.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
         Some(why)
     }
 
     /// The trial beside the epochs has ended.
-    pub(super) async fn has_been_tried(
-        &self,
-        send: &mut SendStream,
-        tried: Result<(), GuestError>,
-    ) -> Result<(), String> {
+    pub(super) async fn has_been_tried(&self, send: &mut SendStream, tried: Result<(), GuestError>) -> Result<()> {
         let (mut copy, staging) = self.copy().await?;
         // The memory has changed under it if the copy was closed.
         let Some(aside) = copy.aside.take() else { return Ok(()) };
         copy.apply(staging, aside)?;
         if let Some(why) = self.refusal(tried) {
-            return Err(format!("the second node could not load the guest: {why}"));
+            return Err(ReplicationError::TrialFailed(why));
         }
         copy.is_untried = false;
         self.vouch(&mut copy);
@@ -273,13 +269,13 @@ impl Gathering {
         epoch: u64,
         state: Bytes,
         report: Option<MoveReport>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let (now, at) = (Instant::now(), (self.services.now)());
         let (mut copy, _) = self.copy().await?;
         if copy.closed {
             return Ok(());
         }
-        self.standby()?.check_state(&state).map_err(|error| format!("its last device state is invalid: {error}"))?;
+        self.standby()?.check_state(&state).map_err(ReplicationError::InvalidFinalState)?;
         match report {
             Some(report) => {
                 let since = now.checked_sub(std::time::Duration::from_millis(report.pause_ms.into())).unwrap_or(now);

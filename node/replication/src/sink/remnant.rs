@@ -6,10 +6,9 @@ use pollux_vm::message::ToSource;
 
 use super::Gathering;
 use crate::{
-    Remnant,
+    Remnant, Result,
     comparing::{self, SLICE_PAGES},
     control::send_message,
-    guest::as_reason,
 };
 
 /// Runs of pages in one message.
@@ -17,7 +16,7 @@ const RUNS_MAX: usize = 8_192;
 
 impl Gathering {
     /// Tells an owner that has these `traces` of the standby's remnant, if there is one. For an owner that cannot use it, empties it.
-    pub(super) async fn offer_remnant(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<(), String> {
+    pub(super) async fn offer_remnant(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<()> {
         let standby = self.standby()?;
         let Some(Remnant { of }) = standby.remnant() else { return Ok(()) };
         let of = of.filter(|(pair, _)| traces.is_some_and(|traces| traces.contains(pair)));
@@ -28,7 +27,7 @@ impl Gathering {
         if traces.is_none() {
             let memory = self.staged(&standby.memory());
             for first in (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES) {
-                memory.zero(first..memory.pages().min(first + SLICE_PAGES)).map_err(as_reason)?;
+                memory.zero(first..memory.pages().min(first + SLICE_PAGES))?;
                 tokio::task::yield_now().await;
             }
             return Ok(());
@@ -42,12 +41,7 @@ impl Gathering {
     }
 
     /// Tells the owner which pages from `first` on have other digests here.
-    pub(super) async fn compare_digests(
-        &self,
-        send: &mut SendStream,
-        first: u64,
-        digests: Vec<u64>,
-    ) -> Result<(), String> {
+    pub(super) async fn compare_digests(&self, send: &mut SendStream, first: u64, digests: Vec<u64>) -> Result<()> {
         let pages = comparing::others(&*self.standby()?.memory(), first, &digests, comparing::digest(self.op))?;
         tokio::task::yield_now().await;
         send_message(send, &ToSource::Differ { pages }).await

@@ -11,7 +11,7 @@ use pollux_link::{Endpoint, OpenError, RecvStream, SendStream, StreamError, To};
 use pollux_mirror::{Part, Tag};
 use pollux_wire::{
     codec::DecodeError,
-    fault::in_words,
+    fault::{self, in_words},
     id::{NodeId, ReplicaId},
     limits::Limit,
     method::REPLICA,
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Answer, INBOX_BYTES, OPEN_MAX, Open, PRIORITY,
-    frames::{Decoder, Encoder, End, EndHeader, Outgoing, length},
+    frames::{Decoder, Encoder, End, EndHeader, Malformed, Outgoing, length},
     outbox,
 };
 use crate::{
@@ -85,6 +85,23 @@ pub enum RemoteError {
     },
 }
 
+/// The reason why an open session has ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error("{}", in_words(.0))]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error(transparent)]
+    Remote(fault::RemoteError),
+    #[error("the session was ended")]
+    Closed,
+    #[error("it answered an unknown request")]
+    UnknownTag,
+    #[error("it read {0} bytes of {1}")]
+    WrongLength(u64, u64),
+}
+
 /// A replica on another node. It makes progress only while it is polled, on the task that polls it.
 pub struct Remote {
     node: NodeId,
@@ -99,7 +116,7 @@ pub struct Remote {
     /// Asks that could not be sent.
     failed: Vec<Done>,
     /// The reason why the session has ended, until it is reported.
-    broken: Option<String>,
+    broken: Option<SessionError>,
     over: bool,
     blake3: bool,
 }
@@ -143,25 +160,25 @@ impl Remote {
     }
 
     /// Reads received frames.
-    fn take(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> Result<(), String> {
+    fn take(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> Result<(), SessionError> {
         loop {
-            match self.decoder.next().map_err(|error| error.to_string())? {
+            match self.decoder.next()? {
                 Some(End::Of(end)) => done.push(self.ended(end)?),
-                Some(End::Over(why)) => return Err(why),
+                Some(End::Over(why)) => return Err(SessionError::Remote(fault::RemoteError(why))),
                 None => match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
                     Poll::Pending => return Ok(()),
                     Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
-                    Poll::Ready(Ok(None)) => return Err("the session was ended".into()),
-                    Poll::Ready(Err(error)) => return Err(in_words(&error)),
+                    Poll::Ready(Ok(None)) => return Err(SessionError::Closed),
+                    Poll::Ready(Err(error)) => return Err(error.into()),
                 },
             }
         }
     }
 
-    fn ended(&mut self, end: Done) -> Result<Done, String> {
-        let Some(bytes) = self.open.remove(&end.tag) else { return Err("it answered an unknown request".into()) };
+    fn ended(&mut self, end: Done) -> Result<Done, SessionError> {
+        let Some(bytes) = self.open.remove(&end.tag) else { return Err(SessionError::UnknownTag) };
         match &end.outcome {
-            Ok(pieces) if length(pieces) != bytes => Err(format!("it read {} bytes of {bytes}", length(pieces))),
+            Ok(pieces) if length(pieces) != bytes => Err(SessionError::WrongLength(length(pieces), bytes)),
             Ok(_) | Err(_) => Ok(end),
         }
     }
@@ -199,7 +216,7 @@ impl ReplicaClient for Remote {
         let before = done.len();
         done.append(&mut self.failed);
         if self.broken.is_none() {
-            let sent = outbox::send(&mut self.out, cx, &mut self.send).map_err(|error| in_words(&error));
+            let sent = outbox::send(&mut self.out, cx, &mut self.send).map_err(SessionError::Stream);
             // Answers that have arrived still count, even if the stream accepts nothing more.
             self.broken = self.take(cx, done).and(sent.map(drop)).err();
         }

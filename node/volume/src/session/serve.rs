@@ -99,7 +99,7 @@ async fn open(
     peer: &Peer,
     claim: &Claim,
 ) -> Result<Opened<LocalReplica>, Refusal> {
-    let place = door.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why })?;
+    let place = door.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why: why.to_string() })?;
     registry.open(claim, &place).await
 }
 

@@ -5,7 +5,7 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{Digest, Event};
+use pollux_mirror::{CompareError, Digest, Event};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::watch;
 
@@ -49,7 +49,7 @@ impl Comparison {
     }
 
     /// Records the result for one piece.
-    fn note(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, &'static str>) {
+    fn note(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, CompareError>) {
         let Ok(differs) = outcome else { return append(&mut self.left_out, range, LEFT_OUT_MAX, true) };
         for replica in differs {
             let difference = self.differs.entry(replica).or_default();
@@ -176,7 +176,7 @@ impl Volume {
     pub(super) fn compared(
         &mut self,
         range: &Range<u64>,
-        outcome: Result<BTreeSet<ReplicaId>, &'static str>,
+        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
         digest: Option<Digest>,
     ) {
         let Some((end, found)) = &self.comparing else { return };
@@ -186,7 +186,7 @@ impl Volume {
         let is_hole = outcome.as_ref().is_ok_and(BTreeSet::is_empty) && digest == zeroes;
         self.todo.push_back(Event::Holes { of_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
         if let Err(why) = &outcome {
-            tracing::debug!(volume = self.name, ?range, why, "a piece was not compared");
+            tracing::debug!(volume = self.name, ?range, %why, "a piece was not compared");
         }
         found.send_modify(|seen| {
             (seen.reached, seen.over) = (range.end, over);
@@ -209,7 +209,7 @@ mod tests {
         let mut found = Comparison::default();
         for range in [0..10, 10..20, 30..40] {
             found.note(&range, Ok([R1].into()));
-            found.note(&range, Err("it could not be read"));
+            found.note(&range, Err(CompareError::DigestTimeout));
         }
         assert_eq!(found.differs[&R1], Difference { bytes: 30, places: vec![0..20, 30..40] });
         assert_eq!((found.left_out.clone(), found.left_out_bytes()), (vec![0..20, 30..40], 30));
@@ -217,7 +217,7 @@ mod tests {
         for number in 0..2_000_u64 {
             let range = 100 + number * 20..110 + number * 20;
             found.note(&range, Ok([R1].into()));
-            found.note(&range, Err("it could not be read"));
+            found.note(&range, Err(CompareError::DigestTimeout));
         }
         assert_eq!((found.differs[&R1].bytes, found.differs[&R1].places.len()), (30 + 20_000, PLACES_MAX));
         assert_eq!(found.left_out.len(), LEFT_OUT_MAX);
@@ -230,7 +230,7 @@ mod tests {
         found.note(&(0..10), Ok([R1].into()));
         let mut later = Comparison::default();
         later.note(&(50..60), Ok([R1].into()));
-        later.note(&(60..70), Err("no in-sync replica sent its digest"));
+        later.note(&(60..70), Err(CompareError::NoDigest));
         found.absorb(later);
         assert_eq!(found.differs[&R1], Difference { bytes: 20, places: vec![0..10, 50..60] });
         assert_eq!((found.left_out.len(), found.left_out_bytes(), found.left_out[0].start), (1, 10, 60));

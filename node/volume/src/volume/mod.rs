@@ -163,8 +163,8 @@ impl Volume {
                     | Part::Welcome(_)
                     | Part::Settled(_) => Vec::new(),
                 };
-                if let Err(why) = self.peers.ask(replica, Ask { tag, part, range, data }) {
-                    self.todo.push_back(Event::Done { tag, outcome: Err(Failure::Io(why)) });
+                if let Err(failure) = self.peers.ask(replica, Ask { tag, part, range, data }) {
+                    self.todo.push_back(Event::Done { tag, outcome: Err(failure) });
                 }
             }
             Effect::Answer { request, answer } => self.answer(request, answer),

@@ -13,8 +13,8 @@ use futures::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use pollux_disk::Piece;
-use pollux_mirror::{Epoch, Event, Extents, Grains, Hash, Millis, Mirror, Part, Tag};
-use pollux_wire::id::ReplicaId;
+use pollux_mirror::{Epoch, Event, Extents, Failure, Grains, Hash, Millis, Mirror, Part, Tag};
+use pollux_wire::{fault::BoxError, id::ReplicaId};
 use tokio::sync::oneshot;
 
 use super::{
@@ -43,14 +43,14 @@ pub(super) struct Peers {
 
 /// The guest continues here after all: sessions with all sound replicas are opened again.
 pub(super) struct TakingBack {
-    opening: BoxFuture<'static, Vec<(ReplicaId, Result<Reached, String>)>>,
+    opening: BoxFuture<'static, Vec<(ReplicaId, Result<Reached, BoxError>)>>,
     done: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
 struct Peer {
     client: Option<Box<dyn ReplicaClient>>,
-    opening: Option<BoxFuture<'static, Result<Reached, String>>>,
+    opening: Option<BoxFuture<'static, Result<Reached, BoxError>>>,
     /// The boot id of its host at the last contact.
     boot: Option<String>,
     why: Option<String>,
@@ -208,9 +208,9 @@ impl Peers {
         }
     }
 
-    pub(super) fn ask(&mut self, replica: ReplicaId, ask: Ask) -> Result<(), String> {
+    pub(super) fn ask(&mut self, replica: ReplicaId, ask: Ask) -> Result<(), Failure> {
         let client = self.all.get_mut(&replica).and_then(|peer| peer.client.as_mut());
-        client.ok_or_else(|| "it cannot be reached".to_owned()).map(|client| client.submit(ask))
+        client.ok_or_else(|| Failure::Io("it cannot be reached".to_owned())).map(|client| client.submit(ask))
     }
 
     pub(super) fn leave(&self, replica: ReplicaId, version: u64, why: String) {
@@ -259,7 +259,7 @@ impl Peers {
             peer.again_at = now + peer.pause;
             match opened {
                 Ok(reached) => return Some((*id, reached)),
-                Err(why) => (peer.why, peer.answers) = (Some(why), false),
+                Err(why) => (peer.why, peer.answers) = (Some(why.to_string()), false),
             }
         }
         None
@@ -322,7 +322,7 @@ impl Volume {
                     }
                     self.peers.attach(replica, client, boot);
                 }
-                Err(why) => lost.push((replica, why)),
+                Err(why) => lost.push((replica, why.to_string())),
             }
         }
         self.apply(Event::Unseal);

@@ -11,7 +11,10 @@ use futures::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use pollux_mirror::{Event, Grains, Limits, Marks, Mirror, Report, Unfit, reunite, take_over};
-use pollux_wire::id::{Generation, ReplicaId};
+use pollux_wire::{
+    fault::BoxError,
+    id::{Generation, ReplicaId},
+};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep_until},
@@ -81,8 +84,8 @@ pub struct Reached {
 
 /// The services that a volume needs from its node: sessions with replicas, at one generation, and access to the log.
 pub trait ReplicaConnector: Send + Sync + 'static {
-    /// Opens a session with a replica; the error is a reason for people. Has a time limit of its own.
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, String>>;
+    /// Opens a session with a replica. Has a time limit of its own.
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>>;
 
     /// Proposes a change of the set until the log answers. The set shows the result.
     fn change(&self, change: SetChange) -> BoxFuture<'static, ()>;
@@ -316,7 +319,7 @@ async fn reach(
                 }
                 reached.insert(id, it);
             }
-            Err(why) => drop(failed.insert(id, why)),
+            Err(why) => drop(failed.insert(id, why.to_string())),
         }
         // Replicas outside the set are not waited for.
         if members.iter().all(|member| reached.contains_key(member) || failed.contains_key(member)) {

@@ -159,9 +159,9 @@ struct OpenDoor(Place, Mutex<Option<String>>);
 
 #[async_trait]
 impl Door for OpenDoor {
-    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, String> {
+    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, fault::BoxError> {
         assert_eq!(claim.owner.node, from);
-        self.1.lock().unwrap().clone().map_or_else(|| Ok(self.0.clone()), Err)
+        self.1.lock().unwrap().clone().map_or_else(|| Ok(self.0.clone()), |why| Err(why.into()))
     }
 }
 

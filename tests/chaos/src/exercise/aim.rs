@@ -10,7 +10,7 @@ use crate::{
     figures::whole_ms,
     file::{Entry, Target},
     job::Kind,
-    victims::Victim,
+    victims::{AimError, Victim},
 };
 
 /// A user's conditions for each fault.
@@ -67,11 +67,11 @@ impl Aimed {
 ///
 /// # Errors
 /// There is no such victim now, or it is spared.
-pub(super) fn aim(number: u32, entry: &Entry, look: &Look, terms: &Terms) -> Result<Aimed, String> {
+pub(super) fn aim(number: u32, entry: &Entry, look: &Look, terms: &Terms) -> Result<Aimed, AimError> {
     if entry.with_vms {
-        return Err("`with-vms` is for labs: a daemon stops itself alone".to_owned());
+        return Err(AimError::WithVmsOnHosts);
     }
-    let (fault, target) = (entry.fault, entry.on.as_ref().ok_or("it has no victim")?);
+    let (fault, target) = (entry.fault, entry.on.as_ref().ok_or(AimError::NoTarget)?);
     let victim = look.parts().find(target, number)?;
     let door = terms.door.as_deref();
     let (node, peers, way) = match victim.clone() {
@@ -87,33 +87,32 @@ pub(super) fn aim(number: u32, entry: &Entry, look: &Look, terms: &Terms) -> Res
     };
     // A daemon outlives the VMs on its node.
     if door == Some(node.as_str()) && vm.is_none() {
-        return Err(format!("{node} is spared: the run reaches the cluster through no other node"));
+        return Err(AimError::OnlyEndpoint(node));
     }
     let victims: Vec<String> = victim.nodes().into_iter().map(str::to_owned).collect();
     spare(&victims, look, &terms.without)?;
     if let Some(permission) = &look.chaos.permission {
         if !permission.nodes.contains(&node) {
-            return Err(format!("no faults are allowed on {node}"));
+            return Err(AimError::NodeNotAllowed(node));
         }
         if !permission.faults.contains(&of_api(fault)) {
-            return Err(format!("`{fault}` is not among the allowed faults"));
+            return Err(AimError::FaultNotAllowed(fault));
         }
     }
     let lasts_ms = entry.lasts.map(whole_ms);
     let for_ms = fault.takes_ms_max().or(lasts_ms).unwrap_or(*FAULT_MS.start());
     let order = InjectFault::new(node.clone(), of_api(fault), for_ms);
     let order = InjectFault { vm, peers, way, storage: storage(entry.of_log), accept: terms.accept.clone(), ..order };
-    let work =
-        entry.meanwhile.as_ref().map(|command| Ok::<_, String>((kind_of(command)?, command.clone()))).transpose()?;
+    let work = entry.meanwhile.as_deref().map(kind_of).transpose()?.zip(entry.meanwhile.clone());
     Ok(Aimed { number, entry: entry.clone(), order, node, victims, work })
 }
 
 /// Refuses victims that have one of these VMs, or stand by for it.
-fn spare(victims: &[String], look: &Look, without: &[String]) -> Result<(), String> {
+fn spare(victims: &[String], look: &Look, without: &[String]) -> Result<(), AimError> {
     for vm in without.iter().filter_map(|name| look.vm(name)) {
         let second = vm.secondary.as_ref().map(|second| &second.node);
         if let Some(node) = vm.node.iter().chain(second).find(|node| victims.contains(node)) {
-            return Err(format!("{node} is spared, as it has VM {}", vm.name));
+            return Err(AimError::Excluded { node: node.clone(), vm: vm.name.clone() });
         }
     }
     Ok(())
@@ -134,12 +133,12 @@ mod tests {
         Look { cluster: facts.clusters[0].clone(), vms: facts.vms, ..Look::default() }
     }
 
-    fn aimed(fault: FaultKind, on: &str, terms: &Terms) -> Result<Aimed, String> {
-        let entry = Entry { on: Some(on.parse()?), lasts: Some(Duration::from_secs(4)), ..Entry::new(fault) };
+    fn aimed(fault: FaultKind, on: &str, terms: &Terms) -> Result<Aimed, AimError> {
+        let entry = Entry { on: Some(on.parse().unwrap()), lasts: Some(Duration::from_secs(4)), ..Entry::new(fault) };
         aim(1, &entry, &look(), terms)
     }
 
-    fn order(fault: FaultKind, on: &str, terms: &Terms) -> Result<(String, Vec<String>, FaultWay), String> {
+    fn order(fault: FaultKind, on: &str, terms: &Terms) -> Result<(String, Vec<String>, FaultWay), AimError> {
         aimed(fault, on, terms).map(|it| (it.node, it.order.peers, it.order.way))
     }
 
@@ -152,15 +151,18 @@ mod tests {
         assert_eq!(cut("n1:n2", &tied), Ok((n2(), vec![n1()], FaultWay::Both)));
         assert_eq!(cut("n1>n2", &free), Ok((n1(), vec![n2()], FaultWay::Out)));
         assert_eq!(cut("n1>n2", &tied), Ok((n2(), vec![n1()], FaultWay::In)));
-        assert!(cut("n1", &tied).is_err_and(|why| why.contains("n1 is spared")));
+        assert!(cut("n1", &tied).is_err_and(|why| why.to_string().contains("n1 is spared")));
     }
 
     #[test]
     fn nodes_of_a_spared_vm_have_no_faults() {
         let terms = Terms { without: vec!["c-lockstep".into()], ..Terms::default() };
         let killed = |on| order(FaultKind::Kill, on, &terms).map(|(node, ..)| node);
-        assert!(killed("leader").is_err_and(|why| why == "n1 is spared, as it has VM c-lockstep"));
-        assert!(killed("owner:c-restart1").is_err_and(|why| why.contains("n2 is spared")), "it stands by there");
+        assert!(killed("leader").is_err_and(|why| why.to_string() == "n1 is spared, as it has VM c-lockstep"));
+        assert!(
+            killed("owner:c-restart1").is_err_and(|why| why.to_string().contains("n2 is spared")),
+            "it stands by there"
+        );
         assert_eq!(killed("n3"), Ok("n3".to_owned()));
     }
 
@@ -176,12 +178,12 @@ mod tests {
             left: 1,
         });
         let aimed = |fault: FaultKind, on: &str| {
-            let entry = Entry { on: Some(on.parse()?), ..Entry::new(fault) };
+            let entry = Entry { on: Some(on.parse().unwrap()), ..Entry::new(fault) };
             aim(1, &entry, &look, &Terms::default()).map(|aimed| aimed.node)
         };
         assert_eq!(aimed(FaultKind::Kill, "n2"), Ok("n2".to_owned()));
-        assert!(aimed(FaultKind::Kill, "n3").is_err_and(|why| why.contains("allowed on n3")));
-        assert!(aimed(FaultKind::Cut, "n2").is_err_and(|why| why.contains("`cut` is not among")));
+        assert!(aimed(FaultKind::Kill, "n3").is_err_and(|why| why.to_string().contains("allowed on n3")));
+        assert!(aimed(FaultKind::Cut, "n2").is_err_and(|why| why.to_string().contains("`cut` is not among")));
     }
 
     #[test]
@@ -209,6 +211,6 @@ mod tests {
     #[test]
     fn what_only_a_lab_can_do_is_refused() {
         let pause = Entry { on: Some(Target::Leader), with_vms: true, ..Entry::new(FaultKind::Pause) };
-        assert!(aim(1, &pause, &look(), &Terms::default()).is_err_and(|why| why.contains("with-vms")));
+        assert!(aim(1, &pause, &look(), &Terms::default()).is_err_and(|why| why.to_string().contains("with-vms")));
     }
 }

@@ -14,13 +14,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_api::{ApiError, CreateVm, Phase, VmView};
+use pollux_api::{ApiError, CreateVm, ErrorCode, Phase, VmView};
 use pollux_http::client::Client;
 use pollux_probe::guest::{Guest, TCP_PORT, UDP_PORT};
 use serde_json::json;
 
 use super::{
     doors::Doors,
+    error::Stop,
     observer::{Observer, Told, is_watched},
 };
 use crate::{asking, file::Canary, guests::KERNEL_OPTIONS, interrupt::Interrupt, watching::BOOT};
@@ -39,6 +40,19 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const ALONE_MAX: Duration = Duration::from_secs(900);
 /// Advice for an address that is in use.
 const FREE: &str = "choose a free address for `[[canary]]`";
+
+/// Canaries could not be removed in time.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} may be left, and the next run removes them: {}",
+    if self.left.is_empty() { "canaries".to_owned() } else { self.left.join(" and ") },
+    self.cause.as_ref().map(ToString::to_string).unwrap_or_default()
+)]
+pub(super) struct CleanupError {
+    left: Vec<String>,
+    #[source]
+    cause: Option<ApiError>,
+}
 
 /// The canaries of a run.
 #[derive(Debug)]
@@ -80,7 +94,9 @@ impl Canaries {
         let (name, ip) = (canary.name(), canary.address.ip);
         taken(canary, &doors.vms()?).map_or(Ok(()), Err)?;
         if asking::is_anybody_at((ip, TCP_PORT).into()) {
-            return Err(ApiError::conflict(format!("somebody has the address {ip} already")).todo(FREE));
+            return Err(
+                ApiError::new(ErrorCode::AlreadyExists, format!("somebody has the address {ip} already")).todo(FREE)
+            );
         }
         let request = request(canary, guest, &self.run)?;
         // Also if nobody hears the answer.
@@ -88,14 +104,13 @@ impl Canaries {
         let made = doors.order(None, async |client: &Client| client.create_vm(&request).await)?;
         if let Some(first) = made.waits_for.iter().flatten().next() {
             let why = format!("VM {name} cannot start on {}: {}", made.home, first.what);
-            return Err(
-                ApiError::conflict(why).todo("every host needs the package of Pollux, and the bridge of `[[canary]]`")
-            );
+            return Err(ApiError::new(ErrorCode::HostIncompatible, why)
+                .todo("every host needs the package of Pollux, and the bridge of `[[canary]]`"));
         }
         let target = SocketAddr::from((ip, TCP_PORT));
         answers(target, interrupt).map_err(|why| {
             let todo = "is `address` in the network of `bridge`, and reachable from here? From another network it needs a `gateway`";
-            ApiError::conflict(format!("VM {name} does not answer at {ip}: {why}")).todo(todo)
+            ApiError::new(ErrorCode::FailedPrecondition, format!("VM {name} does not answer at {ip}: {why}")).todo(todo)
         })?;
         let shell = Guest::connect(target, ANSWER_MAX).and_then(|mut guest| guest.ask("RUN true"));
         if !shell.is_ok_and(|answer| answer.starts_with("ERR ")) {
@@ -103,7 +118,7 @@ impl Canaries {
                 "the small guest on {} is older than this program, and would give its network a shell",
                 made.home
             );
-            return Err(ApiError::conflict(why).todo("upgrade the package of Pollux there"));
+            return Err(ApiError::new(ErrorCode::UpgradeRequired, why).todo("upgrade the package of Pollux there"));
         }
         let observer = Observer::start(name, ip);
         self.observers
@@ -129,7 +144,7 @@ impl Canaries {
     ///
     /// # Errors
     /// Some stay: their names, the reason, and what becomes of them.
-    pub(super) fn end(&mut self, doors: &mut Doors) -> Result<(), String> {
+    pub(super) fn end(&mut self, doors: &mut Doors) -> Result<(), CleanupError> {
         self.observers.clear();
         if self.are_made { remove(doors, |vm| run_of(vm) == Some(self.run.as_str())) } else { Ok(()) }
     }
@@ -154,11 +169,12 @@ fn clear(doors: &mut Doors, wanted: &[Canary]) -> Result<(), ApiError> {
              `pollux vm stop {name} --force && pollux vm delete {name}`",
             ALONE_MAX.as_secs() / 60
         );
-        return Err(ApiError::conflict(what).todo(todo));
+        return Err(ApiError::new(ErrorCode::OperationInProgress, what).todo(todo));
     }
     let ids: BTreeSet<u64> = left.iter().map(|vm| vm.id).collect();
-    remove(doors, |vm| ids.contains(&vm.id))
-        .map_err(|why| ApiError::unavailable(why).todo("see `pollux cluster status`, and repeat the run"))
+    remove(doors, |vm| ids.contains(&vm.id)).map_err(|why| {
+        ApiError::new(ErrorCode::Timeout, why.to_string()).todo("see `pollux cluster status`, and repeat the run")
+    })
 }
 
 /// True if nobody watches a canary any more.
@@ -173,24 +189,23 @@ fn address_in(wanted: &[Canary], vm: &VmView) -> Option<Ipv4Addr> {
 }
 
 /// Switches VMs off and deletes them, until none is left.
-fn remove(doors: &mut Doors, is_meant: impl Fn(&VmView) -> bool) -> Result<(), String> {
+fn remove(doors: &mut Doors, is_meant: impl Fn(&VmView) -> bool) -> Result<(), CleanupError> {
     let since = Instant::now();
     loop {
-        let (left, mut why): (Vec<String>, String) = match doors.vms() {
-            Ok(vms) => (vms.into_iter().filter(&is_meant).map(|vm| vm.name).collect(), String::new()),
-            Err(error) => (Vec::new(), error.message),
+        let (left, mut cause): (Vec<String>, _) = match doors.vms() {
+            Ok(vms) => (vms.into_iter().filter(&is_meant).map(|vm| vm.name).collect(), None),
+            Err(error) => (Vec::new(), Some(error)),
         };
-        if left.is_empty() && why.is_empty() {
+        if left.is_empty() && cause.is_none() {
             return Ok(());
         }
         for name in &left {
             if let Err(error) = doors.delete(name) {
-                why = error.message;
+                cause = Some(error);
             }
         }
         if since.elapsed() > REMOVED_MAX {
-            let left = if left.is_empty() { "canaries".to_owned() } else { left.join(" and ") };
-            return Err(format!("{left} may be left, and the next run removes them: {why}"));
+            return Err(CleanupError { left, cause });
         }
         // The run may be over because its connections were, or because somebody wanted that.
         doors.mend(&Interrupt::default());
@@ -212,11 +227,14 @@ fn taken(canary: &Canary, vms: &[VmView]) -> Option<ApiError> {
     let (name, ip) = (canary.name(), canary.address.ip);
     if vms.iter().any(|vm| vm.name == name) {
         let todo = format!("rename it with `pollux vm rename {name} NEW`, or leave that `[[canary]]` out");
-        return Some(ApiError::conflict(format!("there is a VM {name} already, which no run has made")).todo(todo));
+        return Some(
+            ApiError::new(ErrorCode::AlreadyExists, format!("there is a VM {name} already, which no run has made"))
+                .todo(todo),
+        );
     }
     let has_it = |vm: &&VmView| vm.addresses.iter().flatten().any(|address| *address == ip.to_string());
     let vm = vms.iter().find(has_it)?;
-    Some(ApiError::conflict(format!("VM {} has the address {ip}", vm.name)).todo(FREE))
+    Some(ApiError::new(ErrorCode::AlreadyExists, format!("VM {} has the address {ip}", vm.name)).todo(FREE))
 }
 
 /// Everything that it leaves out has its default.
@@ -241,15 +259,15 @@ fn request(canary: &Canary, guest: &Path, run: &str) -> Result<CreateVm, ApiErro
 }
 
 /// Waits until the guest answers.
-fn answers(target: SocketAddr, interrupt: &Interrupt) -> Result<(), String> {
+fn answers(target: SocketAddr, interrupt: &Interrupt) -> Result<(), Stop> {
     let began = Instant::now();
     loop {
         let Err(error) = Guest::wait(target, LOOK_EVERY) else { return Ok(()) };
         if interrupt.is_set() {
-            return Err("somebody wanted an end".to_owned());
+            return Err(Stop::Interrupted);
         }
         if began.elapsed() > BOOT {
-            return Err(format!("{error}, after {} s", BOOT.as_secs()));
+            return Err(Stop::BootTimeout(error, BOOT.as_secs()));
         }
     }
 }

@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use pollux_api::{ApiError, ChaosView, ClusterView, ErrorKind, EventsView, FaultForecast, InjectFault, StopVm, VmView};
+use pollux_api::{
+    ApiError, ChaosView, ClusterView, ErrorCode, ErrorKind, EventsView, FaultForecast, InjectFault, StopVm, VmView,
+};
 use pollux_http::client::Client;
 use serde::{Serialize, de::DeserializeOwned};
 use tempfile::TempDir;
@@ -62,7 +64,7 @@ impl Doors {
             let tunnel = Tunnel::open(host, socket, here, interrupt).map_err(|error| {
                 let todo =
                     format!("`ssh {host}` has to work without a question: log in once by hand, or use ssh-agent");
-                ApiError::unavailable(format!("{:#}", anyhow::Error::from(error))).todo(todo)
+                ApiError::new(ErrorCode::DaemonUnreachable, format!("{:#}", anyhow::Error::from(error))).todo(todo)
             })?;
             doors.add(Client::new(tunnel.socket()), Some(host), Some(tunnel))?;
         }
@@ -104,7 +106,7 @@ impl Doors {
     /// # Errors
     /// None has. Or one refuses to answer: so would the others.
     fn ask<T>(&self, but: Option<&str>, question: impl AsyncFn(&Client) -> Result<T, ApiError>) -> Result<T, ApiError> {
-        let mut last = ApiError::unavailable("no daemon is left that could answer");
+        let mut last = ApiError::new(ErrorCode::DaemonUnreachable, "no daemon is left that could answer");
         for door in self.doors.iter().filter(|door| but != Some(door.node.as_str())) {
             let asked = self.runtime.block_on(async { time::timeout(ANSWER_MAX, question(&door.client)).await });
             last = match asked {
@@ -113,7 +115,9 @@ impl Doors {
                     return Err(error);
                 }
                 Ok(Err(error)) => error,
-                Err(_) => ApiError::unavailable(format!("the daemon of {} does not answer", door.node)),
+                Err(_) => {
+                    ApiError::new(ErrorCode::DaemonUnreachable, format!("the daemon of {} does not answer", door.node))
+                }
             };
         }
         Err(last)
@@ -204,7 +208,7 @@ fn silent(host: Option<&String>, error: &ApiError) -> ApiError {
         return error.clone().todo(todo);
     };
     let todo = format!("see `systemctl status pollux` on {host}, whose daemon answers root and the group `pollux`");
-    ApiError::new(error.kind, format!("the daemon of {host} does not answer: {}", error.message)).todo(todo)
+    ApiError { message: format!("the daemon of {host} does not answer: {error}"), todo, ..error.clone() }
 }
 
 /// The parts of an answer that matter here.

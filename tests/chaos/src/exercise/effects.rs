@@ -1,7 +1,7 @@
 //! The effects of a fault on a user's VM, as the record has them. Pure.
 
 use pollux_api::EventView;
-use pollux_state::event::STARTS;
+use pollux_state::frozen;
 
 use super::{aim::Aimed, observer::Told, seen::Seen};
 use crate::{
@@ -33,8 +33,7 @@ impl Case<'_> {
         let Self { vm, was, meanwhile, seen, events, silence } = self;
         let (protection, excuse) = was.held(meanwhile);
         let hit = aimed.hits(vm, &was.node);
-        let begins = format!("VM {vm} {STARTS}");
-        let starts = events.iter().filter(|event| event.text.starts_with(&begins)).count();
+        let starts = events.iter().filter(|event| frozen::is_vm_start(&event.text, vm)).count();
         let boots = starts.max(told.as_ref().map_or(0, |told| told.boots));
         Effect {
             vm: vm.to_owned(),

@@ -6,7 +6,7 @@ use crate::{
     file::Canary,
     guests::Protection,
     victims::Parts,
-    views::{Cluster, Secondary, Vm},
+    views::{Cluster, Vm, secondary_on},
 };
 
 /// A look at it.
@@ -27,7 +27,7 @@ impl Look {
         let (node, second) = (nodes.next(), nodes.next());
         let vm = |canary: &Canary| {
             let second = second.clone().filter(|_| canary.protection == Protection::Lockstep);
-            let secondary = second.map(|node| Secondary { node, ..Secondary::default() });
+            let secondary = second.map(secondary_on);
             Vm { name: canary.name(), node: node.clone(), secondary, ..Vm::default() }
         };
         let made = canaries.iter().filter(|canary| self.vm(&canary.name()).is_none()).map(vm);

@@ -14,6 +14,7 @@ use super::{
     aim::{Aimed, aim},
     canaries::Canaries,
     effects::Case,
+    error::{Blocker, Stop},
     look::Look,
     seen::{Seen, reason_to_stop},
     watched::Watched,
@@ -49,10 +50,8 @@ const ANSWERS_MS: u64 = 1_000;
 /// Pause after a fault without a victim.
 const MISSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The reason to end the run.
-type Stop = String;
 /// The end of a fault. The inner error: it did not take hold.
-type Struck = Result<Result<(), String>, Stop>;
+type Struck = Result<Result<(), ApiError>, Stop>;
 
 /// A run under way.
 pub(super) struct Play<'a> {
@@ -106,7 +105,7 @@ impl<'a> Play<'a> {
                 Ok(false) => break,
                 Err(why) => {
                     self.log.say(&format!("the run ends: {why}"));
-                    self.log.record.stopped = Some(why);
+                    self.log.record.stopped = Some(why.to_string());
                     break;
                 }
             }
@@ -120,7 +119,7 @@ impl<'a> Play<'a> {
         let lost = if self.log.record.stopped.is_none() { self.canaries.read_back() } else { Vec::new() };
         self.log.blame(lost);
         if let Err(why) = self.canaries.end(&mut self.run.doors) {
-            self.log.say(&why);
+            self.log.say(&why.to_string());
         }
     }
 
@@ -158,9 +157,9 @@ impl<'a> Play<'a> {
             Ok(ready) => ready,
             Err(why) => {
                 self.may_go_on()?;
-                let (at_ms, missed) = (self.log.now_ms(), Some(why.clone()));
+                let (at_ms, missed) = (self.log.now_ms(), Some(why.to_string()));
                 self.log.add(Round { number, fault, kind, at_ms, missed, ..Round::default() });
-                return Err(format!("the cluster was not ready for a fault: {why}"));
+                return Err(Stop::NotReady(why));
             }
         };
 
@@ -181,7 +180,7 @@ impl<'a> Play<'a> {
                     let (struck, worked) = at_work(&self.run.program, client.socket(), work, strike);
                     (struck, Some(worked))
                 }
-                Err(error) => (Ok(Err(error.message)), None),
+                Err(error) => (Ok(Err(error)), None),
             },
         };
         let until = self.log.began.elapsed();
@@ -208,7 +207,7 @@ impl<'a> Play<'a> {
         match struck {
             Ok(Ok(())) => {}
             Ok(Err(why)) => {
-                round.missed = Some(why);
+                round.missed = Some(why.to_string());
                 return None;
             }
             Err(why) => {
@@ -223,7 +222,7 @@ impl<'a> Play<'a> {
         let is_long = aimed.is_silence() && aimed.order.for_ms >= NOTICED_MS_MIN;
         round.missed = (is_long && !seen.is_noticed).then(|| "no other node noticed it".to_owned());
         match &round.again {
-            Again::Never(why) => Some(format!("the cluster did not become well again: {why}")),
+            Again::Never(why) => Some(Stop::NotRecovered { finding: why.clone() }),
             Again::After(_) | Again::Unseen => None,
         }
     }
@@ -232,7 +231,7 @@ impl<'a> Play<'a> {
     ///
     /// # Errors
     /// It may not within [`READY_MAX`], for this reason; or somebody wants an end.
-    fn ready(&self, wanted: &Aimed) -> Result<(Aimed, Look), String> {
+    fn ready(&self, wanted: &Aimed) -> Result<(Aimed, Look), Blocker> {
         let (since, mut is_told) = (Instant::now(), false);
         loop {
             let why = match self.ready_now(wanted) {
@@ -250,23 +249,25 @@ impl<'a> Play<'a> {
         }
     }
 
-    fn ready_now(&self, wanted: &Aimed) -> Result<(Aimed, Look), String> {
-        let look = self.run.doors.look(None).map_err(|error| error.message)?;
+    fn ready_now(&self, wanted: &Aimed) -> Result<(Aimed, Look), Blocker> {
+        let look = self.run.doors.look(None)?;
         let aimed = aim(wanted.number, &wanted.entry, &look, &self.run.terms)?;
         self.obstacle(&aimed.order, &look).map_or(Ok((aimed, look)), Err)
     }
 
     /// The first thing that speaks against this fault now.
-    fn obstacle(&self, order: &InjectFault, look: &Look) -> Option<String> {
+    fn obstacle(&self, order: &InjectFault, look: &Look) -> Option<Blocker> {
         if let Some(fault) = &look.chaos.fault {
-            return Some(format!("{} is {}", fault.node, fault.text));
+            return Some(Blocker::FaultActive { node: fault.node.clone(), fault: fault.text.clone() });
         }
         if let Some(silent) = self.watched.silent(false).into_iter().find(|silent| silent.ms > ANSWERS_MS) {
-            return Some(format!("VM {} does not answer", silent.vm));
+            return Some(Blocker::VmSilent(silent.vm.to_owned()));
         }
         match self.run.doors.forecast(order) {
-            Ok(forecast) => forecast.impossible.into_iter().chain(forecast.problems).next().map(|problem| problem.what),
-            Err(error) => Some(error.message),
+            Ok(forecast) => {
+                forecast.impossible.into_iter().chain(forecast.problems).next().map(Box::new).map(Blocker::Problem)
+            }
+            Err(error) => Some(error.into()),
         }
     }
 
@@ -277,7 +278,7 @@ impl<'a> Play<'a> {
         if let Err(error) = begun {
             let may_have_begun = error.kind == ErrorKind::Unknown;
             if !may_have_begun || self.look(node)?.chaos.fault.is_none() {
-                return Ok(Err(error.message));
+                return Ok(Err(error));
             }
         }
         let limit = Duration::from_millis(aimed.order.for_ms) + ENDED_MAX;
@@ -295,7 +296,7 @@ impl<'a> Play<'a> {
                 return Ok(Ok(()));
             }
             if since.elapsed() > limit {
-                return Err(format!("{} has not come back {} s after its fault", aimed.node, ENDED_MAX.as_secs()));
+                return Err(Stop::NodeTimeout(aimed.node.clone(), ENDED_MAX.as_secs()));
             }
         }
     }
@@ -313,7 +314,7 @@ impl<'a> Play<'a> {
             let took_ms = whole_ms(since.elapsed());
             match self.obstacle(&aimed.order, &look) {
                 None => return Ok(Again::After(took_ms)),
-                Some(why) if took_ms > self.log.record.limits.again_ms => return Ok(Again::Never(why)),
+                Some(why) if took_ms > self.log.record.limits.again_ms => return Ok(Again::Never(why.to_string())),
                 Some(_) => self.interrupt.sleep(LOOK_EVERY),
             }
         }
@@ -381,9 +382,7 @@ impl<'a> Play<'a> {
         loop {
             match self.run.doors.look(but) {
                 Ok(look) => return Ok(look),
-                Err(error) if since.elapsed() > UNHEARD_MAX => {
-                    return Err(format!("no node tells the state of the cluster: {}", error.message));
-                }
+                Err(error) if since.elapsed() > UNHEARD_MAX => return Err(Stop::Unreachable(error)),
                 Err(_) => {
                     self.may_go_on()?;
                     self.interrupt.sleep(LOOK_EVERY);
@@ -393,7 +392,7 @@ impl<'a> Play<'a> {
     }
 
     fn may_go_on(&self) -> Result<(), Stop> {
-        if self.interrupt.is_set() { Err("somebody wanted an end".to_owned()) } else { Ok(()) }
+        if self.interrupt.is_set() { Err(Stop::Interrupted) } else { Ok(()) }
     }
 }
 
@@ -404,7 +403,5 @@ impl<'a> Play<'a> {
 fn allowed(look: &Look) -> Result<u32, Stop> {
     let is_aborted = look.chaos.fault.as_ref().is_some_and(|fault| fault.aborted);
     let permission = look.chaos.permission.as_ref().filter(|_| !is_aborted);
-    permission
-        .map(|permission| permission.left)
-        .ok_or_else(|| "the permission for faults was withdrawn, or has expired".to_owned())
+    permission.map(|permission| permission.left).ok_or(Stop::NotPermitted)
 }

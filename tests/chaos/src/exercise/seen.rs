@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::look::Look;
+use super::{error::Stop, look::Look};
 use crate::{
-    figures::span,
     outage,
     record::{Part, Stay},
     views::{Failover, Failovers},
@@ -81,12 +80,12 @@ pub(super) fn reason_to_stop<'a>(
     look: &Look,
     victims: &[String],
     silent: impl IntoIterator<Item = Silent<'a>>,
-) -> Option<String> {
+) -> Option<Stop> {
     if let Some(node) = look.down_but(victims) {
-        return Some(format!("{node} fell silent, which had no fault"));
+        return Some(Stop::NodeDown(node.to_owned()));
     }
     let late = silent.into_iter().find(|silent| silent.ms > silent.stop_ms);
-    late.map(|silent| format!("VM {} did not answer for {}", silent.vm, span(silent.ms)))
+    late.map(|silent| Stop::VmTimeout { vm: silent.vm.to_owned(), ms: silent.ms })
 }
 
 #[cfg(test)]
@@ -100,8 +99,7 @@ mod tests {
     }
 
     fn failover(vm: &str, at: u64) -> Option<Failover> {
-        let (vm, from) = (vm.to_owned(), "n1".to_owned());
-        Some(Failover { vm, from, at, noticed_ms: 400, decided_ms: 700, started_ms: 60, heard_ms: None })
+        Some(crate::example::failover(vm, at))
     }
 
     #[test]
@@ -132,7 +130,7 @@ mod tests {
             let mut look = look();
             look.cluster.nodes[0].health = "down".into();
             change(&mut look);
-            reason_to_stop(&look, &victims, [silent(ms)])
+            reason_to_stop(&look, &victims, [silent(ms)]).map(|stop| stop.to_string())
         };
         assert_eq!(reason(|_| (), 6_000), None, "the victim may be silent");
         assert_eq!(reason(|_| (), 6_001).as_deref(), Some("VM web did not answer for 6.1 s"));

@@ -7,7 +7,7 @@ use crate::{
     facts::words,
     interrupt::Interrupt,
     job::Kind,
-    outcome::{self, Outcome},
+    outcome::{self, CommandError, Outcome},
 };
 
 /// A command that has ended.
@@ -18,7 +18,7 @@ pub(super) struct Worked {
     /// Its words after `pollux`.
     pub(super) command: String,
     /// Its outcome and the reason for that. An error: it did what no command may do.
-    pub(super) outcome: Result<(Outcome, String), String>,
+    pub(super) outcome: Result<(Outcome, String), CommandError>,
 }
 
 /// Runs a command for the daemon on `socket` while `meanwhile` goes on. If that fails, nobody waits for the command.
@@ -40,12 +40,11 @@ pub(super) fn at_work<T, E>(
     })
 }
 
-fn work(program: &Path, socket: &Path, typed: &str, stop: &Interrupt) -> Result<(Outcome, String), String> {
+fn work(program: &Path, socket: &Path, typed: &str, stop: &Interrupt) -> Result<(Outcome, String), CommandError> {
     let words = words(&typed.split_whitespace().collect::<Vec<_>>());
     let mut pollux = Command::new(program);
     pollux.arg("--socket").arg(socket).args(&words).args(["-o", "json"]);
-    let ended = command::run(&mut pollux, outcome::limit(&words), stop);
-    outcome::judge(&words, &ended.map_err(|error| format!("it cannot be started: {error}"))?)
+    outcome::judge(&words, &command::run(&mut pollux, outcome::limit(&words), stop)?)
 }
 
 #[cfg(test)]
@@ -68,8 +67,12 @@ mod tests {
 
     #[test]
     fn a_command_that_breaks_a_promise_is_told() {
-        assert!(worked("sleep", Ok(())).outcome.is_err_and(|why| why.contains("ended with 1")));
-        assert!(worked("/nonexistent/pollux", Ok(())).outcome.is_err_and(|why| why.contains("cannot be started")));
+        assert!(worked("sleep", Ok(())).outcome.is_err_and(|why| why.to_string().contains("ended with 1")));
+        assert!(
+            worked("/nonexistent/pollux", Ok(()))
+                .outcome
+                .is_err_and(|why| why.to_string().contains("cannot be started"))
+        );
     }
 
     #[test]
@@ -80,7 +83,7 @@ mod tests {
         fs::set_permissions(&program, Permissions::from_mode(0o700)).expect("its own");
         let began = Instant::now();
         let outcome = worked(&program.to_string_lossy(), Err(())).outcome;
-        assert_eq!(outcome.map(|(outcome, _)| outcome), Ok(Outcome::Unknown));
+        assert_eq!(outcome.map(|(outcome, _)| outcome).ok(), Some(Outcome::Unknown));
         assert!(began.elapsed() < Duration::from_secs(30));
     }
 }

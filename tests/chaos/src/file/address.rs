@@ -6,6 +6,8 @@ use std::{
     str::FromStr,
 };
 
+use super::value::ValueError;
+
 /// Port of a URL without one.
 const HTTP: u16 = 80;
 
@@ -63,10 +65,9 @@ impl Url {
 }
 
 impl FromStr for Url {
-    /// Advice for whoever wrote something else.
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let rest =
             text.strip_prefix("http://").filter(|rest| rest.chars().all(|it| it.is_ascii_graphic() && it != '#'));
         let parts = rest.map(|rest| rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len())));
@@ -75,7 +76,7 @@ impl FromStr for Url {
             let slash = if path.starts_with('/') { "" } else { "/" };
             Some(Self { at, path: format!("{slash}{path}") })
         });
-        url.ok_or_else(|| "write http:// and an IP address, such as http://192.0.2.20/health".to_owned())
+        url.ok_or(ValueError::Url)
     }
 }
 

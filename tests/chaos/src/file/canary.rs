@@ -4,7 +4,7 @@ use std::{net::Ipv4Addr, str::FromStr};
 
 use pollux_probe::guest::TCP_PORT;
 
-use super::{Address, Watch};
+use super::{Address, Watch, value::ValueError};
 use crate::guests::Protection;
 
 /// Longest name of a bridge, as the kernel has it.
@@ -61,10 +61,9 @@ impl std::fmt::Display for Place {
 }
 
 impl FromStr for Place {
-    /// Advice for whoever wrote something else.
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let place = text.split_once('/').and_then(|(ip, prefix)| {
             let (ip, prefix) = (ip.parse::<Ipv4Addr>().ok()?, prefix.parse::<u8>().ok()?);
             let host_bits = u32::MAX.checked_shr(prefix.into())?;
@@ -72,22 +71,22 @@ impl FromStr for Place {
             // The first and the last address are the network's own.
             ((8..=30).contains(&prefix) && host != 0 && host != host_bits).then_some(Self { ip, prefix })
         });
-        place.ok_or_else(|| "write a free IPv4 address with its network's prefix, such as 192.0.2.30/24".to_owned())
+        place.ok_or(ValueError::Cidr)
     }
 }
 
 /// A protection that canaries can have.
-pub(super) fn protection(text: &str) -> Result<Protection, String> {
+pub(super) fn protection(text: &str) -> Result<Protection, ValueError> {
     let known =
         [Protection::Lockstep, Protection::Restart].into_iter().find(|known| known.word().eq_ignore_ascii_case(text));
-    known.ok_or_else(|| "write lockstep or restart".to_owned())
+    known.ok_or(ValueError::Protection)
 }
 
 /// The name of a bridge.
-pub(super) fn bridge(text: &str) -> Result<String, String> {
+pub(super) fn bridge(text: &str) -> Result<String, ValueError> {
     let is_name = |letter: char| letter.is_ascii_graphic() && letter != '/' && letter != ',';
     let is_bridge = (1..=BRIDGE_MAX).contains(&text.len()) && text.chars().all(is_name);
-    is_bridge.then(|| text.to_owned()).ok_or_else(|| "write the name of a bridge, such as br0".to_owned())
+    is_bridge.then(|| text.to_owned()).ok_or(ValueError::Bridge)
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use super::{
     canary::{bridge, protection},
     fits, lasts,
     target::name,
+    value::{ValueError, kinds},
 };
 use crate::{figures::whole_ms, record::Limits};
 
@@ -124,7 +125,7 @@ fn canary(section: &Section<'_, '_>) -> Result<Canary, FileError> {
         address,
         gateway: section.parsed("gateway", |text| {
             let gateway = text.parse().ok().filter(|gateway| address.reaches(*gateway));
-            gateway.ok_or_else(|| format!("write an address in the network of {address}"))
+            gateway.ok_or(ValueError::Gateway(address.ip, address.prefix))
         })?,
     })
 }
@@ -158,14 +159,13 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
             // A VM by its name is the one that runs.
             target = Target::Owner(vm.clone());
         }
-        if fits(fault, &target) { Ok(target) } else { Err(format!("`{word}` takes {}", victims(fault))) }
+        if fits(fault, &target) { Ok(target) } else { Err(ValueError::TargetMismatch(fault)) }
     })?;
     if on.is_none() && fault == FaultKind::KillVm {
         return Err(section.lacks("on", "the name of the VM"));
     }
     let lasts = section.parsed("for", |text| {
-        let fits = if lasts(fault) { Ok(()) } else { Err(format!("leave it out: `{word}` is over at once")) };
-        fits.and_then(|()| time(text, FAULT_MIN, FAULT_MAX))
+        if lasts(fault) { time(text, FAULT_MIN, FAULT_MAX) } else { Err(ValueError::UnexpectedDuration(fault)) }
     })?;
     let with_vms = section.flag("with-vms")?;
     if with_vms && fault != FaultKind::Pause {
@@ -173,9 +173,9 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
         return Err(section.error(section.place("with-vms"), what, "leave it out; `pause` has it"));
     }
     let of_log = section.parsed("of", |text| match text.to_ascii_lowercase().as_str() {
-        _ if !fault.is_of_storage() => Err(format!("leave it out: `{word}` is no fault of disks")),
+        _ if !fault.is_of_storage() => Err(ValueError::UnexpectedStorage(fault)),
         word @ ("log" | "pools") => Ok(word == "log"),
-        _ => Err("write pools or log".to_owned()),
+        _ => Err(ValueError::Storage),
     })?;
     Ok(Entry {
         fault,
@@ -186,50 +186,30 @@ fn entry(section: &Section<'_, '_>) -> Result<Entry, FileError> {
         of_log: of_log.unwrap_or_default(),
         meanwhile: section.parsed("while", |text| {
             let is_command = !text.trim().is_empty() && !text.chars().any(char::is_control);
-            is_command
-                .then(|| text.to_owned())
-                .ok_or_else(|| "write it as after `pollux`: vm migrate web --to n2".into())
+            is_command.then(|| text.to_owned()).ok_or(ValueError::Command)
         })?,
     })
 }
 
-fn kind(text: &str) -> Result<FaultKind, String> {
-    FaultKind::ALL
-        .into_iter()
-        .find(|kind| kind.name().eq_ignore_ascii_case(text))
-        .ok_or_else(|| format!("write one of {}", kinds()))
+fn kind(text: &str) -> Result<FaultKind, ValueError> {
+    FaultKind::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text)).ok_or(ValueError::Kind)
 }
 
-fn kinds() -> String {
-    FaultKind::ALL.map(FaultKind::name).join(", ")
-}
-
-fn victims(fault: FaultKind) -> &'static str {
-    if fault == FaultKind::KillVm {
-        "a VM"
-    } else if fault == FaultKind::Cut {
-        "a node or a cable"
-    } else {
-        "one node, not a cable"
-    }
-}
-
-fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
+fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, ValueError> {
     let time = humantime::parse_duration(text).ok().filter(|time| (min..=max).contains(time));
-    let [least, most] = [min, max].map(humantime::format_duration);
-    time.ok_or_else(|| format!("write a time such as 12s or 2m, from {least} to {most}"))
+    time.ok_or(ValueError::Time { min, max })
 }
 
-fn vm_name(text: &str) -> Result<String, String> {
-    name(text).ok_or_else(|| "write the name of a VM, as `pollux vm list` has it".to_owned())
+fn vm_name(text: &str) -> Result<String, ValueError> {
+    name(text).ok_or(ValueError::VmName)
 }
 
-fn socket(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "write an IP address and a port, such as 192.0.2.20:5432".to_owned())
+fn socket(text: &str) -> Result<SocketAddr, ValueError> {
+    text.parse().map_err(|_| ValueError::Socket)
 }
 
-fn host(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| "write an IP address, such as 192.0.2.20".to_owned())
+fn host(text: &str) -> Result<IpAddr, ValueError> {
+    text.parse().map_err(|_| ValueError::Ip)
 }
 
 /// A table of the file.
@@ -254,12 +234,12 @@ impl<'a, 'i> Section<'a, 'i> {
     }
 
     /// Understands a text; `parse` says what to write instead of one that it does not understand.
-    fn parsed<T>(&self, key: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, FileError> {
+    fn parsed<T>(&self, key: &str, parse: impl FnOnce(&str) -> Result<T, ValueError>) -> Result<Option<T>, FileError> {
         let Some(value) = self.value(key) else { return Ok(None) };
         let text = value.get_ref().as_str().ok_or_else(|| self.mistyped(key, value, "a text in quotes"))?;
         let wrong =
             |todo: String| self.error(value.span().start, format!("`{key} = {text:?}` is not understood"), todo);
-        parse(text).map(Some).map_err(wrong)
+        parse(text).map(Some).map_err(|error| wrong(error.to_string()))
     }
 
     fn number(&self, key: &str) -> Result<Option<u64>, FileError> {

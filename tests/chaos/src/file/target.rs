@@ -2,10 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
+use super::value::ValueError;
+
 /// Longest name of a node, VM or label.
 const NAME_MAX: usize = 40;
-/// Advice for whoever wrote something else.
-const FORMS: &str = "write leader, a node such as n2, label:LABEL, owner:VM, second:VM, or for cut also n1:n2 (both ways) or n1>n2 (one way)";
 
 /// A victim.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,10 +46,9 @@ impl fmt::Display for Target {
 }
 
 impl FromStr for Target {
-    /// Advice for whoever wrote it.
-    type Err = String;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         // Only a label can have capital letters.
         let lower = text.to_ascii_lowercase();
         let text = &if lower.starts_with("label:") { format!("label{}", &text["label".len()..]) } else { lower };
@@ -66,7 +65,7 @@ impl FromStr for Target {
             Self::Between(one, other) | Self::Towards { from: one, to: other } => one == other,
             Self::Leader | Self::Node(_) | Self::Label(_) | Self::Owner(_) | Self::Second(_) => false,
         };
-        target.filter(|target| !is_loop(target)).ok_or_else(|| FORMS.to_owned())
+        target.filter(|target| !is_loop(target)).ok_or(ValueError::Target)
     }
 }
 

@@ -18,7 +18,7 @@ use pollux_state::{
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
-use pollux_wire::method::FORWARD;
+use pollux_wire::{fault::BoxError, method::FORWARD};
 
 use super::node::Place;
 
@@ -68,10 +68,9 @@ impl Daemon for Leading {
         Proposal { user: None, id: self.minter.mint(), by: self.place.id, at: self.now(), command }
     }
 
-    async fn change(&self, command: Command) -> Result<(), String> {
-        let proposed = self.consensus.propose(self.proposal(command), ANSWER_MAX).await;
-        let applied = proposed.map_err(|error| error.to_string())?;
-        applied.outcome.done().map(drop).map_err(|refusal| refusal.to_string())
+    async fn change(&self, command: Command) -> Result<(), BoxError> {
+        let applied = self.consensus.propose(self.proposal(command), ANSWER_MAX).await?;
+        Ok(applied.outcome.done().map(drop)?)
     }
 
     async fn read_state(&self) -> Arc<ClusterState> {
@@ -105,20 +104,20 @@ impl Daemon for Leading {
         scheduler: &Scheduler<'_>,
         vm: &Vm,
         from: NodeId,
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, BoxError> {
         for node in scheduler.ranked_live(vm, from) {
             if self.against(node).await.is_none() {
                 return Ok(node);
             }
         }
-        Err(scheduler.why_nowhere_live(vm, from))
+        Err(scheduler.why_nowhere_live(vm, from).into())
     }
 
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), String> {
+    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError> {
         let state = self.read_state().await;
         let known = state.vms.values().find(|known| known.spec.name == vm);
         let node = state.nodes.values().find(|node| node.name == to);
-        let (Some(vm), Some(node)) = (known, node) else { return Err(format!("{vm} or {to} is gone")) };
+        let (Some(vm), Some(node)) = (known, node) else { return Err(format!("{vm} or {to} is gone").into()) };
         self.change(begin_move(vm, node.id)).await
     }
 }

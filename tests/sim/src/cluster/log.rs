@@ -13,6 +13,7 @@ use pollux_state::{
     Applied, Proposal, UnixMs,
     id::{Generation, NodeId, VmId},
 };
+use pollux_wire::fault::BoxError;
 use tokio::sync::watch;
 
 use super::{Control, node::Place};
@@ -51,7 +52,7 @@ impl Log for NodeLog {
         self.log.insist(proposal).await
     }
 
-    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, String> {
+    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError> {
         let control = self.place.recorder.control;
         if control == Some(Control::LeaseUnasked) {
             return Ok(vms.into_iter().map(|(vm, _)| vm).collect());
@@ -64,7 +65,7 @@ impl Log for NodeLog {
         Ok(granted)
     }
 
-    async fn catch_up(&self, deadline: Duration) -> Result<(), String> {
+    async fn catch_up(&self, deadline: Duration) -> Result<(), BoxError> {
         self.log.catch_up(deadline).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_mirror::{Digest, EXTENT_BYTES, Event};
+use pollux_mirror::{CompareError, Digest, EXTENT_BYTES, Event};
 use pollux_wire::id::ReplicaId;
 
 use super::{
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Members of which nothing is wrong hold the same, whenever they are looked at.
-    pub(super) fn compared(&mut self, end: u64, outcome: &Result<BTreeSet<ReplicaId>, &'static str>) {
+    pub(super) fn compared(&mut self, end: u64, outcome: &Result<BTreeSet<ReplicaId>, CompareError>) {
         self.reached = end;
         let differs = match outcome {
             Ok(differs) => differs,

@@ -12,7 +12,7 @@ use pollux_disk::{
 };
 use pollux_qemu::{are_variables, has_keys};
 use pollux_replication::GuestError;
-use pollux_volume::{Drive, Flash, FlashHandle, Saving, load_state, prepare};
+use pollux_volume::{Drive, Flash, FlashHandle, PrepareError, Saving, SlotError, load_state, prepare};
 use pollux_wire::fault::in_words;
 use tokio::{
     net,
@@ -25,8 +25,21 @@ use super::super::failed;
 /// Maximum time to put the writes of an ended guest on stable storage.
 pub(super) const FINISH_MAX: Duration = Duration::from_secs(3);
 
-/// The refusal of variables with which Secure Boot would be off without a word.
-const NO_KEYS: &str = "its variables have no keys for Secure Boot; give the VM an empty volume for them (`pollux vm set --firmware-vars`)";
+/// The volume of a firmware's variables or of a TPM's state is unusable.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServeError {
+    /// Secure Boot would be off without a warning.
+    #[error(
+        "its variables have no keys for Secure Boot; give the VM an empty volume for them (`pollux vm set --firmware-vars`)"
+    )]
+    NoKeys,
+    #[error("it is not served any more")]
+    Stopped,
+    #[error("{}", in_words(.0))]
+    Variables(#[from] PrepareError),
+    #[error("{}", in_words(.0))]
+    Tpm(#[from] SlotError),
+}
 
 /// Both ends of a connection between QEMU and a drive.
 pub(super) fn connection() -> Result<(net::UnixStream, OwnedFd), GuestError> {
@@ -66,7 +79,7 @@ impl Served {
         template: Bytes,
         secure_boot: bool,
         standby: bool,
-        told: oneshot::Sender<Result<FlashHandle, String>>,
+        told: oneshot::Sender<Result<FlashHandle, ServeError>>,
     ) {
         let content = if standby {
             // The machine forgets them when it loads its state.
@@ -76,10 +89,10 @@ impl Served {
                 return;
             }
             match prepare(&mut drive, &template, are_variables).await {
-                Ok(content) if secure_boot && !has_keys(&content) => return drop(told.send(Err(NO_KEYS.to_owned()))),
+                Ok(content) if secure_boot && !has_keys(&content) => return drop(told.send(Err(ServeError::NoKeys))),
                 Ok(content) => content,
                 // The maker of the machine gives up.
-                Err(error) => return drop(told.send(Err(in_words(&error)))),
+                Err(error) => return drop(told.send(Err(error.into()))),
             }
         };
         let (mut flash, handle) = Flash::new(drive, content);
@@ -98,14 +111,14 @@ impl Served {
         mut drive: Drive,
         saving: Saving,
         standby: bool,
-        told: oneshot::Sender<Result<Bytes, String>>,
+        told: oneshot::Sender<Result<Bytes, ServeError>>,
     ) {
         let Self { stop, vm, volume, .. } = self;
         let state = async {
             if standby || !drive.filled().await {
                 return standby.then(|| Ok(Bytes::new()));
             }
-            Some(load_state(&mut drive).await.map_err(|error| in_words(&error)))
+            Some(load_state(&mut drive).await.map_err(ServeError::Tpm))
         };
         let Some(Some(state)) = stop.run_until_cancelled(state).await else { return };
         // A maker that no longer waits ends the drives, too.

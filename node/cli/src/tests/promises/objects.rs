@@ -132,7 +132,12 @@ pub(super) fn all_given() -> Vec<(&'static str, Shape)> {
         ("error", Shape::of::<ApiError>()),
         ("event", Shape::of::<EventView>()),
         ("events", Shape::of::<EventsView>()),
-        ("failure", Shape::like(&output::described(&Failure::usage("x")))),
+        (
+            "failure",
+            Shape::like(&output::described(&Failure::from(
+                ApiError::invalid("x").node("x").vm("x").volume("x").pool("x"),
+            ))),
+        ),
         ("fault", Shape::of::<FaultView>()),
         ("fault-forecast", Shape::of::<FaultForecast>()),
         ("founded-cluster", founded_cluster()),

@@ -7,7 +7,7 @@ use std::{
     net::Ipv4Addr,
     os::unix::fs::{PermissionsExt, chown},
     path::Path,
-    process::Stdio,
+    process::{ExitStatus, Stdio},
 };
 
 use pollux_http::{client::Client, console::Duplex};
@@ -26,6 +26,16 @@ use crate::{
 
 /// Viewers that take the path of a socket.
 const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
+
+#[derive(Debug, thiserror::Error)]
+enum ViewerError {
+    #[error("POLLUX_VIEWER: {0}")]
+    Spawn(#[source] io::Error),
+    #[error("the viewer ended with {0}; `--port 5900` serves any other")]
+    Exited(ExitStatus),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 enum Door {
     Socket(UnixListener),
@@ -57,7 +67,7 @@ pub(super) async fn open(
     })
 }
 
-async fn serve(client: &Client, name: &str, port: Option<u16>, password: Option<Password>) -> io::Result<()> {
+async fn serve(client: &Client, name: &str, port: Option<u16>, password: Option<Password>) -> Result<(), ViewerError> {
     let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
     let path = private.path().join("screen");
     let (door, mut own) = match port {
@@ -96,7 +106,7 @@ async fn serve(client: &Client, name: &str, port: Option<u16>, password: Option<
             Some(_) = viewers.join_next() => {}
             status = closed => return match status? {
                 status if status.success() => Ok(()),
-                status => Err(io::Error::other(format!("the viewer ended with {status}; `--port 5900` serves any other"))),
+                status => Err(ViewerError::Exited(status)),
             },
             _ = tokio::signal::ctrl_c() => return Ok(()),
             _ = hung_up.recv() => return Ok(()),
@@ -117,10 +127,10 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Starts a viewer, if there is one and a desktop for it.
-fn start_viewer(path: &Path) -> io::Result<Option<Child>> {
+fn start_viewer(path: &Path) -> Result<Option<Child>, ViewerError> {
     let start = |program: OsString| Command::new(program).arg(path).stdin(Stdio::null()).kill_on_drop(true).spawn();
     if let Some(chosen) = env::var_os("POLLUX_VIEWER") {
-        return start(chosen).map(Some).map_err(|error| io::Error::other(format!("POLLUX_VIEWER: {error}")));
+        return start(chosen).map(Some).map_err(ViewerError::Spawn);
     }
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| env::var_os(name).is_some());
     Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))
@@ -131,7 +141,7 @@ async fn pass_on(client: Client, name: String, password: Option<Password>, mut v
         if let Some(password) = password {
             password.check(&mut viewer).await?;
         }
-        let mut screen = client.screen(&name).await.map_err(|error| io::Error::other(error.message))?;
+        let mut screen = client.screen(&name).await.map_err(io::Error::other)?;
         if password.is_some() {
             pollux_screen::skip_security(&mut screen).await?;
         }

@@ -6,7 +6,7 @@
 
 use std::{fs::File, path::Path, sync::Arc};
 
-use pollux_api::{ApiError, ExportVolume, ImageFormat, TransferKind, TransferView};
+use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, TransferKind, TransferView};
 use pollux_http::Backend as _;
 use pollux_http::caller::carry;
 use pollux_image::{Progress, Written};
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use super::{super::volume_named, COPYING, absolute, blocking, end, new_file::NewFile, not_converted, told};
 use crate::{
-    api::{Api, reaches_hosts},
+    api::{Api, hold_failed, reaches_hosts},
     daemon::Daemon,
     jobs::Teller,
 };
@@ -100,15 +100,19 @@ fn earlier(state: &ClusterState, volume: &Volume, since: &str) -> Result<Earlier
         let has = snapshots.next().is_some();
         let todo =
             if has { format!("see `pollux snapshot list {base}`") } else { "export the whole volume".to_owned() };
-        return Err(ApiError::not_found(format!("volume {base} has no snapshot {label}")).todo(todo));
+        return Err(ApiError::new(ErrorCode::SnapshotNotFound, format!("volume {base} has no snapshot {label}"))
+            .volume(base)
+            .todo(todo));
     };
     if found.id == volume.id {
         let why = format!("{} is the snapshot that is exported: nothing can have changed since", found.name);
-        return Err(ApiError::invalid(why).todo("give an earlier snapshot with --since"));
+        return Err(ApiError::invalid(why).volume(&volume.name).todo("give an earlier snapshot with --since"));
     }
     if found.size > volume.size {
         let why = format!("{} is larger than {}, which has returned to an earlier snapshot", found.name, volume.name);
-        return Err(ApiError::conflict(why).todo("give a snapshot from before that, or export the whole volume"));
+        return Err(ApiError::new(ErrorCode::InvalidVolumeState, why)
+            .volume(&volume.name)
+            .todo("give a snapshot from before that, or export the whole volume"));
     }
     Ok(Earlier { id: found.id, size: found.size, name: found.name.clone() })
 }
@@ -125,19 +129,22 @@ fn not_created(path: &str, error: &std::io::Error) -> ApiError {
     if error.kind() == std::io::ErrorKind::AlreadyExists {
         let partial = format!("{path}.partial");
         if Path::new(&partial).exists() {
-            return ApiError::conflict(format!("{partial} exists: an export to {path} is running, or was interrupted"))
-                .todo("delete that file if no export to it is running");
+            return ApiError::new(
+                ErrorCode::AlreadyExists,
+                format!("{partial} exists: an export to {path} is running, or was interrupted"),
+            )
+            .todo("delete that file if no export to it is running");
         }
-        ApiError::conflict(format!("{path} already exists, and files are never overwritten"))
+        ApiError::new(ErrorCode::AlreadyExists, format!("{path} already exists, and files are never overwritten"))
             .todo("choose another name, or delete that file first")
     } else {
-        ApiError::invalid(format!("cannot create {path}: {error}"))
+        ApiError::new(ErrorCode::InvalidPath, format!("cannot create {path}: {error}"))
     }
 }
 
 async fn copy_out(daemon: &Daemon, export: &Export, file: Arc<File>, teller: &Teller) -> Result<(), ApiError> {
     let volumes = daemon.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
-    let mut held = volumes.hold(export.volume, Purpose::Export).await.map_err(ApiError::conflict)?;
+    let mut held = volumes.hold(export.volume, Purpose::Export).await.map_err(hold_failed)?;
     let progress = watch::Sender::new(Progress::default());
     let copied = match &export.since {
         None => {
@@ -150,12 +157,12 @@ async fn copy_out(daemon: &Daemon, export: &Export, file: Arc<File>, teller: &Te
                 let (now, then) = ((held.disk(), export.size), (before.disk(), earlier.size));
                 let copying = pollux_image::export_changes(now, then, &earlier.name, file, &progress);
                 let copied = told(teller, &progress, COPYING, copying).await.map_err(|error| not_converted(&error));
-                copied.and(before.release(true).await.map_err(ApiError::conflict))
+                copied.and(before.release(true).await.map_err(hold_failed))
             }
-            Err(why) => Err(ApiError::conflict(why)),
+            Err(why) => Err(hold_failed(why)),
         },
     };
-    let released = held.release(copied.is_ok()).await.map_err(ApiError::conflict);
+    let released = held.release(copied.is_ok()).await.map_err(hold_failed);
     copied.and(released)
 }
 

@@ -7,7 +7,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use pollux_api::{ApiError, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
+use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
 use pollux_http::Storage as _;
 use pollux_http::caller::carry;
 use pollux_image::{Changes, Complete, Format, Inspected, Progress, Source};
@@ -27,7 +27,7 @@ use super::{
     told,
 };
 use crate::{
-    api::{Api, may_name_files, proposal, put, reaches_hosts, refused},
+    api::{Api, hold_failed, may_name_files, proposal, put, reaches_hosts, refused},
     daemon::Daemon,
     jobs::Teller,
 };
@@ -85,7 +85,8 @@ impl Api {
         reaches_hosts(&self.0, "write to a volume")?;
         check_name("volume", name).map_err(|refusal| refused(&refusal))?;
         if state.volumes.values().any(|volume| volume.name == name) {
-            return Err(ApiError::conflict(format!("there is a volume {name} already"))
+            return Err(ApiError::new(ErrorCode::AlreadyExists, format!("there is a volume {name} already"))
+                .volume(name)
                 .todo("an import creates a new volume; choose another name, or delete the old volume first"));
         }
         let pools = request.pools.iter().map(|place| pool_named(state, place).map(|pool| pool.id));
@@ -142,9 +143,9 @@ impl Api {
     ) -> Result<(), ApiError> {
         made(&self.0, volume).await?;
         let volumes = self.0.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
-        let mut held = volumes.hold(volume, Purpose::Import).await.map_err(ApiError::conflict)?;
+        let mut held = volumes.hold(volume, Purpose::Import).await.map_err(hold_failed)?;
         let filled = self.copy_in(held.disk(), image, changes, places, teller).await;
-        let released = held.release(filled.is_ok()).await.map_err(ApiError::conflict);
+        let released = held.release(filled.is_ok()).await.map_err(hold_failed);
         filled.and(released)
     }
 
@@ -197,7 +198,9 @@ impl Api {
             let free = free.ok_or_else(|| {
                 let why =
                     pool.and_then(|pool| pool.why.clone()).unwrap_or_else(|| "it does not exist any more".to_owned());
-                ApiError::unavailable(format!("pool {place} cannot be used now: {why}")).todo("see `pollux pool list`")
+                ApiError::new(ErrorCode::PoolUnavailable, format!("pool {place} cannot be used now: {why}"))
+                    .pool(place)
+                    .todo("see `pollux pool list`")
             })?;
             room = room.min(free / 100 * FREE_PERCENT);
         }
@@ -237,12 +240,12 @@ async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Changes>
         {
             let (first, second) = (&request.changes[at], &request.changes[at + 1]);
             let why = format!("{second} does not follow {first}: it holds what changed since {}", later.since());
-            return Err(ApiError::invalid(why).todo("give all files with changes, oldest first"));
+            return Err(ApiError::new(ErrorCode::InvalidImage, why).todo("give all files with changes, oldest first"));
         }
     }
     if let Some(larger) = opened.iter().find(|changes| changes.size() > request.bytes_max) {
         let why = format!("the disk has {} bytes, more than the {} of --max-size", larger.size(), request.bytes_max);
-        return Err(ApiError::invalid(why).todo("raise --max-size"));
+        return Err(ApiError::new(ErrorCode::InvalidImage, why).todo("raise --max-size"));
     }
     Ok(opened)
 }
@@ -251,14 +254,24 @@ async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Changes>
 async fn made(daemon: &Daemon, volume: VolumeId) -> Result<(), ApiError> {
     let state = until_made(daemon, &[volume], MADE_MS_MAX).await;
     let Some(it) = state.volumes.get(&volume) else {
-        return Err(ApiError::conflict("another user deleted the volume in the meantime"));
+        return Err(ApiError::new(
+            ErrorCode::ConcurrentModification,
+            "another user deleted the volume in the meantime",
+        ));
     };
     if let Some((pool, why)) = it.replicas.values().find_map(|replica| Some((replica.pool, replica.failed.as_ref()?))) {
-        return Err(ApiError::conflict(format!("its replica in {} cannot be created: {why}", state.place_of(pool))));
+        return Err(ApiError::new(
+            ErrorCode::StorageFailed,
+            format!("its replica in {} cannot be created: {why}", state.place_of(pool)),
+        )
+        .volume(&it.name)
+        .pool(state.place_of(pool)));
     }
     if it.unmade().next().is_some() {
         let why = format!("its replicas were not created within {} s", MADE_MS_MAX / 1000);
-        return Err(ApiError::unavailable(why).todo("check with `pollux node list` that their nodes are alive"));
+        return Err(ApiError::new(ErrorCode::Timeout, why)
+            .volume(&it.name)
+            .todo("check with `pollux node list` that their nodes are alive"));
     }
     Ok(())
 }

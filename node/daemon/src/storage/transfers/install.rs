@@ -25,7 +25,7 @@ impl Api {
         if discs.is_empty() || discs.len() + vm.discs.len() > DISC_DRIVES.into() {
             let why =
                 format!("a VM has {DISC_DRIVES} drives, and an installer needs one: give 1 to {DISC_DRIVES} discs");
-            return Err(ApiError::invalid(why));
+            return Err(ApiError::invalid(why).vm(&vm.name));
         }
         let state = self.state().await;
         let first = vm.volumes.iter().chain(discs.iter().filter(|disc| !is_file(disc))).next();
@@ -48,6 +48,7 @@ impl Api {
             vm.volumes.push(vm.name.clone());
         } else if disk_bytes.is_some() {
             return Err(ApiError::invalid("the VM has a volume already, and gets no empty one")
+                .vm(&vm.name)
                 .todo("leave out either the volume or the size of the disk"));
         }
         let mut names = Vec::new();

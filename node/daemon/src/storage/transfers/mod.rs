@@ -11,7 +11,7 @@ mod vm;
 
 use std::time::Duration;
 
-use pollux_api::ApiError;
+use pollux_api::{ApiError, ErrorCode};
 use pollux_image::{ConvertError, Progress, SourceError};
 use pollux_pools::Volumes;
 use pollux_wire::fault::in_words;
@@ -30,7 +30,8 @@ const APPLYING: &str = "applying";
 impl Api {
     /// Does work whether or not the client waits for it.
     pub(crate) fn worker(&self) -> Result<&Volumes, ApiError> {
-        let starting = || ApiError::unavailable("the daemon is still starting").todo("try again in a moment");
+        let starting =
+            || ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment");
         self.0.volumes().ok_or_else(starting)
     }
 }
@@ -39,7 +40,7 @@ fn absolute(path: &str) -> Result<&str, ApiError> {
     if path.starts_with('/') && !path.chars().any(char::is_control) {
         return Ok(path);
     }
-    Err(ApiError::invalid("the path of the file must be absolute, and on the answering node"))
+    Err(ApiError::new(ErrorCode::InvalidPath, "the path of the file must be absolute, and on the answering node"))
 }
 
 /// Runs `work` on a thread that may block, away from the threads on which everything else runs.
@@ -77,7 +78,10 @@ async fn told<T>(
 fn end(teller: &Teller, how: Result<(), ApiError>) {
     teller.send_modify(|view| {
         "ended".clone_into(&mut view.phase);
-        view.error = how.err();
+        view.error = how.err().map(|error| match &view.vm {
+            Some(vm) => error.vm(vm),
+            None => error.volume(&view.volume),
+        });
     });
     let view = teller.borrow().clone();
     match &view.error {
@@ -94,12 +98,16 @@ fn end(teller: &Teller, how: Result<(), ApiError>) {
 }
 
 fn not_converted(error: &ConvertError) -> ApiError {
-    let message = in_words(error);
-    match error {
-        ConvertError::Source(SourceError::Changed { .. }) | ConvertError::TooMuch { .. } => ApiError::conflict(message),
-        ConvertError::Source(_) | ConvertError::TooSmall { .. } => ApiError::invalid(message),
-        ConvertError::Tool(_) | ConvertError::Disk(_) | ConvertError::Differs | ConvertError::Io { .. } => {
-            ApiError::internal(message)
+    let code = match error {
+        ConvertError::Source(SourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
+        ConvertError::TooMuch { .. } => ErrorCode::InsufficientSpace,
+        ConvertError::Source(SourceError::Open { .. } | SourceError::Link { .. } | SourceError::Special { .. }) => {
+            ErrorCode::InvalidPath
         }
-    }
+        ConvertError::Source(_) | ConvertError::TooSmall { .. } => ErrorCode::InvalidImage,
+        ConvertError::Tool(_) | ConvertError::Disk(_) | ConvertError::Differs | ConvertError::Io { .. } => {
+            ErrorCode::Internal
+        }
+    };
+    ApiError::new(code, in_words(error))
 }

@@ -9,8 +9,8 @@
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use pollux_api::{
-    ApiError, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, PoolState, PoolView,
-    TransferKind, TransferView,
+    ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, PoolState,
+    PoolView, TransferKind, TransferView,
 };
 use pollux_http::Storage as _;
 use pollux_http::caller::carry;
@@ -157,13 +157,13 @@ impl Api {
 pub(super) fn is_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     check_name("name", name).map_err(|refusal| refused(&refusal))?;
     if state.vms.values().any(|vm| vm.spec.name == name) {
-        return Err(
-            ApiError::conflict(format!("VM {name} already exists")).todo("choose another name, or delete it first")
-        );
+        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {name} already exists"))
+            .vm(name)
+            .todo("choose another name, or delete it first"));
     }
     let Some(volume) = state.volumes.values().find(|volume| volume.name == name) else { return Ok(()) };
     let why = format!("there is a volume {name} already, and the disk of VM {name} would have the same name");
-    Err(ApiError::conflict(why).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
+    Err(ApiError::new(ErrorCode::AlreadyExists, why).volume(name).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
         Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
         None => format!(
             "choose another name, or delete it: `pollux volume delete {name}`; or boot from it: `--volume {name}`, without --image"
@@ -176,15 +176,16 @@ fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
     let later = (2..=VOLUMES_MAX + 1).map(|number| format!("{vm}-seed-{number}"));
     let mut names = std::iter::once(format!("{vm}-seed")).chain(later);
     let free = names.find(|name| state.volumes.values().all(|volume| volume.name != *name));
-    let name =
-        free.ok_or_else(|| ApiError::conflict(format!("all names for the second volume of VM {vm} are taken")))?;
+    let name = free.ok_or_else(|| {
+        ApiError::new(ErrorCode::AlreadyExists, format!("all names for the second volume of VM {vm} are taken")).vm(vm)
+    })?;
     if name.len() <= NAME_MAX {
         return Ok(name);
     }
     let most = NAME_MAX - (name.len() - vm.len());
     let why =
         format!("the name of VM {vm} is too long: its volume {name} would have a name of more than {NAME_MAX} letters");
-    Err(ApiError::invalid(why).todo(format!("choose a name of at most {most} letters")))
+    Err(ApiError::invalid(why).vm(vm).todo(format!("choose a name of at most {most} letters")))
 }
 
 /// The pools with most room, on different nodes. The VM's `home` is among them unless it has less than half as much as another: else
@@ -199,7 +200,7 @@ fn roomiest(mut pools: Vec<PoolView>, home: &str) -> Result<Vec<String>, ApiErro
     let apart = pools.into_iter().filter(|pool| nodes.insert(pool.node.clone()));
     let chosen: Vec<String> = apart.map(|pool| pool.place).take(REPLICAS).collect();
     if chosen.is_empty() {
-        return Err(ApiError::conflict("there is no pool for the VM's disk")
+        return Err(ApiError::new(ErrorCode::FailedPrecondition, "there is no pool for the VM's disk")
             .todo("create one with `pollux pool add NODE:NAME DIRECTORY`"));
     }
     Ok(chosen)

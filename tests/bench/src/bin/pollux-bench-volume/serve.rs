@@ -33,6 +33,7 @@ use pollux_volume::{
     Claim, Door, Drive, Opened, Place, Plan, Reached, Remote, ReplicaClient, ReplicaConnector, ReplicaRegistry, Set,
     SetChange, Volume, VolumeHandle, boot_id,
 };
+use pollux_wire::fault::BoxError;
 use pollux_wire::{
     fault,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId},
@@ -237,20 +238,18 @@ struct Lanes {
 }
 
 impl ReplicaConnector for Lanes {
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, String>> {
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>> {
         let claim = Claim::new(VOLUME, replica, self.generation, ME, self.size);
         if replica == ReplicaId(1) {
             let (registry, here) = (self.registry.clone(), self.here.clone());
-            return Box::pin(async move {
-                registry.open(&claim, &here).await.map(reached).map_err(|refusal| refusal.to_string())
-            });
+            return Box::pin(async move { registry.open(&claim, &here).await.map(reached).map_err(Into::into) });
         }
         let address = usize::try_from(replica.0 - 1).ok().and_then(|at| self.nodes.get(at)).copied();
         let endpoint = self.endpoint.clone();
         Box::pin(async move {
             let (endpoint, address) = endpoint.zip(address).ok_or_else(|| format!("{replica} is nowhere"))?;
             let to = To { node: NodeId(replica.0), address };
-            Remote::open(&endpoint, &to, &claim).await.map(reached).map_err(|error| error.to_string())
+            Remote::open(&endpoint, &to, &claim).await.map(reached).map_err(Into::into)
         })
     }
 
@@ -284,7 +283,7 @@ struct OpenDoor(Place);
 
 #[async_trait]
 impl Door for OpenDoor {
-    async fn admit(&self, _: NodeId, _: &Claim) -> Result<Place, String> {
+    async fn admit(&self, _: NodeId, _: &Claim) -> Result<Place, BoxError> {
         Ok(self.0.clone())
     }
 }
