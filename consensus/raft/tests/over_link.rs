@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_link::{
     Authority, Binding, Class, Endpoint, Fault, Identity, JoinReply, JoinRequest, Peer, RecvStream, Role, Roles,
     SendStream, Service,
@@ -28,7 +28,6 @@ const LONG: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct Calls(OnceLock<Consensus>);
 
-#[async_trait]
 impl Service for Calls {
     fn allowed(&self, _method: u16) -> Roles {
         Roles::All
@@ -38,17 +37,28 @@ impl Service for Calls {
         Roles::None
     }
 
-    async fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> Result<Bytes, Fault> {
-        match self.0.get() {
-            Some(consensus) => consensus.serve(peer, method, body).await,
-            None => Err(Fault::new(fault::CLOSING, "starting")),
-        }
+    fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move {
+            match self.0.get() {
+                Some(consensus) => consensus.serve(peer, method, body).await,
+                None => Err(Fault::new(fault::CLOSING, "starting")),
+            }
+        })
     }
 
-    async fn session(&self, _peer: Peer, _kind: u16, _header: Bytes, _send: SendStream, _recv: RecvStream) {}
+    fn session(
+        &self,
+        _peer: Peer,
+        _kind: u16,
+        _header: Bytes,
+        _send: SendStream,
+        _recv: RecvStream,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
 
-    async fn join(&self, _from: SocketAddr, _request: JoinRequest) -> Result<JoinReply, Fault> {
-        Err(Fault::internal("not here"))
+    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move { Err(Fault::internal("not here")) })
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use pollux_api::{
     ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailOverVm, LATELY_MAX,
     LockstepPreflight, MigrateVm, NodeView, OperationView, Preflight, PreflightView, Problem, ProtectVm, ReleaseVm,
@@ -85,26 +85,29 @@ impl Api {
     }
 }
 
-#[async_trait]
 impl Backend for Api {
     fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    async fn current(&self) -> Result<(), ApiError> {
-        let read = self.consensus().linearizable(Duration::from_millis(CURRENT_MS_MAX)).await;
-        read.map(drop).map_err(|error| {
-            let (name, error) = (self.0.identity.name(), self.applied().in_names(&error.to_string()));
-            let touched = self.age_ms().map_or_else(
-                || "it has had no contact with a leader since its daemon started".to_owned(),
-                |ms| format!("its last contact with a leader was {} s ago", ms / 1000),
-            );
-            ApiError::new(
-                ErrorCode::NoQuorum,
-                format!("no quorum: {name} cannot confirm the current state; {touched} ({error})"),
-            )
-            .node(name)
-            .todo("add --stale to see the state at that time; see the unreachable nodes with `pollux cluster status`")
+    fn current(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let read = self.consensus().linearizable(Duration::from_millis(CURRENT_MS_MAX)).await;
+            read.map(drop).map_err(|error| {
+                let (name, error) = (self.0.identity.name(), self.applied().in_names(&error.to_string()));
+                let touched = self.age_ms().map_or_else(
+                    || "it has had no contact with a leader since its daemon started".to_owned(),
+                    |ms| format!("its last contact with a leader was {} s ago", ms / 1000),
+                );
+                ApiError::new(
+                    ErrorCode::NoQuorum,
+                    format!("no quorum: {name} cannot confirm the current state; {touched} ({error})"),
+                )
+                .node(name)
+                .todo(
+                    "add --stale to see the state at that time; see the unreachable nodes with `pollux cluster status`",
+                )
+            })
         })
     }
 
@@ -112,61 +115,71 @@ impl Backend for Api {
         self.consensus().touched().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
     }
 
-    async fn events(&self, after: Option<u64>) -> Result<EventsView, ApiError> {
-        let mut state = self.applied();
-        // This node may be behind the one that gave the cursor, which passes. One read tells that from a cursor of another
-        // cluster, which would wait in silence until this one has had as many events. Whoever waits for news pays for none.
-        if let Some(after) = after.filter(|after| *after > state.last_event)
-            && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
-        {
-            state = self.applied();
-            if after > state.last_event {
-                let why = format!("event {after} does not exist: the newest event is {}", state.last_event);
-                return Err(ApiError::new(ErrorCode::FailedPrecondition, why)
-                    .todo("the cursor belongs to another cluster; start without one"));
+    fn events(&self, after: Option<u64>) -> BoxFuture<'_, Result<EventsView, ApiError>> {
+        Box::pin(async move {
+            let mut state = self.applied();
+            // This node may be behind the one that gave the cursor, which passes. One read tells that from a cursor of another
+            // cluster, which would wait in silence until this one has had as many events. Whoever waits for news pays for none.
+            if let Some(after) = after.filter(|after| *after > state.last_event)
+                && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
+            {
+                state = self.applied();
+                if after > state.last_event {
+                    let why = format!("event {after} does not exist: the newest event is {}", state.last_event);
+                    return Err(ApiError::new(ErrorCode::FailedPrecondition, why)
+                        .todo("the cursor belongs to another cluster; start without one"));
+                }
             }
-        }
-        let status = self.consensus().status();
-        let sight = Sight { state: &state, consensus: &status, health: None };
-        Ok(EventsView::after(state.events.iter().map(|event| sight.event(event)), after))
+            let status = self.consensus().status();
+            let sight = Sight { state: &state, consensus: &status, health: None };
+            Ok(EventsView::after(state.events.iter().map(|event| sight.event(event)), after))
+        })
     }
 
-    async fn delete_vm(&self, name: &str, request: DeleteVm) -> Result<VmView, ApiError> {
-        self.delete(name, request).await
+    fn delete_vm<'a>(&'a self, name: &'a str, request: DeleteVm) -> BoxFuture<'a, Result<VmView, ApiError>> {
+        Box::pin(async move { self.delete(name, request).await })
     }
 
-    async fn delete_volume(&self, name: &str, request: DeleteVolume) -> Result<VolumeView, ApiError> {
-        self.delete_unused(name, request).await
+    fn delete_volume<'a>(
+        &'a self,
+        name: &'a str,
+        request: DeleteVolume,
+    ) -> BoxFuture<'a, Result<VolumeView, ApiError>> {
+        Box::pin(async move { self.delete_unused(name, request).await })
     }
 
-    async fn vm_log(&self, name: &str, from: u64) -> Result<VmLog, ApiError> {
-        let state = self.applied();
-        let vm = vm_named(&state, name)?;
-        let node = vm.phase.owner().map_or(vm.home, |owner| owner.node);
-        let log = forward::log(&self.0, node, vm.id, from).await.ok_or_else(|| {
-            ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
-                .vm(name)
-                .node(state.node_name(node))
-                .todo(format!("for the remedy see `pollux vm why {name}`"))
-        })?;
-        Ok(VmLog { next: log.end(), bytes: log.bytes })
+    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>> {
+        Box::pin(async move {
+            let state = self.applied();
+            let vm = vm_named(&state, name)?;
+            let node = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+            let log = forward::log(&self.0, node, vm.id, from).await.ok_or_else(|| {
+                ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
+                    .vm(name)
+                    .node(state.node_name(node))
+                    .todo(format!("for the remedy see `pollux vm why {name}`"))
+            })?;
+            Ok(VmLog { next: log.end(), bytes: log.bytes })
+        })
     }
 
-    async fn console(&self, name: &str, start: Start) -> Result<Box<dyn Duplex>, ApiError> {
-        let state = self.applied();
-        super::console::open(&self.0, &state, vm_named(&state, name)?, start).await
+    fn console<'a>(&'a self, name: &'a str, start: Start) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>> {
+        Box::pin(async move {
+            let state = self.applied();
+            super::console::open(&self.0, &state, vm_named(&state, name)?, start).await
+        })
     }
 
-    async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError> {
-        super::screen::open(&self.0, vm_named(&self.applied(), name)?)
+    fn screen<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>> {
+        Box::pin(async move { super::screen::open(&self.0, vm_named(&self.applied(), name)?) })
     }
 
-    async fn fill_upload(
-        &self,
-        id: &str,
+    fn fill_upload<'a>(
+        &'a self,
+        id: &'a str,
         content: futures::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> Result<pollux_api::UploadView, ApiError> {
-        self.0.uploads.fill(id, content).await
+    ) -> BoxFuture<'a, Result<pollux_api::UploadView, ApiError>> {
+        Box::pin(async move { self.0.uploads.fill(id, content).await })
     }
 
     fn revocations(&self) -> pollux_trust::Revocations {
@@ -177,8 +190,8 @@ impl Backend for Api {
         self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
     }
 
-    async fn metrics(&self) -> Result<String, ApiError> {
-        Ok(super::measure::render(&self.0).await)
+    fn metrics(&self) -> BoxFuture<'_, Result<String, ApiError>> {
+        Box::pin(async move { Ok(super::measure::render(&self.0).await) })
     }
 }
 

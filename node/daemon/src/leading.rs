@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use pollux_api::MigrateVm;
 use pollux_http::Cluster as _;
 use pollux_leader::{Daemon, Health};
@@ -23,7 +23,6 @@ use crate::{
     question::ask,
 };
 
-#[async_trait]
 impl Daemon for Api {
     fn node(&self) -> NodeId {
         self.0.identity.node()
@@ -41,55 +40,75 @@ impl Daemon for Api {
         api::proposal(&self.0, self.0.minter().mint(), command)
     }
 
-    async fn change(&self, command: Command) -> Result<(), BoxError> {
-        self.propose(command).await.map(drop).map_err(BoxError::from)
+    fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move { self.propose(command).await.map(drop).map_err(BoxError::from) })
     }
 
-    async fn read_state(&self) -> Arc<ClusterState> {
-        self.state().await
+    fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
+        Box::pin(async move { self.state().await })
     }
 
-    async fn read_health(&self) -> Health {
-        self.health().await
+    fn read_health(&self) -> BoxFuture<'_, Health> {
+        Box::pin(async move { self.health().await })
     }
 
-    async fn against_start(&self, on: NodeId, spec: &VmSpec) -> Option<String> {
-        match forward::ask(&self.0, on, ask::CanRun(spec.clone())).await {
-            Some(obstacles) => obstacles.into_iter().next().map(|first| first.what),
-            None => Some("the node does not respond".to_owned()),
-        }
+    fn against_start<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            match forward::ask(&self.0, on, ask::CanRun(spec.clone())).await {
+                Some(obstacles) => obstacles.into_iter().next().map(|first| first.what),
+                None => Some("the node does not respond".to_owned()),
+            }
+        })
     }
 
-    async fn is_cut_off(&self, on: NodeId, spec: &VmSpec) -> bool {
-        !forward::reach(&self.0, on, spec).await.cut_off.is_empty()
+    fn is_cut_off<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, bool> {
+        Box::pin(async move { !forward::reach(&self.0, on, spec).await.cut_off.is_empty() })
     }
 
-    async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String> {
-        let obstacles = beside::obstacles(self.checker(state, health), vm, on).await;
-        obstacles.into_iter().next().map(|first| first.what)
+    fn against_copy<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        vm: &'a Vm,
+        on: &'a Node,
+        health: &'a Health,
+    ) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let obstacles = beside::obstacles(self.checker(state, health), vm, on).await;
+            obstacles.into_iter().next().map(|first| first.what)
+        })
     }
 
-    async fn replicas_to_move(&self, state: &ClusterState, vm: &Vm, from: NodeId, health: &Health) -> Vec<Along> {
-        let found = beside::with_replicas(self.checker(state, health), vm, from).await;
-        found.map(|(_, moves)| moves).unwrap_or_default()
-    }
-
-    async fn remnant(&self, vm: VmId, on: NodeId) -> Option<bool> {
-        forward::ask(&self.0, on, ask::Remnant(vm)).await.flatten()
-    }
-
-    async fn target_of(
-        &self,
-        state: &ClusterState,
-        health: &Health,
-        scheduler: &Scheduler<'_>,
-        vm: &Vm,
+    fn replicas_to_move<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        vm: &'a Vm,
         from: NodeId,
-    ) -> Result<NodeId, BoxError> {
-        self.checker(state, health).place_for(scheduler, vm, from).await.map_err(BoxError::from)
+        health: &'a Health,
+    ) -> BoxFuture<'a, Vec<Along>> {
+        Box::pin(async move {
+            let found = beside::with_replicas(self.checker(state, health), vm, from).await;
+            found.map(|(_, moves)| moves).unwrap_or_default()
+        })
     }
 
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError> {
-        self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from)
+    fn remnant(&self, vm: VmId, on: NodeId) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async move { forward::ask(&self.0, on, ask::Remnant(vm)).await.flatten() })
+    }
+
+    fn target_of<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        health: &'a Health,
+        scheduler: &'a Scheduler<'_>,
+        vm: &'a Vm,
+        from: NodeId,
+    ) -> BoxFuture<'a, Result<NodeId, BoxError>> {
+        Box::pin(
+            async move { self.checker(state, health).place_for(scheduler, vm, from).await.map_err(BoxError::from) },
+        )
+    }
+
+    fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(async move { self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from) })
     }
 }

@@ -5,8 +5,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_link::{Class, Fault, Peer, RecvStream, Roles, SendStream, Service};
 use pollux_replication::sample;
 use pollux_state::id::NodeId;
@@ -40,7 +40,6 @@ impl Reception {
     }
 }
 
-#[async_trait]
 impl Service for Reception {
     fn allowed(&self, method: u16) -> Roles {
         match method {
@@ -63,52 +62,65 @@ impl Service for Reception {
         self.daemon.get().is_none_or(|daemon| daemon.consensus.admits(node))
     }
 
-    async fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> Result<Bytes, Fault> {
-        let daemon = self.daemon()?;
-        match method {
-            FORWARD | FORWARD_FOR => answers::answer(daemon, peer.role, method, &body).await,
-            method => daemon.consensus.serve(peer, method, body).await,
-        }
+    fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move {
+            let daemon = self.daemon()?;
+            match method {
+                FORWARD | FORWARD_FOR => answers::answer(daemon, peer.role, method, &body).await,
+                method => daemon.consensus.serve(peer, method, body).await,
+            }
+        })
     }
 
-    async fn session(&self, peer: Peer, kind: u16, header: Bytes, mut send: SendStream, recv: RecvStream) {
-        let Some(daemon) = self.daemon.get() else { return };
-        let (Some(vms), Some(volumes)) = (daemon.vms(), daemon.volumes()) else { return };
-        match kind {
-            REPLICA => volumes.session(peer, &header, send, recv).await,
-            CONSOLE => console::answer(daemon.clone(), &header, recv, send).await,
-            SCREEN => screen::answer(daemon.clone(), &header, recv, send).await,
-            VM_CONTROL => match record::decode::<Greeting>(&header, Limit::Control) {
-                Ok(greeting) => vms.control(peer, greeting, send, recv).await,
-                Err(error) => {
-                    tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a move")
-                }
-            },
-            VM_PAGES => match record::decode::<StreamGreeting>(&header, Limit::Control) {
-                Ok(greeting) => {
-                    // A page stream carries no replies. It ends in an orderly way, because a reset would also discard
-                    // the acceptance.
-                    let _ = send.finish();
-                    vms.pages(peer, greeting, recv).await;
-                }
-                Err(error) => {
-                    tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header of a memory stream")
-                }
-            },
-            VM_PROBE => match record::decode::<ProbeGreeting>(&header, Limit::Control) {
-                Ok(greeting) => sample::drop_all(greeting, send, recv).await,
-                Err(error) => {
-                    tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a bandwidth probe")
-                }
-            },
-            _ => {}
-        }
+    fn session(
+        &self,
+        peer: Peer,
+        kind: u16,
+        header: Bytes,
+        mut send: SendStream,
+        recv: RecvStream,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(daemon) = self.daemon.get() else { return };
+            let (Some(vms), Some(volumes)) = (daemon.vms(), daemon.volumes()) else { return };
+            match kind {
+                REPLICA => volumes.session(peer, &header, send, recv).await,
+                CONSOLE => console::answer(daemon.clone(), &header, recv, send).await,
+                SCREEN => screen::answer(daemon.clone(), &header, recv, send).await,
+                VM_CONTROL => match record::decode::<Greeting>(&header, Limit::Control) {
+                    Ok(greeting) => vms.control(peer, greeting, send, recv).await,
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a move")
+                    }
+                },
+                VM_PAGES => match record::decode::<StreamGreeting>(&header, Limit::Control) {
+                    Ok(greeting) => {
+                        // A page stream carries no replies. It ends in an orderly way, because a reset would also discard
+                        // the acceptance.
+                        let _ = send.finish();
+                        vms.pages(peer, greeting, recv).await;
+                    }
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header of a memory stream")
+                    }
+                },
+                VM_PROBE => match record::decode::<ProbeGreeting>(&header, Limit::Control) {
+                    Ok(greeting) => sample::drop_all(greeting, send, recv).await,
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a bandwidth probe")
+                    }
+                },
+                _ => {}
+            }
+        })
     }
 
-    async fn join(&self, from: SocketAddr, request: JoinRequest) -> Result<JoinReply, Fault> {
-        let daemon = self.daemon()?;
-        tracing::info!(%from, name = request.name, "a node asks to join");
-        let at = clocks::of_token(daemon, &request.secret).await;
-        admission::admit(daemon, at, request).await
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move {
+            let daemon = self.daemon()?;
+            tracing::info!(%from, name = request.name, "a node asks to join");
+            let at = clocks::of_token(daemon, &request.secret).await;
+            admission::admit(daemon, at, request).await
+        })
     }
 }

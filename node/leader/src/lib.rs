@@ -24,7 +24,7 @@ mod silence;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use pollux_raft::{Consensus, NodeHealth};
 use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
@@ -40,7 +40,8 @@ use pollux_wire::fault::BoxError;
 pub type Health = Option<BTreeMap<NodeId, NodeHealth>>;
 
 /// The daemon whose node may lead.
-#[async_trait]
+///
+/// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR 0044).
 pub trait Daemon: Send + Sync {
     /// Its node.
     fn node(&self) -> NodeId;
@@ -55,47 +56,59 @@ pub trait Daemon: Send + Sync {
     fn proposal(&self, command: Command) -> Proposal;
 
     /// Puts a command to the log as a user's request would, and waits until its node shows the effect.
-    async fn change(&self, command: Command) -> Result<(), BoxError>;
+    fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>>;
 
     /// The state, current if a quorum can be had.
-    async fn read_state(&self) -> Arc<ClusterState>;
+    fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>>;
 
     /// The health of the nodes.
-    async fn read_health(&self) -> Health;
+    fn read_health(&self) -> BoxFuture<'_, Health>;
 
     /// The reason why a node cannot start such a VM now, as its own daemon says. `None`: it can.
-    async fn against_start(&self, on: NodeId, spec: &VmSpec) -> Option<String>;
+    fn against_start<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>>;
 
     /// True if such a VM would start on a node, but nobody outside that host could reach it.
-    async fn is_cut_off(&self, _on: NodeId, _: &VmSpec) -> bool {
-        false
+    fn is_cut_off<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, bool> {
+        Box::pin(async move { false })
     }
 
     /// The reason why a node cannot hold the copy of a VM in lockstep now. `None`: it can.
-    async fn against_copy(&self, state: &ClusterState, vm: &Vm, on: &Node, health: &Health) -> Option<String>;
+    fn against_copy<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        vm: &'a Vm,
+        on: &'a Node,
+        health: &'a Health,
+    ) -> BoxFuture<'a, Option<String>>;
 
     /// The moves of replicas after which another node could replace `from` as the second node of a VM. Empty if no node can take them.
-    async fn replicas_to_move(&self, _: &ClusterState, _vm: &Vm, _from: NodeId, _: &Health) -> Vec<Along> {
-        Vec::new()
+    fn replicas_to_move<'a>(
+        &'a self,
+        _: &'a ClusterState,
+        _vm: &'a Vm,
+        _from: NodeId,
+        _: &'a Health,
+    ) -> BoxFuture<'a, Vec<Along>> {
+        Box::pin(async move { Vec::new() })
     }
 
     /// `None`: a node has no remnant of the guest, or does not say. Otherwise true if it reaches the VM's owner.
-    async fn remnant(&self, _vm: VmId, _on: NodeId) -> Option<bool> {
-        None
+    fn remnant(&self, _vm: VmId, _on: NodeId) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async move { None })
     }
 
     /// The node to which a VM would move from this one, or the obstacle.
-    async fn target_of(
-        &self,
-        state: &ClusterState,
-        health: &Health,
-        scheduler: &Scheduler<'_>,
-        vm: &Vm,
+    fn target_of<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        health: &'a Health,
+        scheduler: &'a Scheduler<'_>,
+        vm: &'a Vm,
         from: NodeId,
-    ) -> Result<NodeId, BoxError>;
+    ) -> BoxFuture<'a, Result<NodeId, BoxError>>;
 
     /// Begins a live migration, by the names of the VM and the node.
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError>;
+    fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>>;
 }
 
 /// Does the leader's work whenever `daemon`'s node leads. Never returns.

@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_wire::{
     fault,
     id::NodeId,
@@ -71,7 +71,8 @@ impl Fault {
 ///
 /// Each call and session runs on a task of the endpoint. A call's future is dropped at the caller's deadline, and all
 /// futures are dropped when the endpoint closes; work that must not stop half-way belongs to an actor.
-#[async_trait]
+///
+/// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR 0044).
 pub trait Service: Send + Sync + 'static {
     /// The roles that may make this call.
     fn allowed(&self, method: u16) -> Roles;
@@ -86,12 +87,12 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Answers a call.
-    async fn call(&self, peer: Peer, class: Class, method: u16, body: Bytes) -> Result<Bytes, Fault>;
+    fn call(&self, peer: Peer, class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
 
     /// Serves a session until it ends. Returning, or dropping a stream unfinished, resets it.
-    async fn session(&self, peer: Peer, kind: u16, header: Bytes, send: SendStream, recv: RecvStream);
+    fn session(&self, peer: Peer, kind: u16, header: Bytes, send: SendStream, recv: RecvStream) -> BoxFuture<'_, ()>;
 
     /// Admits a node that holds a token, or refuses it with one of the token faults. The cluster state validates the
     /// token, its expiry and its single use.
-    async fn join(&self, from: SocketAddr, request: JoinRequest) -> Result<JoinReply, Fault>;
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>>;
 }

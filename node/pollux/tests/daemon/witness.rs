@@ -5,8 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_link::{
     Binding, Class, Endpoint, Fault, Identity, JoinReply, JoinRequest, Peer, RecvStream, Role, Roles, SendStream,
     Service, To,
@@ -117,7 +117,6 @@ fn the_certificate_of_a_witness_does_not_open_the_way_to_the_cas_key() {
 /// Answers nobody.
 struct Nobody;
 
-#[async_trait]
 impl Service for Nobody {
     fn allowed(&self, _: u16) -> Roles {
         Roles::None
@@ -127,13 +126,15 @@ impl Service for Nobody {
         Roles::None
     }
 
-    async fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> Result<Bytes, Fault> {
-        Err(Fault::internal("nobody is here"))
+    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move { Err(Fault::internal("nobody is here")) })
     }
 
-    async fn session(&self, _: Peer, _: u16, _: Bytes, _: SendStream, _: RecvStream) {}
+    fn session(&self, _: Peer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
 
-    async fn join(&self, _: SocketAddr, _: JoinRequest) -> Result<JoinReply, Fault> {
-        Err(Fault::internal("nobody is here"))
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move { Err(Fault::internal("nobody is here")) })
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_disk::{EngineKind, Piece, Pool};
 use pollux_link::{
     Authority, Binding, Class, Endpoint, Fault, JoinReply, JoinRequest, Peer, RecvStream, Role, Roles, SendStream,
@@ -172,7 +173,6 @@ impl Serves {
     }
 }
 
-#[async_trait]
 impl Service for Serves {
     fn allowed(&self, _: u16) -> Roles {
         Roles::None
@@ -182,17 +182,19 @@ impl Service for Serves {
         if kind == REPLICA { Roles::Members } else { Roles::None }
     }
 
-    async fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> Result<Bytes, Fault> {
-        Err(Fault::new(fault::METHOD, "there are no calls"))
+    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::METHOD, "there are no calls")) })
     }
 
-    async fn session(&self, peer: Peer, _: u16, header: Bytes, send: SendStream, recv: RecvStream) {
-        let end = serve(&self.registry, &self.door, &peer, &header, send, recv).await;
-        self.ends.lock().unwrap().push(end);
+    fn session(&self, peer: Peer, _: u16, header: Bytes, send: SendStream, recv: RecvStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let end = serve(&self.registry, &self.door, &peer, &header, send, recv).await;
+            self.ends.lock().unwrap().push(end);
+        })
     }
 
-    async fn join(&self, _: SocketAddr, _: JoinRequest) -> Result<JoinReply, Fault> {
-        Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins"))
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins")) })
     }
 }
 

@@ -4,8 +4,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_agent::Minter;
 use pollux_leader::{Daemon, Health};
 use pollux_link::{Class, Endpoint, To};
@@ -50,7 +50,6 @@ impl Leading {
     }
 }
 
-#[async_trait]
 impl Daemon for Leading {
     fn node(&self) -> NodeId {
         self.place.id
@@ -68,57 +67,75 @@ impl Daemon for Leading {
         Proposal { user: None, id: self.minter.mint(), by: self.place.id, at: self.now(), command }
     }
 
-    async fn change(&self, command: Command) -> Result<(), BoxError> {
-        let applied = self.consensus.propose(self.proposal(command), ANSWER_MAX).await?;
-        Ok(applied.outcome.done().map(drop)?)
+    fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            let applied = self.consensus.propose(self.proposal(command), ANSWER_MAX).await?;
+            Ok(applied.outcome.done().map(drop)?)
+        })
     }
 
-    async fn read_state(&self) -> Arc<ClusterState> {
-        // Without a quorum the last known state has to do, as on real hosts.
-        let _ = self.consensus.linearizable(ANSWER_MAX).await;
-        self.consensus.watch().borrow().state.clone()
+    fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
+        Box::pin(async move {
+            // Without a quorum the last known state has to do, as on real hosts.
+            let _ = self.consensus.linearizable(ANSWER_MAX).await;
+            self.consensus.watch().borrow().state.clone()
+        })
     }
 
-    async fn read_health(&self) -> Health {
-        let health = self.consensus.liveness(ANSWER_MAX).await.ok()?;
-        Some(health.into_iter().map(|health| (health.node, health)).collect::<BTreeMap<_, _>>())
+    fn read_health(&self) -> BoxFuture<'_, Health> {
+        Box::pin(async move {
+            let health = self.consensus.liveness(ANSWER_MAX).await.ok()?;
+            Some(health.into_iter().map(|health| (health.node, health)).collect::<BTreeMap<_, _>>())
+        })
     }
 
-    async fn against_start(&self, on: NodeId, _: &VmSpec) -> Option<String> {
-        self.against(on).await
+    fn against_start<'a>(&'a self, on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move { self.against(on).await })
     }
 
-    async fn against_copy(&self, _: &ClusterState, _: &Vm, on: &Node, _: &Health) -> Option<String> {
-        self.against(on.id).await
+    fn against_copy<'a>(
+        &'a self,
+        _: &'a ClusterState,
+        _: &'a Vm,
+        on: &'a Node,
+        _: &'a Health,
+    ) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move { self.against(on.id).await })
     }
 
-    async fn remnant(&self, vm: VmId, on: NodeId) -> Option<bool> {
-        let answers = self.against(on).await.is_none();
-        self.place.recorder.remnants.get(on, vm).filter(|_| answers).map(|_| true)
+    fn remnant(&self, vm: VmId, on: NodeId) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async move {
+            let answers = self.against(on).await.is_none();
+            self.place.recorder.remnants.get(on, vm).filter(|_| answers).map(|_| true)
+        })
     }
 
-    async fn target_of(
-        &self,
-        _: &ClusterState,
-        _: &Health,
-        scheduler: &Scheduler<'_>,
-        vm: &Vm,
+    fn target_of<'a>(
+        &'a self,
+        _: &'a ClusterState,
+        _: &'a Health,
+        scheduler: &'a Scheduler<'_>,
+        vm: &'a Vm,
         from: NodeId,
-    ) -> Result<NodeId, BoxError> {
-        for node in scheduler.ranked_live(vm, from) {
-            if self.against(node).await.is_none() {
-                return Ok(node);
+    ) -> BoxFuture<'a, Result<NodeId, BoxError>> {
+        Box::pin(async move {
+            for node in scheduler.ranked_live(vm, from) {
+                if self.against(node).await.is_none() {
+                    return Ok(node);
+                }
             }
-        }
-        Err(scheduler.why_nowhere_live(vm, from).into())
+            Err(scheduler.why_nowhere_live(vm, from).into())
+        })
     }
 
-    async fn migrate(&self, vm: &str, to: &str) -> Result<(), BoxError> {
-        let state = self.read_state().await;
-        let known = state.vms.values().find(|known| known.spec.name == vm);
-        let node = state.nodes.values().find(|node| node.name == to);
-        let (Some(vm), Some(node)) = (known, node) else { return Err(format!("{vm} or {to} is gone").into()) };
-        self.change(begin_move(vm, node.id)).await
+    fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(async move {
+            let state = self.read_state().await;
+            let known = state.vms.values().find(|known| known.spec.name == vm);
+            let node = state.nodes.values().find(|node| node.name == to);
+            let (Some(vm), Some(node)) = (known, node) else { return Err(format!("{vm} or {to} is gone").into()) };
+            self.change(begin_move(vm, node.id)).await
+        })
     }
 }
 

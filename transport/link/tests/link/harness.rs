@@ -9,8 +9,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use pollux_link::{
     Authority, Binding, Class, Endpoint, Fault, Identity, JoinReply, JoinRequest, Peer, RecvStream, Role, Roles,
     SendStream, Service, To, Token,
@@ -47,7 +47,6 @@ pub(crate) struct Recorder {
     pub(crate) admits_with: OnceLock<(Authority, Token)>,
 }
 
-#[async_trait]
 impl Service for Recorder {
     fn allowed(&self, method: u16) -> Roles {
         match method {
@@ -69,56 +68,69 @@ impl Service for Recorder {
         !self.evicts.load(Ordering::SeqCst)
     }
 
-    async fn call(&self, peer: Peer, class: Class, method: u16, body: Bytes) -> Result<Bytes, Fault> {
-        self.calls.lock().unwrap().push((peer, class, method));
-        match method {
-            FAIL => Err(Fault::new(fault::SERVICE_FIRST, "the roof is on fire")),
-            HANG => std::future::pending().await,
-            FLOOD => Ok(Bytes::from(vec![0; pollux_wire::limits::CONTROL_BYTES_MAX + 1])),
-            _ => Ok(body),
-        }
-    }
-
-    async fn session(&self, _peer: Peer, _kind: u16, header: Bytes, mut send: SendStream, mut recv: RecvStream) {
-        if send.send(header).await.is_err() {
-            return;
-        }
-        loop {
-            match recv.read_chunk(usize::MAX).await {
-                Ok(Some(chunk)) => {
-                    if send.send(chunk).await.is_err() {
-                        return;
-                    }
-                }
-                Ok(None) => break,
-                Err(_) => return,
+    fn call(&self, peer: Peer, class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move {
+            self.calls.lock().unwrap().push((peer, class, method));
+            match method {
+                FAIL => Err(Fault::new(fault::SERVICE_FIRST, "the roof is on fire")),
+                HANG => std::future::pending().await,
+                FLOOD => Ok(Bytes::from(vec![0; pollux_wire::limits::CONTROL_BYTES_MAX + 1])),
+                _ => Ok(body),
             }
-        }
-        let _ = send.finish();
-        let _ = send.delivered().await;
+        })
     }
 
-    async fn join(&self, _from: SocketAddr, request: JoinRequest) -> Result<JoinReply, Fault> {
-        let earlier = self.joins.fetch_add(1, Ordering::SeqCst);
-        let Some((authority, token)) = self.admits_with.get() else {
-            return Err(Fault::new(fault::TOKEN_UNKNOWN, "no such token"));
-        };
-        if Token::hash(&request.secret) != token.secret_hash() {
-            return Err(Fault::new(fault::TOKEN_UNKNOWN, "no such token"));
-        }
-        if earlier > 0 {
-            return Err(Fault::new(fault::TOKEN_USED, "used"));
-        }
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        if token.expires_unix_s <= now {
-            return Err(Fault::new(fault::TOKEN_EXPIRED, "expired"));
-        }
-        let node = NodeId(9);
-        let certificate = authority
-            .issue(node, &request.name, Role::Member, &request.signing_request)
-            .map_err(|error| Fault::internal(error.to_string()))?;
-        let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
-        Ok(JoinReply { cluster, node, certificate, ca, members: vec![(NodeId(1), request.address)] })
+    fn session(
+        &self,
+        _peer: Peer,
+        _kind: u16,
+        header: Bytes,
+        mut send: SendStream,
+        mut recv: RecvStream,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if send.send(header).await.is_err() {
+                return;
+            }
+            loop {
+                match recv.read_chunk(usize::MAX).await {
+                    Ok(Some(chunk)) => {
+                        if send.send(chunk).await.is_err() {
+                            return;
+                        }
+                    }
+                    Ok(None) => break,
+                    Err(_) => return,
+                }
+            }
+            let _ = send.finish();
+            let _ = send.delivered().await;
+        })
+    }
+
+    fn join(&self, _from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move {
+            let earlier = self.joins.fetch_add(1, Ordering::SeqCst);
+            let Some((authority, token)) = self.admits_with.get() else {
+                return Err(Fault::new(fault::TOKEN_UNKNOWN, "no such token"));
+            };
+            if Token::hash(&request.secret) != token.secret_hash() {
+                return Err(Fault::new(fault::TOKEN_UNKNOWN, "no such token"));
+            }
+            if earlier > 0 {
+                return Err(Fault::new(fault::TOKEN_USED, "used"));
+            }
+            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+            if token.expires_unix_s <= now {
+                return Err(Fault::new(fault::TOKEN_EXPIRED, "expired"));
+            }
+            let node = NodeId(9);
+            let certificate = authority
+                .issue(node, &request.name, Role::Member, &request.signing_request)
+                .map_err(|error| Fault::internal(error.to_string()))?;
+            let (cluster, ca) = (authority.cluster(), authority.certificate().to_vec());
+            Ok(JoinReply { cluster, node, certificate, ca, members: vec![(NodeId(1), request.address)] })
+        })
     }
 }
 

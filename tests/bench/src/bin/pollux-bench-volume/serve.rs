@@ -288,7 +288,6 @@ impl Door for OpenDoor {
     }
 }
 
-#[async_trait]
 impl Service for Nothing {
     fn allowed(&self, _: u16) -> Roles {
         Roles::None
@@ -298,18 +297,19 @@ impl Service for Nothing {
         Roles::None
     }
 
-    async fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> Result<Bytes, Fault> {
-        Err(Fault::new(fault::METHOD, "there are no calls"))
+    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::METHOD, "there are no calls")) })
     }
 
-    async fn session(&self, _: Peer, _: u16, _: Bytes, _: SendStream, _: RecvStream) {}
+    fn session(&self, _: Peer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
 
-    async fn join(&self, _: SocketAddr, _: JoinRequest) -> Result<JoinReply, Fault> {
-        Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins"))
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins")) })
     }
 }
 
-#[async_trait]
 impl Service for Serves {
     fn allowed(&self, _: u16) -> Roles {
         Roles::None
@@ -319,16 +319,18 @@ impl Service for Serves {
         if kind == REPLICA { Roles::Members } else { Roles::None }
     }
 
-    async fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> Result<Bytes, Fault> {
-        Err(Fault::new(fault::METHOD, "there are no calls"))
+    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::METHOD, "there are no calls")) })
     }
 
-    async fn session(&self, peer: Peer, _: u16, header: Bytes, send: SendStream, recv: RecvStream) {
-        let end = pollux_volume::serve(&self.registry, &self.door, &peer, &header, send, recv).await;
-        eprintln!("pollux-bench-volume: {end}");
+    fn session(&self, peer: Peer, _: u16, header: Bytes, send: SendStream, recv: RecvStream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let end = pollux_volume::serve(&self.registry, &self.door, &peer, &header, send, recv).await;
+            eprintln!("pollux-bench-volume: {end}");
+        })
     }
 
-    async fn join(&self, _: SocketAddr, _: JoinRequest) -> Result<JoinReply, Fault> {
-        Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins"))
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
+        Box::pin(async move { Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins")) })
     }
 }
