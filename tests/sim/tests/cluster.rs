@@ -121,6 +121,7 @@ fn scenario(text: &str) -> Result<Scenario, String> {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_scenario_of_real_faults_is_played_within_its_limits() {
     let scenario = scenario(SCENARIO).expect("it can be simulated");
     let settings = Settings { scenario: Some(scenario), ..Settings::default() };

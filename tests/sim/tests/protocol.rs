@@ -6,7 +6,7 @@ use pollux_sim::{
 };
 use pollux_state::Rules;
 
-/// Seeds of the daily run; `pollux-sim` runs more.
+/// Seeds of `deploy/test --all`; `pollux-sim` runs more.
 const SEEDS: u64 = 500;
 
 fn first_failure(settings: &Settings) -> Option<Box<Failure>> {
@@ -22,6 +22,14 @@ fn must_break(settings: &Settings, rules: &[&str]) {
 }
 
 #[test]
+fn a_quarter_of_the_fixed_seeds_break_no_rule() {
+    for seed in 0..SEEDS / 4 {
+        run(seed, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
 fn fixed_seeds_break_no_rule_and_converge() {
     let settings = Settings::default();
     let mut total = Outcome::default();

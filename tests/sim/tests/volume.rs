@@ -5,7 +5,7 @@ use pollux_sim::{
     volume::{Control, Outcome, Settings, run},
 };
 
-/// Seeds of the daily run; `pollux-sim` runs more.
+/// Seeds of `deploy/test --all`; `pollux-sim` runs more.
 const SEEDS: u64 = 400;
 
 /// The defect is found, and by a rule that it breaks.
@@ -19,6 +19,14 @@ fn must_break(control: Control, rules: &[&str]) {
 }
 
 #[test]
+fn a_quarter_of_the_fixed_seeds_break_no_rule() {
+    for seed in 0..SEEDS / 4 {
+        run(seed, &Settings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
 fn fixed_seeds_break_no_rule_and_all_replicas_come_together() {
     let mut total = Outcome::default();
     for seed in 0..SEEDS {

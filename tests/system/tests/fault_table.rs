@@ -8,7 +8,7 @@ use pollux_system_tests::faults::{
     Table,
 };
 
-/// Faults of the source, of the leader and of all nodes, which run always.
+/// Faults of the source, of the leader and of all nodes.
 const SOURCE: [(Place, Fault, Leads); 8] = [
     (Switchover, SourceDaemon, Third),
     (Paused, SourceQemu, Third),
@@ -19,7 +19,7 @@ const SOURCE: [(Place, Fault, Leads); 8] = [
     (Round, Cancel, Third),
     (Paused, Everything, Third),
 ];
-/// Faults of the target and of its link to the source, which run always.
+/// Faults of the target and of its link to the source.
 const TARGET: [(Place, Fault, Leads); 8] = [
     (Round, TargetDaemon, Target),
     (Run, TargetDaemon, Third),
@@ -39,17 +39,24 @@ fn play(cells: impl IntoIterator<Item = (Place, Fault, Leads)>) {
 }
 
 #[test]
+fn a_migration_survives_a_crash_or_partition_at_switchover() {
+    play([(Switchover, SourceDaemon, Third), (Switchover, TargetAlone, Third), (Load, TargetQemu, Third)]);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_move_survives_faults_of_its_source() {
     play(SOURCE);
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_a_move_survives_faults_of_its_target() {
     play(TARGET);
 }
 
 #[test]
-fn every_place_and_every_quick_fault_is_played_always() {
+fn every_place_and_every_quick_fault_is_in_the_sample() {
     let played = || SOURCE.iter().chain(&TARGET);
     for place in PLACES {
         assert!(played().any(|cell| cell.0 == place), "{place:?}");

@@ -17,6 +17,7 @@ const LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_new_vm_runs_what_is_built_for_newer_processors() {
     let world = World::start(1);
     world.have_pool("n1", "disks");

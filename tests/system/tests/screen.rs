@@ -95,6 +95,7 @@ fn somebody_goes_on_typing_while_the_guest_moves_fails_over_and_restarts() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn discs_are_changed_in_lockstep_and_the_second_node_has_the_last_one() {
     let world = World::start(3);
     create(&world, &["n1", "n2"]);

@@ -44,6 +44,7 @@ fn long_a_machine_for_windows_starts_a_signed_loader_and_moves() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn long_secure_boot_refuses_an_unsigned_loader_and_is_never_off_without_a_word() {
     let world = World::start(1);
     let pollux = |line: &str| world.pollux("n1", &line.split(' ').collect::<Vec<_>>());

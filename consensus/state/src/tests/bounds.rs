@@ -118,6 +118,7 @@ fn a_cluster_has_so_many_nodes_and_no_more() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_has_so_many_vms_and_no_more() {
     let mut world = World::three_nodes();
     for number in 0..VMS_MAX {
@@ -148,6 +149,7 @@ fn finished_operations_make_room_the_earliest_first() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn operations_that_run_are_never_forgotten() {
     let mut world = World::three_nodes();
     let begin = |world: &mut World, number: usize| {

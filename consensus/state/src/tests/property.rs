@@ -749,6 +749,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn the_random_deeds_reach_every_command_both_ways() {
     let tally = RefCell::default();
     fixed_runner(256).run(&about_vms(), |deeds| drive(&Rules::default(), &deeds, &tally)).expect("all allowed");

@@ -23,7 +23,7 @@ use crate::machines::{Rules, Stage};
 /// Longest wait for anything.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 /// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The port on which the first nodes listen, each at an address of its own. There they show their metrics to anybody, too, over TCP.
 const PORT: u16 = 7700;
 
