@@ -88,6 +88,8 @@ pub const REWINDS_SINCE: u32 = 7;
 pub const AVAILABILITY_SINCE: u32 = 7;
 /// The level from which a VM's time without protection includes that in which its volumes prevent a restart.
 pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
+/// The level from which one conditional entry can change all settings of a VM.
+pub const REVISIONS_SINCE: u32 = 7;
 
 impl Command {
     /// The cluster level that this entry needs.

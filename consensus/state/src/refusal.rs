@@ -226,6 +226,9 @@ pub enum Refusal {
     /// A fault on purpose is not permitted, or not now.
     #[error(transparent)]
     Fault(#[from] FaultRefusal),
+    /// The settings of this VM differ from those that a conditional change expects.
+    #[error("VM {0} has been modified since that revision; read its definition again and retry")]
+    VmModified(String),
 }
 
 /// The reason why a join token is refused.
@@ -271,6 +274,7 @@ impl Refusal {
             | Self::NoSuchVm(_)
             | Self::NoSuchOperation(_)
             | Self::NameTaken(_)
+            | Self::VmModified(_)
             | Self::Invalid { .. }
             | Self::Token(_)
             | Self::Full { .. }

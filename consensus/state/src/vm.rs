@@ -180,6 +180,32 @@ pub struct Change {
     /// As [`VmSpec::windows`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
+    /// New affinity rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Box<Placement>>,
+    /// New protection mode. Changing the mode resets the lockstep limits to their defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
+    /// Compare-and-set: the change is refused unless the VM still has these settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect: Option<Box<VmSettings>>,
+}
+
+/// The settings of a VM that compare-and-set covers. The log carries them rather than a hash, whose input would have
+/// to be encoded identically by every version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmSettings {
+    spec: VmSpec,
+    placement: Placement,
+    protection: Protection,
+}
+
+impl From<&Vm> for VmSettings {
+    fn from(vm: &Vm) -> Self {
+        // The first start assigns the UUID, which is not a user's change.
+        let spec = VmSpec { uuid: None, ..vm.next.as_deref().unwrap_or(&vm.spec).clone() };
+        Self { spec, placement: vm.placement.clone(), protection: vm.protection }
+    }
 }
 
 /// A volume that a VM has.
@@ -253,6 +279,9 @@ impl VmSpec {
             screen,
             secure_boot,
             windows,
+            placement: _,
+            protection: _,
+            expect: _,
         } = change;
         let mut has = self.ports.clone();
         match ports {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CreateNic, Firmware, Priority, Watchdog};
+use crate::{CreateNic, Firmware, PlaceVm, Priority, Protection, Watchdog};
 
 /// Change a VM. Fields that are left out stay as they are; an empty text removes the value.
 ///
@@ -76,6 +76,12 @@ pub struct SetVm {
     /// Give it a clock in local time and Hyper-V's interfaces. Changes nothing else.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
+    /// All affinity rules. They apply to the next start or migration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlaceVm>,
+    /// Protection mode; takes effect immediately. Changing it resets the lockstep limits to their defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
 }
 
 /// Restart a VM, with its pending changes.

@@ -180,6 +180,12 @@ impl CreateVm {
         self.secure_boot.unwrap_or(self.windows)
     }
 
+    /// True if the VM gets a screen.
+    #[must_use]
+    pub fn has_screen(&self) -> bool {
+        self.screen || self.windows || !self.discs.is_empty()
+    }
+
     /// True if the VM gets a TPM.
     #[must_use]
     pub fn has_tpm(&self) -> bool {

@@ -25,6 +25,7 @@ mod check;
 mod cluster;
 pub mod console;
 mod create;
+mod definition;
 mod disc;
 mod error;
 mod event;
@@ -62,6 +63,7 @@ pub use create::{
     CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
     WINDOWS_VCPUS_DEFAULT, Watchdog,
 };
+pub use definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use disc::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
     SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, disc_name,

@@ -192,7 +192,7 @@ pub(super) fn refused(refusal: &Refusal) -> ApiError {
         Refusal::Founding(_) => error(ErrorCode::FailedPrecondition),
         Refusal::NameTaken(_) => error(ErrorCode::AlreadyExists),
         Refusal::Token(_) => error(ErrorCode::JoinTokenRejected),
-        Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } => {
+        Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } | Refusal::VmModified(vm) => {
             error(ErrorCode::ConcurrentModification).vm(vm)
         }
         Refusal::AnotherLife { node, .. } => error(ErrorCode::ConcurrentModification).node(node),

@@ -1,19 +1,21 @@
 //! Changes of what exists, as the API sees them: requests in names become changes of the state.
 
 use pollux_api::{
-    AcceptReplica, ApiError, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, RenameVolume, RestartVm,
-    SetVm, SetVolume, VmView, VolumeView,
+    AcceptReplica, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, PlanVm,
+    RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
-    ClusterState, VmCommand, VolumeCommand,
-    id::{Generation, MacAddr},
+    ClusterState, Command, VmCommand, VolumeCommand,
+    id::{Generation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
     vm::{Change, Device, Disk, DiskRole, Nic, Phase, Vm, VmSpec},
 };
 
 use super::{
-    care, machines, preflight,
+    care,
+    definition::definition,
+    hosts, machines, preflight,
     storage::{
         replica_in,
         small::{FIRMWARE, SmallVolume, TPM, check_named, with_small},
@@ -29,33 +31,24 @@ use crate::{
 
 impl Changes for Api {
     async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
-        may_name_files(request.kernel.iter().chain(&request.initrd))?;
         let state = self.state().await;
-        let vm = vm_named(&state, name)?;
-        let now = vm.next.as_deref().unwrap_or(&vm.spec);
-        let (uefi, tpm) = (is_uefi(now, &request), has_tpm(now, &request));
-        check_named(name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
-        let change = self.change(&state, now, request)?;
-        let next = now.with(change.clone());
-        let mut small = Vec::new();
-        if uefi && next.firmware().is_none() {
-            let make = if now.firmware().is_some() { SmallVolume::instead } else { SmallVolume::new };
-            small.push(make(FIRMWARE, &state, &next, &self.down().await)?);
-        }
-        if tpm && next.tpm().is_none() {
-            small.push(SmallVolume::new(TPM, &state, &next, &self.down().await)?);
-        }
-        let whole = with_small(&next, &small);
-        // Before a volume is made for it.
-        whole.validate().map_err(|refusal| refused(&refusal))?;
-        self.can_start(vm, &whole).await?;
-        let id = vm.id;
-        self.propose_with(&small, |made| {
-            let disks = if made.is_empty() { change.disks } else { Some([next.disks.clone(), made].concat()) };
-            VmCommand::ChangeVm { vm: id, change: Change { disks, ..change } }.into()
-        })
-        .await?;
-        self.named_vm(&next.name).await
+        let update = self.check_update(&state, vm_named(&state, name)?, request, false).await?;
+        let name = update.name.clone();
+        self.commit_update(update).await?;
+        self.named_vm(&name).await
+    }
+
+    async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
+        let state = self.applied();
+        Ok(definition(&state, vm_named(&state, name)?))
+    }
+
+    async fn apply_vm(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
+        Box::pin(self.apply_definition(name, request)).await
+    }
+
+    async fn plan_vm(&self, request: PlanVm) -> Result<VmPlan, ApiError> {
+        Box::pin(self.plan_new_vm(request)).await
     }
 
     async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
@@ -129,7 +122,63 @@ impl Changes for Api {
     }
 }
 
+/// A validated change of a VM.
+pub(super) struct VmUpdate {
+    vm: VmId,
+    /// The VM's name afterwards.
+    pub(super) name: String,
+    change: Change,
+    small: Vec<SmallVolume>,
+    /// The cluster state that the change would produce.
+    pub(super) result: Box<ClusterState>,
+}
+
+/// The command for a change, once the VM's firmware and TPM volumes have been `created`.
+fn update_command(vm: VmId, mut change: Change, created: Vec<Disk>) -> Command {
+    if let Some(disks) = &mut change.disks {
+        disks.extend(created);
+    }
+    VmCommand::ChangeVm { vm, change }.into()
+}
+
 impl Api {
+    /// Validates a change. A `conditional` one commits only if the VM's settings are still those in `state`.
+    pub(super) async fn check_update(
+        &self,
+        state: &ClusterState,
+        vm: &Vm,
+        request: SetVm,
+        conditional: bool,
+    ) -> Result<VmUpdate, ApiError> {
+        may_name_files(request.kernel.iter().chain(&request.initrd))?;
+        let now = vm.next.as_deref().unwrap_or(&vm.spec);
+        let (uefi, tpm) = (is_uefi(now, &request), has_tpm(now, &request));
+        check_named(&now.name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
+        let expect = conditional.then(|| Box::new(vm.into()));
+        let change = Change { expect, ..self.change(state, now, request)? };
+        let next = now.with(change.clone());
+        let mut small = Vec::new();
+        if uefi && next.firmware().is_none() {
+            let make = if now.firmware().is_some() { SmallVolume::instead } else { SmallVolume::new };
+            small.push(make(FIRMWARE, state, &next, &self.down().await)?);
+        }
+        if tpm && next.tpm().is_none() {
+            small.push(SmallVolume::new(TPM, state, &next, &self.down().await)?);
+        }
+        let whole = with_small(&next, &small);
+        // Before a volume is made for it.
+        whole.validate().map_err(|refusal| refused(&refusal))?;
+        self.can_start(vm, &whole).await?;
+        let change = if small.is_empty() { change } else { Change { disks: Some(next.disks), ..change } };
+        let result =
+            Box::new(self.simulate_with(state, &small, |created| update_command(vm.id, change.clone(), created))?);
+        Ok(VmUpdate { vm: vm.id, name: next.name, change, small, result })
+    }
+
+    pub(super) async fn commit_update(&self, update: VmUpdate) -> Result<(), ApiError> {
+        self.propose_with(&update.small, |created| update_command(update.vm, update.change, created)).await
+    }
+
     /// Refuses what a VM that runs could not be started as where it runs. One that is stopped may be for a host to come.
     async fn can_start(&self, vm: &Vm, next: &VmSpec) -> Result<(), ApiError> {
         let Phase::Running { owner } = vm.phase else { return Ok(()) };
@@ -178,6 +227,9 @@ impl Api {
             screen: request.screen,
             secure_boot: request.secure_boot,
             windows: request.windows,
+            placement: request.placement.map(|rules| hosts::placement(state, rules)).transpose()?.map(Box::new),
+            protection: request.protection.map(care::protection),
+            expect: None,
         })
     }
 

@@ -19,7 +19,7 @@ use super::{
     },
 };
 use crate::{
-    api::{Api, Down, down_in, may_name_files, refused, try_out},
+    api::{Api, Down, down_in, may_name_files, refused},
     lookup::{takes_vms, vm_named},
     preflight::TARGETS_MAX,
     question::ask,
@@ -37,6 +37,8 @@ pub(super) struct NewVm {
     desired: Desired,
     place: PlaceVm,
     protection: pollux_api::Protection,
+    /// The cluster state with the new VM.
+    pub(super) result: Box<ClusterState>,
 }
 
 impl NewVm {
@@ -50,6 +52,12 @@ impl Api {
     /// Checks a request for a new VM against everything that the log has.
     pub(super) async fn check_new(&self, state: &ClusterState, request: CreateVm) -> Result<NewVm, ApiError> {
         may_name_files([&request.kernel, &request.initrd])?;
+        if request.kernel.is_empty() && request.volumes.is_empty() {
+            return Err(ApiError::invalid("the VM has nothing to boot from: no kernel and no volume").vm(&request.name).todo(
+                "give --iso FILE for an installer, --image FILE for a cloud image, --volume NAME or --kernel FILE; in a \
+                 VM file, set `volumes` or `kernel`",
+            ));
+        }
         let wanted = request.node.as_deref().map(|name| takes_vms(state, name)).transpose()?;
         let place = request.placement.clone();
         let placement = hosts::placement(state, place.clone())?;
@@ -66,12 +74,7 @@ impl Api {
         let small = small.collect::<Result<Vec<_>, _>>()?;
         let whole = with_small(&spec, &small);
         whole.validate().map_err(|refusal| refused(&refusal))?;
-        match protection {
-            pollux_api::Protection::None => Ok(()),
-            pollux_api::Protection::Lockstep => state.can_be_protected(&whole),
-            pollux_api::Protection::Restart => state.can_be_restarted(&whole),
-        }
-        .map_err(|refusal| refused(&refusal))?;
+        state.check_protection(&whole, care::protection(protection)).map_err(|refusal| refused(&refusal))?;
         let here = self.0.identity.node();
         let home = match wanted {
             Some(home) => home,
@@ -79,12 +82,15 @@ impl Api {
                 self.home_of_new(state, down, Guest { id: None, spec: &whole, placement: &placement }, here).await?
             }
         };
-        let then = try_out(&self.0, state, &small.iter().map(SmallVolume::create).collect::<Vec<_>>())?;
-        let mut tried = spec.clone();
-        tried.disks.extend(small.iter().filter_map(|small| small.disk_in(&then)));
-        try_out(&self.0, &then, [&Command::CreateVm { spec: tried, home, desired }])
-            .map_err(|error| error.vm(&name))?;
-        Ok(NewVm { spec, small, home, desired, place, protection })
+        let create = |created| {
+            let spec = VmSpec { disks: [spec.disks.clone(), created].concat(), ..spec.clone() };
+            Command::CreateVm { spec, home, desired }
+        };
+        let mut result = Box::new(self.simulate_with(state, &small, create).map_err(|error| error.vm(&name))?);
+        if let Some(vm) = result.vms.get_mut(&result.last_vm) {
+            (vm.placement, vm.protection) = (placement, care::protection(protection));
+        }
+        Ok(NewVm { spec, small, home, desired, place, protection, result })
     }
 
     /// The things that the node of a new VM lacks now and may get later: the VM waits for them. `None`: it is not to start, and may be for a host to come.
@@ -102,7 +108,7 @@ impl Api {
 
     /// Creates a VM that was checked.
     pub(super) async fn make(&self, new: NewVm) -> Result<VmView, ApiError> {
-        let NewVm { spec, small, home, desired, place, protection } = new;
+        let NewVm { spec, small, home, desired, place, protection, .. } = new;
         let name = spec.name.clone();
         self.propose_with(&small, |made| {
             let mut spec = spec;
@@ -171,13 +177,17 @@ impl Api {
         let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(volume_named(state, name)?.id)));
         let tpm = request.tpm_state.iter().map(|name| Ok(Disk::tpm(volume_named(state, name)?.id)));
         let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
+        let screen = request.has_screen();
         let discs = request
             .discs
             .iter()
             .zip(0..=u8::MAX)
             .map(|(name, drive)| Ok(Disk::disc(volume_named(state, name)?.id, drive)));
         let nics = request.nics.into_iter().map(|nic| self.nic(nic, None));
-        let (machine, cpu) = machines::chosen(state, request.machine, request.cpu);
+        // QEMU's emulation of AVX2 crashes graphical programs, such as installers.
+        let emulated = state.nodes.values().any(|node| !node.witness && node.facts.accelerator == "tcg");
+        let cpu = if request.cpu.is_empty() && screen && emulated { "x86-64-v2".to_owned() } else { request.cpu };
+        let (machine, cpu) = machines::chosen(state, request.machine, cpu);
         let spec = VmSpec {
             name: request.name,
             memory_mib,
@@ -197,7 +207,7 @@ impl Api {
             uuid: None,
             watchdog: care::watchdog(request.watchdog),
             priority: care::priority(request.priority),
-            screen: request.screen || request.windows || !request.discs.is_empty(),
+            screen,
             secure_boot,
             windows: request.windows,
         };

@@ -31,6 +31,7 @@ mod console;
 mod creating;
 mod daemon;
 mod dead_hosts;
+mod definition;
 mod deleting;
 mod discs;
 mod ending;

@@ -38,6 +38,17 @@ pub(super) fn card(card: &vm::Nic) -> pollux_api::CreateNic {
     pollux_api::CreateNic { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
 }
 
+/// Affinity rules with names instead of ids.
+pub(super) fn affinity_rules(state: &ClusterState, placement: &vm::Placement) -> pollux_api::PlaceVm {
+    let vm_name = |id: &VmId| state.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone());
+    pollux_api::PlaceVm {
+        nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
+        labels: placement.labels.iter().cloned().collect(),
+        apart_from: placement.apart_from.iter().map(vm_name).collect(),
+        together_with: placement.together_with.iter().map(vm_name).collect(),
+    }
+}
+
 /// The settings that change at a VM's next start.
 fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
     fn new<T: PartialEq + Clone>(now: &T, next: &T) -> Option<T> {
@@ -142,15 +153,6 @@ impl Sight<'_> {
         self.state.node_name(node)
     }
 
-    fn placement(&self, placement: &vm::Placement) -> pollux_api::PlaceVm {
-        pollux_api::PlaceVm {
-            nodes: placement.nodes.iter().map(|node| self.node_name(*node)).collect(),
-            labels: placement.labels.iter().cloned().collect(),
-            apart_from: placement.apart_from.iter().map(|vm| self.vm_name(*vm)).collect(),
-            together_with: placement.together_with.iter().map(|vm| self.vm_name(*vm)).collect(),
-        }
-    }
-
     fn vm_name(&self, vm: VmId) -> String {
         self.state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
     }
@@ -213,7 +215,7 @@ impl Sight<'_> {
             protection: care::shown_protection(vm.protection),
             at_risk: self.state.is_unprotected(vm) || doing.output_held,
             unprotected: unprotected([vm], host_ms()),
-            placement: self.placement(&vm.placement),
+            placement: affinity_rules(self.state, &vm.placement),
             max_latency_ms: vm.terms.max_latency_ms,
             max_held_back_percent: vm.terms.max_held_back_percent,
             second_node: vm.terms.second_node.map(|node| self.node_name(node)),

@@ -46,6 +46,9 @@ macro_rules! verbs {
             "Changes of VMs, volumes and nodes that exist."
             Changes {
                 Operator Does POST "/v1/vms/{name}/set" set_vm(name): SetVm -> VmView, "Change a VM";
+                Viewer Shows GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
+                Operator Does POST "/v1/vms/{name}/apply" apply_vm(name): ApplyVm -> VmPlan, "Change a VM conditionally, or as a dry run";
+                Operator Asks POST "/v1/vm-plans" plan_vm(): PlanVm -> VmPlan, "Dry run of creating a VM";
                 Operator Begins POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
                 Operator Does POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a network card to a VM, also while it runs";
                 Operator Does DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a network card from a VM, also while it runs";
@@ -136,13 +139,13 @@ pub(crate) use verbs;
 /// The types in the table, for those who make something of it.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
-        AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, AttachVolume, Balance,
-        BalanceView, BeginUpload, ChaosView, CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm, CreateVolume,
-        DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView,
-        ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm,
-        MoveVolume, NodeView, OperationView, PlaceVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm,
-        RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SetVolume, SnapshotRef,
-        SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView,
-        UserView, VerificationView, VerifyVolume, VmView, VolumeView, WhyView,
+        AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,
+        Balance, BalanceView, BeginUpload, ChaosView, CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm,
+        CreateVolume, DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume,
+        HealingView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight,
+        MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PlanVm, PoolView, Preflight, PreflightView, ProtectVm,
+        ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SetVolume,
+        SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage,
+        UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView, VolumeView, WhyView,
     };
 }

@@ -37,21 +37,16 @@ const imported = new WeakMap();
 export async function newVm({ request, body: { vm, volume, disk_bytes }, files: [image, drivers] }, tell, signal) {
   const files = [image, drivers].filter(Boolean);
   if (!image && !volume) throw new Failure("The VM needs an image", "choose a file");
-  // The upload takes long, so what the daemon would refuse after it is refused here.
   if (files.length + Boolean(volume) > (files.every(isInstaller) ? DRIVES : 1)) {
     throw new Failure(`A new VM takes ${DRIVES} discs, or one disk image`, "choose less; discs can be inserted later");
   }
   if (vm.nics && !vm.nics[0].bridge) throw new Failure("A VLAN needs a network", "choose one, or empty the VLAN");
-  if (vm.windows && vm.protection === "lockstep")
-    throw new Failure("A VM with a TPM cannot be in lockstep", "choose Restart");
-  const [vms, volumes] = await Promise.all([call("GET /v1/vms"), call("GET /v1/volumes")]);
-  if ([...vms, ...volumes].some(({ name }) => name === vm.name)) {
-    throw new Failure(`There is a VM or a volume named ${vm.name} already`, "choose another name");
-  }
+  vm = { ...vm, start: false, screen: true };
+  // The upload takes long, so the daemon validates the VM first.
+  await call("POST /v1/vm-plans", { vm, new_disk: true });
   const discs = [];
   for (const disc of [image, volume, drivers].filter(Boolean))
     discs.push(disc === volume ? disc : await upload(disc, tell, signal));
-  vm = { ...vm, start: false, screen: true };
   if (files.every(isInstaller)) {
     await follow(await call(request, { vm, discs, disk_bytes }), tell);
   } else {

@@ -180,7 +180,7 @@ fn what_uefi_needs_is_said() {
     world.make_volume("root", "8M", &["n1"]);
     world.make_volume("vars", "1M", &["n1"]);
     let create = |words: &[&str]| world.pollux("n1", &[&["vm", "create", "web"], words].concat());
-    create(&["--volume", "root", "--firmware-vars", "vars"]).refused(exit::USAGE, &["needs UEFI firmware"]);
+    create(&["--volume", "root", "--firmware-vars", "vars"]).refused(exit::USAGE, &["add --firmware uefi"]);
     create(&["--kernel", "/vmlinuz", "--firmware", "uefi"]).refused(exit::USAGE, &["UEFI boots from a volume"]);
     create(&["--volume", "root", "--firmware", "uefi", "--firmware-vars", "none"]).refused(exit::NOT_FOUND, &["none"]);
     let _ = create(&["--volume", "root", "--firmware", "efi"]).code(exit::USAGE);

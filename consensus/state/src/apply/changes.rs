@@ -8,7 +8,7 @@ use crate::{
     id::{Generation, Incarnation, MacAddr, Owner, VmId, VolumeId},
     spec::check_name,
     text::list,
-    vm::{Change, Desired, Disk, Protection, Reboot, Vm, VmSpec},
+    vm::{Change, Desired, Disk, Protection, Reboot, Terms, Vm, VmSettings, VmSpec},
 };
 
 impl Step<'_> {
@@ -16,6 +16,9 @@ impl Step<'_> {
     /// the rest after this run, which began with the old specification.
     pub(super) fn make_another(&mut self, id: VmId, change: &Change) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
+        if change.expect.as_ref().is_some_and(|expected| **expected != VmSettings::from(vm)) {
+            return Err(Refusal::VmModified(vm.spec.name.clone()));
+        }
         let at_once = Change {
             name: change.name.clone(),
             autostart: change.autostart,
@@ -25,10 +28,16 @@ impl Step<'_> {
         let now = vm.spec.with(at_once);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with(change.clone());
         next.validate()?;
-        if vm.protection == Protection::Lockstep && next.tpm().is_some() {
+        let protection = change.protection.filter(|protection| *protection != vm.protection);
+        if let Some(protection) = protection {
+            self.state.check_protection(&next, protection)?;
+        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() {
             let name = &vm.spec.name;
             let why = format!("lockstep cannot protect a VM with a TPM; run `pollux vm protect {name} restart` first");
             return Err(Refusal::invalid("tpm", why));
+        }
+        if let Some(placement) = &change.placement {
+            self.check_affinity_rules(id, placement)?;
         }
         self.is_unlike_others(&next, Some(id))?;
         self.serials_differ(&next)?;
@@ -42,6 +51,9 @@ impl Step<'_> {
         }
         let what = list(differences(&old, &next));
         let vm = self.vm_mut(id)?;
+        if let Some(placement) = &change.placement {
+            vm.placement.clone_from(placement);
+        }
         if runs {
             vm.next = (next != now).then(|| Box::new(next));
             vm.spec = now;
@@ -53,7 +65,7 @@ impl Step<'_> {
             let text = format!("VM {} was changed{later}: {what}", old.name);
             self.event(About { vm: Some(id), ..About::default() }, text);
         }
-        Ok(Outcome::Done)
+        protection.map_or(Ok(Outcome::Done), |protection| self.store_protection(id, protection, Terms::default()))
     }
 
     /// The owner ends this run; since the VM is still wanted running, its home then starts the next one.

@@ -39,6 +39,18 @@ use crate::{
 };
 
 impl ClusterState {
+    /// Checks that this cluster can give such a VM this protection.
+    ///
+    /// # Errors
+    /// What the cluster or the VM lacks.
+    pub fn check_protection(&self, spec: &VmSpec, protection: Protection) -> Result<(), Refusal> {
+        match protection {
+            Protection::None => Ok(()),
+            Protection::Lockstep => self.can_be_protected(spec),
+            Protection::Restart => self.can_be_restarted(spec),
+        }
+    }
+
     /// Checks that a second node could hold all of such a VM.
     ///
     /// # Errors
@@ -94,11 +106,7 @@ impl Step<'_> {
     /// Records the protection that a user wants. The leader arranges it, and the owner undoes it.
     pub(super) fn protect(&mut self, id: VmId, protection: Protection, terms: Terms) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
-        match protection {
-            Protection::None => {}
-            Protection::Lockstep => self.state.can_be_protected(&vm.spec)?,
-            Protection::Restart => self.state.can_be_restarted(&vm.spec)?,
-        }
+        self.state.check_protection(&vm.spec, protection)?;
         if let Some(asked) = terms.max_latency_ms.filter(|ms| !LATENCY_MS.contains(ms)) {
             let (least, most) = (LATENCY_MS.start(), LATENCY_MS.end());
             let why = format!("what a VM in lockstep sends may wait for {least} to {most} ms at most, not {asked}");
@@ -126,6 +134,17 @@ impl Step<'_> {
                 ));
             }
         }
+        self.store_protection(id, protection, terms)
+    }
+
+    /// Sets a protection that has been validated.
+    pub(super) fn store_protection(
+        &mut self,
+        id: VmId,
+        protection: Protection,
+        terms: Terms,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.vm(id)?;
         let (name, home, changes) = (vm.spec.name.clone(), vm.home, vm.protection != protection);
         let (at, gets_successor) = (self.proposal.at, vm.has_heir() && self.state.level >= SUCCESSORS_SINCE);
         let vm = self.vm_mut(id)?;

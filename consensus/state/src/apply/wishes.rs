@@ -15,6 +15,12 @@ use crate::{
 
 impl Step<'_> {
     pub(super) fn place_vm(&mut self, id: VmId, placement: &Placement) -> Result<Outcome, Refusal> {
+        self.check_affinity_rules(id, placement)?;
+        self.vm_mut(id)?.placement = placement.clone();
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn check_affinity_rules(&self, id: VmId, placement: &Placement) -> Result<(), Refusal> {
         let name = self.vm(id)?.spec.name.clone();
         placement.check()?;
         let Placement { nodes, apart_from, together_with, .. } = placement;
@@ -25,8 +31,7 @@ impl Step<'_> {
             }
             self.vm(*other)?;
         }
-        self.vm_mut(id)?.placement = placement.clone();
-        Ok(Outcome::Done)
+        Ok(())
     }
 
     pub(super) fn label_node(&mut self, id: NodeId, labels: &BTreeSet<String>) -> Result<Outcome, Refusal> {

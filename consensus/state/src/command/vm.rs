@@ -9,8 +9,8 @@ use crate::{
     failover::{OutageParts, Silence},
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     level::{
-        FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE, VLANS_SINCE,
-        WATCHDOGS_SINCE, WINDOWS_SINCE,
+        FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
+        VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
     limits::CPU_MAX_BEFORE,
     operation::{Along, MoveReport, MoveWishes},
@@ -362,6 +362,11 @@ impl VmCommand {
     /// The cluster level that the command needs.
     pub(crate) fn level(&self) -> u32 {
         match self {
+            Self::ChangeVm {
+                change:
+                    Change { placement: Some(_), .. } | Change { protection: Some(_), .. } | Change { expect: Some(_), .. },
+                ..
+            } => REVISIONS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: Device::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

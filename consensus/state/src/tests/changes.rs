@@ -1,6 +1,6 @@
 //! A VM becomes another one: at once, or once nobody runs it as it was.
 
-use alloc::{string::ToString, vec};
+use alloc::{boxed::Box, string::ToString, vec};
 
 use super::world::*;
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
     id::{Generation, Incarnation, NodeId},
     level::LEVEL,
     node::Facts,
-    vm::{Change, Desired, Disk, Nic, Priority, Protection, StopCause, VmSpec, Watchdog},
+    vm::{Change, Desired, Disk, Nic, Placement, Priority, Protection, StopCause, VmSpec, Watchdog},
 };
 
 /// The second life of a daemon.
@@ -187,4 +187,31 @@ fn names_of_volumes_are_their_own() {
         (world.state.volumes[&DATA].name.as_str(), world.last_event()),
         ("root", "volume data is called root now")
     );
+}
+
+#[test]
+fn conditional_change_is_atomic_and_detects_other_writers() {
+    let mut world = World::with_web();
+    let conditional = Change {
+        vcpus: Some(4),
+        protection: Some(Protection::Restart),
+        expect: Some(Box::new(world.web().into())),
+        ..Change::default()
+    };
+    assert_eq!(change(conditional.clone()).level(), 7);
+    assert!(matches!(world.refuse(N2, change(conditional.clone())), Refusal::NotYet { .. }));
+
+    let mut world = upgraded(world);
+    let before = world.web().clone();
+    let placement = Some(Box::new(Placement { apart_from: [WEB].into(), ..Placement::default() }));
+    world.refuse(N2, change(Change { placement, ..conditional.clone() }));
+    assert_eq!(*world.web(), before);
+
+    world.accept(N2, change(conditional.clone()));
+    assert_eq!((world.web().spec.vcpus, world.web().protection), (4, Protection::Restart));
+    let stale = Change { vcpus: Some(2), ..conditional };
+    assert_eq!(world.refuse(N3, change(stale.clone())), Refusal::VmModified("web".into()));
+    // Negative control: without the comparison, the other writer's change is lost.
+    world.accept(N3, change(Change { expect: None, ..stale }));
+    assert_eq!(world.web().spec.vcpus, 2);
 }

@@ -155,6 +155,16 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         Command::Observed { what: Observation::Down(N2) },
         Command::Observed { what: Observation::Up(N2) },
         Command::Observed { what: Observation::QuorumRestored { lost_ms: 9_000, applied: 7 } },
+        VmCommand::ChangeVm {
+            vm: WEB,
+            change: Change {
+                placement: Some(placement().into()),
+                protection: Some(Protection::Restart),
+                expect: Some(Box::new(World::with_web().web().into())),
+                ..Change::default()
+            },
+        }
+        .into(),
     ];
     for command in &commands {
         match command {
@@ -264,12 +274,7 @@ fn change() -> Change {
         nics: Some(nics),
         machine: Some(machine),
         cpu: Some(cpu),
-        ports: None,
-        watchdog: None,
-        screen: None,
-        secure_boot: None,
-        windows: None,
-        priority: None,
+        ..Change::default()
     }
 }
 

@@ -311,6 +311,9 @@ impl Drive {
             nics: other.then(|| spec(["web", "db"][usize::from(one)]).nics),
             watchdog: one.then_some(Watchdog::Restart),
             priority: other.then_some(Priority::High),
+            protection: [Protection::None, Protection::Restart, Protection::Lockstep]
+                .get(usize::from(deed.variant % 7))
+                .copied(),
             ..Change::default()
         }
     }

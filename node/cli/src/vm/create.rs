@@ -7,13 +7,13 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, CreateNic, CreateVm, ErrorCode, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, Priority, Protection,
+    CreateNic, CreateVm, ErrorCode, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, PlanVm, Priority, Protection,
     VmView, Watchdog, file::VmFile, size::memory_mib,
 };
 
 use super::{
     super::{
-        Context,
+        Context, choosing,
         exit::{Exit, Failure},
         output::{note, show},
         suggest,
@@ -152,6 +152,9 @@ pub(crate) struct Create {
     /// Do not start it now. What its node lacks for it is then no error.
     #[arg(long)]
     no_start: bool,
+    /// Validate the VM and show its settings, but create nothing. Images and ISOs are not checked.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
     /// Wait until the guest runs.
     #[arg(long, conflicts_with = "no_start")]
     wait: bool,
@@ -218,32 +221,38 @@ impl From<PriorityKind> for Priority {
 }
 
 pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> {
-    let (must_run, timeout) = (verb.wait, verb.timeout);
+    let (must_run, timeout, dry_run) = (verb.wait, verb.timeout, verb.dry_run);
     if context.client.is_afar() {
         spec::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
     }
     let file = verb.file.as_deref().map(spec::load).transpose()?.unwrap_or_default();
     let here = std::env::current_dir()
         .map_err(|error| Failure::new(Exit::Internal, format!("cannot find the current directory: {error}")))?;
-    let mut verb = verb;
     let name = verb.name.clone().or(file.name.clone()).unwrap_or_default();
     let disks = verb.first.plan(&name)?;
-    if disks.is_some() {
-        // It boots from the volume that the image becomes.
-        verb.volumes = vec![name];
-    }
     let First { isos, disk_size, pools, .. } = &verb.first;
     let installer = Installer { discs: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
     let mut request = request(verb, file.clone(), &here)?;
-    // The images would be sent first.
-    if context.client.is_afar() && context.client.vm(&request.name).await.is_ok() {
-        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {} already exists", request.name))
-            .vm(&request.name)
-            .todo("choose another name, or delete it first")
-            .into());
+    if disks.is_some() {
+        // The image replaces the volumes of the file.
+        request.volumes.clear();
+    }
+    let has_images = disks.is_some() || !installer.discs.is_empty();
+    if dry_run || (has_images && context.client.is_afar()) {
+        let pools = &installer.pools;
+        let pools = if pools.is_empty() { Vec::new() } else { choosing::places(&context.client, pools).await? };
+        let vm = CreateVm { screen: request.screen || !installer.discs.is_empty(), ..request.clone() };
+        let planned = PlanVm { vm, new_disk: has_images && request.volumes.is_empty(), pools };
+        match context.client.plan_vm(&planned).await {
+            Ok(plan) if dry_run => return show(context.format, &plan, super::plan::describe),
+            // An older daemon lacks the route, and validates only after the upload.
+            Err(error) if dry_run || error.code != ErrorCode::Unknown => {
+                return Err(super::first::wrong_name(&context.client, &request, &planned.pools, error).await);
+            }
+            Ok(_) | Err(_) => {}
+        }
     }
     let created = if let Some(disks) = disks {
-        request.volumes.clear();
         disks.carry_out(context, request.clone()).await?
     } else if !installer.discs.is_empty() {
         installer.carry_out(context, request.clone()).await?
@@ -308,22 +317,10 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
     let volumes = if flags.volumes.is_empty() { file.volumes } else { flags.volumes };
     let kernel = path(flags.kernel, file.kernel, "--kernel")?.filter(|kernel| !kernel.is_empty());
     let installs = !flags.first.isos.is_empty();
-    if kernel.is_none() && volumes.is_empty() && !installs {
-        let todo = match flags.file {
-            Some(_) => "add `kernel = \"...\"` or `volumes = [...]` to the file, or use --kernel or --volume",
-            None => {
-                "give --iso FILE for an installer, --image FILE for a distribution's cloud image, --volume NAME for an existing volume, or \
-                 --kernel FILE for a kernel; `pollux vm create --help` shows examples"
-            }
-        };
-        return Err(Failure::usage("the VM has nothing to boot from").todo(todo));
-    }
     let windows = flags.windows || file.windows.unwrap_or_default();
     let secure_boot = flags.secure_boot.then_some(true).or(file.secure_boot);
     let needs_uefi = if windows { Some("--windows") } else { secure_boot.filter(|on| *on).map(|_| "Secure Boot") };
-    let firmware = firmware(flags.firmware.map(Firmware::from).or(file.firmware), needs_uefi, kernel.is_some())?;
-    let firmware_vars = flags.firmware_vars.or(file.firmware_vars);
-    check_firmware(firmware, firmware_vars.as_deref(), kernel.is_some())?;
+    let firmware = firmware(flags.firmware.map(Firmware::from).or(file.firmware), needs_uefi)?;
     Ok(CreateVm {
         name: flags.name.or(file.name).ok_or_else(|| {
             Failure::usage("the file gives the VM no name")
@@ -339,7 +336,7 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
         screen: flags.screen || file.screen.unwrap_or_default(),
         discs: if installs { Vec::new() } else { file.discs },
         firmware,
-        firmware_vars,
+        firmware_vars: flags.firmware_vars.or(file.firmware_vars),
         secure_boot,
         tpm: flags.tpm.then_some(true).or(file.tpm),
         tpm_state: flags.tpm_state.or(file.tpm_state),
@@ -361,27 +358,14 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
 }
 
 /// The firmware that was `given`, or UEFI for the setting that `needs` it.
-fn firmware(given: Option<Firmware>, needs: Option<&str>, kernel: bool) -> Result<Firmware, Failure> {
+fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, Failure> {
     let Some(needs) = needs else { return Ok(given.unwrap_or_default()) };
-    if kernel || given == Some(Firmware::Bios) {
-        let (by, option) = if kernel { ("from a kernel", "--kernel") } else { ("by a BIOS", "--firmware bios") };
-        return Err(Failure::usage(format!("{needs} needs UEFI firmware, and the VM boots {by}"))
-            .todo(format!("remove {option}, or go without {needs}")));
+    // A request cannot distinguish an explicit BIOS from the default, so the daemon cannot detect this conflict.
+    if given == Some(Firmware::Bios) {
+        return Err(Failure::usage(format!("{needs} needs UEFI firmware, but the VM uses a BIOS"))
+            .todo(format!("remove either --firmware bios or {needs}")));
     }
     Ok(Firmware::Uefi)
-}
-
-/// Checks that UEFI goes with a volume, and variables with UEFI.
-fn check_firmware(firmware: Firmware, vars: Option<&str>, kernel: bool) -> Result<(), Failure> {
-    match (firmware, vars) {
-        (Firmware::Bios, Some(vars)) => Err(Failure::usage(format!(
-            "--firmware-vars {vars} needs UEFI firmware, and the VM boots by a BIOS or from a kernel"
-        ))
-        .todo("add --firmware uefi, or remove --firmware-vars")),
-        (Firmware::Uefi, _) if kernel => Err(Failure::usage("UEFI boots from a volume, but the VM also has a kernel")
-            .todo("remove either the firmware or the kernel")),
-        (Firmware::Bios, None) | (Firmware::Uefi, _) => Ok(()),
-    }
 }
 
 #[cfg(test)]
@@ -452,16 +436,6 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_without_a_kernel_says_what_is_missing() {
-        for (file, way) in [(None, "--image FILE"), (Some("web.toml".into()), "kernel =")] {
-            let flags = Create { name: Some("web".into()), file, ..Create::default() };
-            let failure = request(flags, VmFile::default(), here()).unwrap_err();
-            assert_eq!(failure.exit, Exit::Usage);
-            assert!(failure.todo.contains(way), "{failure:?}");
-        }
-    }
-
-    #[test]
     fn a_vm_with_a_volume_needs_no_kernel() {
         let flags = |volumes: &[&str]| Create {
             name: Some("web".into()),
@@ -489,19 +463,8 @@ mod tests {
         let file = VmFile { firmware: Some(Firmware::Uefi), firmware_vars: Some("old".into()), ..VmFile::default() };
         let vm = request(flags(), file.clone(), here()).unwrap();
         assert_eq!((vm.firmware, vm.firmware_vars.as_deref()), (Firmware::Uefi, Some("old")), "from the file");
-        let bios = Create { firmware: Some(FirmwareKind::Bios), ..flags() };
-
-        let kernel = Create { kernel: Some("/vmlinuz".into()), ..uefi() };
-        let vars = Create { firmware_vars: Some("web-firmware".into()), ..flags() };
-        for (flags, file, todo) in [
-            (kernel, VmFile::default(), "remove either the firmware or the kernel"),
-            (vars, VmFile::default(), "add --firmware uefi"),
-            (bios, file, "add --firmware uefi"),
-        ] {
-            let failure = request(flags, file, here()).unwrap_err();
-            assert_eq!(failure.exit, Exit::Usage);
-            assert!(failure.todo.contains(todo), "{failure:?}");
-        }
+        let bios = Create { firmware: Some(FirmwareKind::Bios), secure_boot: true, ..flags() };
+        assert_eq!(request(bios, file, here()).unwrap_err().exit, Exit::Usage);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod login;
 mod migrate;
 mod nic;
 pub(crate) mod place;
+mod plan;
 mod protect;
 mod release;
 mod replicas;

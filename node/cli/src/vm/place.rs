@@ -1,13 +1,12 @@
 //! `pollux vm place`: placement rules for a VM.
 
 use clap::Args;
-use pollux_api::{NodeView, PlaceVm, VmView};
+use pollux_api::{NodeView, PlaceVm, SetVm, VmView};
 
 use super::super::{
     Context,
     exit::Failure,
     output::{note, show},
-    suggest,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -49,6 +48,8 @@ pub(crate) struct Place {
     name: String,
     #[command(flatten)]
     wishes: Wishes,
+    #[command(flatten)]
+    options: super::plan::ApplyOptions,
 }
 
 pub(crate) async fn run(context: &Context, verb: Place) -> Result<(), Failure> {
@@ -59,18 +60,17 @@ pub(crate) async fn run(context: &Context, verb: Place) -> Result<(), Failure> {
     {
         note(&format!("warning: the protection of VM {} needs two nodes, and these rules allow fewer", verb.name));
     }
-    match context.client.place_vm(&verb.name, &rules).await {
-        Ok(vm) => {
-            // The rules hold all the same: a node may get the label later.
-            if let Some(label) = unknown(&rules.labels, &nodes) {
-                note(&format!("no node has the label {label}; `pollux node set NODE --label {label}` gives it to one"));
-            }
-            show(context.format, &vm, |vm: &VmView| {
-                format!("VM {0} has new placement rules; see the allowed nodes with `pollux vm why {0}`\n", vm.name)
-            })
-        }
-        Err(error) => Err(suggest::for_vm(&context.client, &verb.name, error).await),
+    let settings = SetVm { placement: Some(rules.clone()), ..SetVm::default() };
+    let changed =
+        verb.options.apply(context, &verb.name, &settings, context.client.place_vm(&verb.name, &rules)).await?;
+    // The rules hold all the same: a node may get the label later.
+    if let Some(label) = unknown(&rules.labels, &nodes) {
+        note(&format!("no node has the label {label}; `pollux node set NODE --label {label}` gives it to one"));
     }
+    let Some(vm) = changed else { return Ok(()) };
+    show(context.format, &vm, |vm: &VmView| {
+        format!("VM {0} has new placement rules; see the allowed nodes with `pollux vm why {0}`\n", vm.name)
+    })
 }
 
 /// True if these rules leave a VM two nodes, which any protection needs.

@@ -9,6 +9,7 @@ use super::{
     super::{Context, exit::Failure, output::show, suggest},
     card::{mtu, nic},
     create::{FirmwareKind, PriorityKind, WatchdogKind},
+    plan::ApplyOptions,
     spec, view, wait,
 };
 use crate::volume::redundancy::{Change, warn_of_each};
@@ -33,6 +34,8 @@ pub(crate) struct Set {
     name: String,
     #[command(flatten)]
     wishes: Wishes,
+    #[command(flatten)]
+    options: ApplyOptions,
 }
 
 /// Possible changes; at least one is needed.
@@ -130,6 +133,8 @@ pub(crate) struct Rename {
     name: String,
     /// New name.
     new: String,
+    #[command(flatten)]
+    options: ApplyOptions,
 }
 
 pub(crate) async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
@@ -137,7 +142,7 @@ pub(crate) async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
         spec::refuse_relative_boot_files([&verb.wishes.kernel, &verb.wishes.initrd])?;
     }
     let request = request(verb.wishes)?;
-    change(context, &verb.name, &request, |vm| match &vm.next {
+    change(context, &verb.name, &request, verb.options, |vm| match &vm.next {
         Some(next) => format!(
             "VM {0} gets {1} at its next start; restart it now with `pollux vm restart {0}`\n",
             vm.name,
@@ -150,22 +155,22 @@ pub(crate) async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
 
 pub(crate) async fn rename(context: &Context, verb: Rename) -> Result<(), Failure> {
     let request = SetVm { name: Some(verb.new), ..SetVm::default() };
-    change(context, &verb.name, &request, |vm| format!("VM {} is renamed to {}\n", verb.name, vm.name)).await
+    change(context, &verb.name, &request, verb.options, |vm| format!("VM {} is renamed to {}\n", verb.name, vm.name))
+        .await
 }
 
 async fn change(
     context: &Context,
     name: &str,
     request: &SetVm,
+    options: ApplyOptions,
     tell: impl FnOnce(&VmView) -> String,
 ) -> Result<(), Failure> {
     if let Some(volumes) = &request.volumes {
         warn_of_each(&context.client, |volume| volumes.contains(&volume.name), Change::Attach(name)).await;
     }
-    match context.client.set_vm(name, request).await {
-        Ok(vm) => show(context.format, &vm, tell),
-        Err(error) => Err(suggest::for_vm(&context.client, name, error).await),
-    }
+    let changed = options.apply(context, name, request, context.client.set_vm(name, request)).await?;
+    changed.map_or(Ok(()), |vm| show(context.format, &vm, tell))
 }
 
 pub(crate) async fn restart(context: &Context, verb: Restart) -> Result<(), Failure> {
@@ -185,6 +190,8 @@ fn request(wishes: Wishes) -> Result<SetVm, Failure> {
     };
     Ok(SetVm {
         name: None,
+        placement: None,
+        protection: None,
         autostart: wishes.autostart,
         memory_mib: wishes.memory,
         vcpus: wishes.vcpus,

@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::forget;
-use crate::api::{Api, Down};
+use crate::api::{Api, Down, try_out};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
 const SMALL_VOLUME_BYTES: u64 = 1 << 20;
@@ -141,6 +141,17 @@ impl Api {
         let deletes = small.iter().take(ids.len()).map(|volume| format!("`pollux volume delete {}`", volume.name));
         let todo = format!("delete the volumes that were created for it: {}", deletes.collect::<Vec<_>>().join(", "));
         Err(ApiError { todo: [&*refused.todo, &*todo].join("; "), ..refused })
+    }
+
+    /// Returns the state that [`Self::propose_with`] would produce, without proposing anything.
+    pub(crate) fn simulate_with(
+        &self,
+        state: &ClusterState,
+        small: &[SmallVolume],
+        command: impl FnOnce(Vec<Disk>) -> Command,
+    ) -> Result<ClusterState, ApiError> {
+        let state = try_out(&self.0, state, &small.iter().map(SmallVolume::create).collect::<Vec<_>>())?;
+        try_out(&self.0, &state, [&command(small.iter().filter_map(|volume| volume.disk_in(&state)).collect())])
     }
 
     async fn create_small(&self, small: &SmallVolume) -> Result<Disk, ApiError> {

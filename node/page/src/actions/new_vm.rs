@@ -17,14 +17,7 @@ const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmd
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
 pub(crate) fn new_vm(overview: &Overview) -> Action {
-    // QEMU's emulation of AVX2 crashes graphical installers.
-    let (command, body) = if overview.open_hosts().any(|node| node.accelerator == "tcg") {
-        ("vm create --cpu x86-64-v2", json!({ "vm": { "cpu": "x86-64-v2" } }))
-    } else {
-        ("vm create", json!({}))
-    };
-    let mut action = Action::new("New VM", "New VM".into(), "POST /v1/installations".into(), command.into())
-        .body(body)
+    let mut action = Action::new("New VM", "New VM".into(), "POST /v1/installations".into(), "vm create".into())
         .submit("Create and start")
         .flow("newVm")
         .field("Name", "vm.name", " ", Input::Name(String::new()))

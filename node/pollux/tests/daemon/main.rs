@@ -12,6 +12,7 @@ mod cluster;
 mod console;
 mod creating;
 mod dead_host;
+mod definitions;
 mod deleting;
 mod drained;
 mod events;

@@ -21,7 +21,10 @@ use pollux_state::{
 };
 
 use super::{
-    super::small::{FIRMWARE, SmallVolume},
+    super::{
+        pool_named,
+        small::{FIRMWARE, SmallVolume},
+    },
     end,
     import::Prepared,
     note::Note,
@@ -47,6 +50,19 @@ impl Api {
     /// The pools for the volumes of a new VM whose user names none.
     pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
         roomiest(self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
+    }
+
+    /// The command that creates a stand-in for the boot disk in a dry run.
+    pub(crate) async fn placeholder_disk(
+        &self,
+        state: &ClusterState,
+        vm: &CreateVm,
+        pools: Vec<String>,
+    ) -> Result<Command, ApiError> {
+        is_free(state, &vm.name)?;
+        let pools = if pools.is_empty() { self.default_pools(vm).await? } else { pools };
+        let pools = pools.iter().map(|pool| Ok(pool_named(state, pool)?.id)).collect::<Result<_, ApiError>>()?;
+        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools })
     }
 
     pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {

@@ -1,0 +1,78 @@
+//! VM definitions: dry runs, revisions, and applying a complete definition.
+
+use pollux_api::{ApplyVm, CreateVm, ErrorCode, Protection, SetVm};
+use serde_json::json;
+
+use crate::cluster::Cluster;
+
+#[test]
+fn dry_runs_report_effects_and_errors_but_change_nothing() {
+    let cluster = Cluster::with_web();
+    cluster.pool("n1", "fast");
+    cluster.run("volume create root --size 1M --pool n1:fast").done();
+
+    let plan = cluster.json("vm create win --windows --volume root --no-start --dry-run");
+    assert_eq!(plan["spec"]["memory_mib"], 4096);
+    assert_eq!(plan["new_volumes"], json!(["win-firmware", "win-tpm"]));
+    for (arguments, exit, message) in [
+        ("web --kernel /k", 4, "web"),
+        ("db", 2, "nothing to boot from"),
+        ("db --kernel /k --secure-boot", 2, "UEFI"),
+        ("db --volume root --firmware-vars root", 2, "--firmware uefi"),
+    ] {
+        for mode in ["--dry-run", ""] {
+            cluster.run(&format!("vm create {arguments} {mode}")).failed(exit, &[message]);
+        }
+    }
+    let client = cluster.client("n1");
+    let request = json!({ "vm": { "name": "win", "windows": true, "protection": "lockstep" }, "new_disk": true });
+    let error = cluster.wait(client.plan_vm(&serde_json::from_value(request).unwrap())).unwrap_err();
+    assert!(error.message.contains("TPM"), "{error:?}");
+    for list in ["vm list", "volume list"] {
+        assert_eq!(cluster.json(list).as_array().unwrap().len(), 1, "{list}");
+    }
+
+    let plan = cluster.json("vm set web --vcpus 2 --dry-run");
+    assert_eq!(plan["changes"], json!([{ "setting": "vcpus", "from": "1", "to": "2" }]));
+    assert_eq!(plan["restart_required"], true);
+    cluster.run("vm set web --volume root --dry-run").failed(4, &["web"]);
+    let revision = plan["revision"].as_str().unwrap();
+    assert_eq!(cluster.json("vm place web --only-on n1 --dry-run")["revision"], revision);
+    cluster.run(&format!("vm place web --only-on n1 --if-revision {revision}")).done();
+    cluster.run(&format!("vm set web --vcpus 2 --if-revision {revision}")).failed(4, &["modified"]);
+}
+
+#[test]
+fn definition_is_applied_idempotently_and_only_one_concurrent_writer_wins() {
+    let cluster = Cluster::of(3);
+    cluster.run("vm create web --kernel /k --nic br0 --priority high --no-start").done();
+    let clients = ["n1", "n2"].map(|node| cluster.client(node));
+    let read = || cluster.wait(clients[0].vm_definition("web")).unwrap();
+    let apply = |spec: &CreateVm| {
+        cluster.wait(clients[0].apply_vm("web", &ApplyVm { spec: Some(spec.clone()), ..ApplyVm::default() })).unwrap()
+    };
+    let created = read();
+    cluster.run("vm start web").done();
+    assert_eq!(apply(&created.spec).changes, []);
+    assert_eq!(read(), created);
+
+    let sparse = json!({ "name": "web", "kernel": "/k", "nics": [{ "bridge": "br0" }], "protection": "restart" });
+    let sparse = serde_json::from_value(sparse).unwrap();
+    let plan = apply(&sparse);
+    assert_eq!(plan.changes.iter().map(|change| &change.setting).collect::<Vec<_>>(), ["priority", "protection"]);
+    assert_eq!(apply(&sparse).changes, []);
+    assert_eq!((Some(read().revision), read().spec.protection), (plan.revision.clone(), Protection::Restart));
+
+    let [two, three] = [2, 3].map(|vcpus| ApplyVm {
+        set: Some(SetVm { vcpus: Some(vcpus), ..SetVm::default() }),
+        revision: plan.revision.clone(),
+        ..ApplyVm::default()
+    });
+    let race = async { tokio::join!(clients[0].apply_vm("web", &two), clients[1].apply_vm("web", &three)) };
+    match cluster.wait(Box::pin(race)) {
+        (Ok(winner), Err(loser)) | (Err(loser), Ok(winner)) => {
+            assert_eq!((winner.spec, loser.code), (read().spec, ErrorCode::ConcurrentModification));
+        }
+        other => panic!("{other:?}"),
+    }
+}
