@@ -1,6 +1,6 @@
-//! Installs the libraries of `package-lock.json` with npm, and writes the table of their files that `src/files.rs` includes.
+//! Installs the libraries of `package-lock.json` with npm, and generates the table of their files to embed.
 //!
-//! A build without a registry names a directory that has them already: `POLLUX_NODE_MODULES`.
+//! For an offline build, set `POLLUX_NODE_MODULES` to a directory that already has them.
 
 use std::{
     env,
@@ -11,7 +11,7 @@ use std::{
 };
 
 const MANIFESTS: [&str; 2] = ["package.json", "package-lock.json"];
-const READY: &str = "POLLUX_NODE_MODULES";
+const NODE_MODULES_VAR: &str = "POLLUX_NODE_MODULES";
 /// The files and directories that browsers get, unchanged.
 const SERVED: [&str; 10] = [
     "@novnc/novnc/core",
@@ -27,17 +27,17 @@ const SERVED: [&str; 10] = [
 ];
 
 fn main() {
-    println!("cargo::rerun-if-env-changed={READY}");
+    println!("cargo::rerun-if-env-changed={NODE_MODULES_VAR}");
     MANIFESTS.iter().for_each(|name| println!("cargo::rerun-if-changed={name}"));
     if let Err(error) = write_table() {
         let error = error.to_string().replace('\n', " ");
-        println!("cargo::error=the page's libraries are missing: {error}. See CONTRIBUTING.md, \"The page\"");
+        println!("cargo::error=the web UI's libraries are missing: {error}. See CONTRIBUTING.md, \"The page\"");
     }
 }
 
 fn write_table() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let modules = env::var_os(READY).map_or_else(|| install(&out), |ready| Ok(fs::canonicalize(ready)?))?;
+    let modules = env::var_os(NODE_MODULES_VAR).map_or_else(|| install(&out), |ready| Ok(fs::canonicalize(ready)?))?;
     let mut files = Vec::new();
     for name in SERVED {
         collect(&modules.join(name), &mut files).map_err(|error| format!("{name}: {error}"))?;
@@ -55,9 +55,9 @@ fn install(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
     for name in MANIFESTS {
         fs::copy(name, out.join(name))?;
     }
-    let words =
+    let args =
         ["ci", "--omit=dev", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund", "--no-update-notifier"];
-    let npm = Command::new("npm").args(words).current_dir(out).output();
+    let npm = Command::new("npm").args(args).current_dir(out).output();
     let npm = npm.map_err(|error| format!("npm cannot be started ({error}); deploy/packages installs it"))?;
     if !npm.status.success() {
         return Err(String::from_utf8_lossy(&npm.stderr).into());

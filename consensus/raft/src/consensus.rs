@@ -1,4 +1,4 @@
-//! The handle of a running consensus layer: starting, using and stopping it.
+//! The handle that starts, drives and stops the consensus layer.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +12,8 @@ use openraft::{
     error::{InitializeError, RaftError},
 };
 use pollux_state::{
-    Applied, Command, Proposal, Rules, View,
-    detector::LogHealth,
+    AppliedEntry, AppliedState, ApplyRules, Command, Proposal,
+    failure_detector::LogHealth,
     id::{Incarnation, NodeId},
 };
 use pollux_wire::limits;
@@ -21,27 +21,27 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    counts::{Counting, Counts},
-    elections,
-    engine::{Engine, SharedParts},
-    knowledge::{self, CoreState},
+    election_state::{self, RaftCoreState},
+    election_stats::{ElectionCounter, ElectionStats},
+    engine::{EngineShared, RaftEngine},
     leader,
-    leases::Leases,
+    leases::LeaseTable,
     liveness,
-    liveness::Heartbeats,
-    log_care, members,
+    liveness::HeartbeatTracker,
+    log_monitor, membership,
     message::Network,
     peers::Peers,
-    propose::{InFlight, ProposeError},
-    removal::Forgotten,
+    pre_vote,
+    propose::{InFlightProposals, ProposeError},
+    removal::LostEntries,
     store::{
-        Opening,
-        disk::{Store, StoreError, StoreId},
-        faults::LogHarm,
+        StoreOpenMode,
+        database::{StoreError, StoreId, StoreLocation},
+        faults::LogFault,
         log::LogStore,
     },
-    timing::{PURGE_BATCH, Retention, SNAPSHOT_PIECE_TIMEOUT, Timing},
-    types::{Leadership, Member, Raft},
+    timing::{LogRetention, PURGE_BATCH, RaftTiming, SNAPSHOT_CHUNK_TIMEOUT},
+    types::{Leadership, Raft, RaftMember},
 };
 
 /// The configuration of a node's consensus layer.
@@ -50,27 +50,27 @@ pub struct Config {
     /// This node. Always the same for the same store.
     pub node: NodeId,
     /// The store of its log, vote and snapshot.
-    pub store: Store,
-    /// Heartbeat and election times.
-    pub timing: Timing,
-    /// The thresholds for cutting the log.
-    pub retention: Retention,
-    /// The protections in force; other than the default only in negative controls.
-    pub rules: Rules,
-    /// Fixes the node's randomness, for simulations.
+    pub store: StoreLocation,
+    /// Heartbeat interval and election timeouts.
+    pub timing: RaftTiming,
+    /// Log compaction thresholds.
+    pub retention: LogRetention,
+    /// The enabled safeguards. Only negative controls change the default.
+    pub rules: ApplyRules,
+    /// Random seed, for simulations.
     pub seed: Option<u64>,
 }
 
 impl Config {
-    /// The usual configuration.
+    /// The default configuration.
     #[must_use]
-    pub fn new(node: NodeId, store: Store) -> Self {
+    pub fn new(node: NodeId, store: StoreLocation) -> Self {
         Self {
             node,
             store,
-            timing: Timing::default(),
-            retention: Retention::default(),
-            rules: Rules::default(),
+            timing: RaftTiming::default(),
+            retention: LogRetention::default(),
+            rules: ApplyRules::default(),
             seed: None,
         }
     }
@@ -79,9 +79,9 @@ impl Config {
 /// The consensus layer did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The times are inconsistent.
+    /// The timeouts are inconsistent.
     #[error(
-        "the consensus timing is not usable: {0}; the heartbeat must be shorter than the shortest election timeout, that shorter than the longest"
+        "invalid consensus timing: {0}; the heartbeat interval must be below the minimum election timeout, and the minimum below the maximum"
     )]
     Timing(String),
     /// The store could not be opened.
@@ -92,12 +92,12 @@ pub enum StartError {
     Load(String),
 }
 
-/// The cluster was not founded.
+/// Bootstrapping the cluster failed.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// The proposal is not a [`Command::Found`].
-    #[error("a cluster is founded by a `Found`, not by another proposal")]
-    NotFound,
+    #[error("only a `Found` proposal can bootstrap a cluster")]
+    WrongCommand,
     /// The consensus layer has stopped.
     #[error("the consensus layer has stopped: {0}")]
     Stopped(String),
@@ -111,38 +111,38 @@ pub enum FoundError {
 pub struct Consensus(Arc<Inner>);
 
 struct Inner {
-    shared: SharedParts,
-    engine: watch::Sender<Engine>,
+    shared: EngineShared,
+    engine: watch::Sender<RaftEngine>,
     /// The leadership according to the running engine; without one, nobody leads.
     leadership: watch::Sender<Leadership>,
     log: watch::Sender<LogHealth>,
     log_free_bytes: Mutex<Option<u64>>,
-    view: watch::Receiver<View>,
-    /// Held while a node is being removed, so that the leader judges removals one at a time.
-    removing: Arc<tokio::sync::Mutex<()>>,
+    view: watch::Receiver<AppliedState>,
+    /// Held during a node removal, so that the leader checks removals one at a time.
+    removal_lock: Arc<tokio::sync::Mutex<()>>,
     incarnation: watch::Sender<Option<Incarnation>>,
     leader: watch::Sender<Option<NodeId>>,
-    core: watch::Sender<CoreState>,
-    counting: Mutex<Counting>,
+    core: watch::Sender<RaftCoreState>,
+    election_counter: Mutex<ElectionCounter>,
     /// The last contact with the current leader.
-    touch: Mutex<Option<Instant>>,
-    heartbeats: Heartbeats,
-    leases: Arc<Leases>,
+    last_contact: Mutex<Option<Instant>>,
+    heartbeats: HeartbeatTracker,
+    leases: Arc<LeaseTable>,
     /// The node that last called this one as its leader, with its address. A node whose log has failed does not learn
     /// of new members otherwise.
-    caller: Mutex<Option<(NodeId, SocketAddr)>>,
-    forgotten: watch::Sender<Option<Forgotten>>,
+    calling_leader: Mutex<Option<(NodeId, SocketAddr)>>,
+    lost_entries: watch::Sender<Option<LostEntries>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl Consensus {
     pub(crate) async fn start_on(config: Config, network: Arc<dyn Network>) -> Result<Self, StartError> {
-        let (view, watched) = watch::channel(View::default());
+        let (view, watched) = watch::channel(AppliedState::default());
         let peers = Peers::new(network, watched.clone(), config.timing.heartbeat);
         let (in_flight, view) = (Arc::default(), Arc::new(view));
-        let shared = SharedParts { config, peers, in_flight, view, log_faults: Arc::default() };
-        let engine = Engine::start(&shared, Opening::First).await?;
+        let shared = EngineShared { config, peers, in_flight, view, log_faults: Arc::default() };
+        let engine = RaftEngine::start(&shared, StoreOpenMode::Startup).await?;
         let leadership = engine.raft.server_metrics().borrow().clone();
         let consensus = Self(Arc::new(Inner {
             shared,
@@ -151,16 +151,16 @@ impl Consensus {
             log: watch::Sender::default(),
             log_free_bytes: Mutex::default(),
             view: watched,
-            removing: Arc::default(),
+            removal_lock: Arc::default(),
             incarnation: watch::Sender::new(None),
             leader: watch::Sender::new(None),
             core: watch::Sender::default(),
-            counting: Mutex::default(),
-            touch: Mutex::default(),
-            heartbeats: Heartbeats::new(),
-            leases: Arc::new(Leases::new()),
-            caller: Mutex::default(),
-            forgotten: watch::Sender::new(None),
+            election_counter: Mutex::default(),
+            last_contact: Mutex::default(),
+            heartbeats: HeartbeatTracker::new(),
+            leases: Arc::new(LeaseTable::new()),
+            calling_leader: Mutex::default(),
+            lost_entries: watch::Sender::new(None),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
@@ -170,74 +170,74 @@ impl Consensus {
 
     fn start_tasks(&self) {
         let tasks = &self.0.tasks;
-        tasks.spawn(log_care::run(self.clone()));
-        tasks.spawn(knowledge::run(self.clone()));
-        tasks.spawn(elections::run(self.clone()));
-        tasks.spawn(leader::beating::run(self.clone()));
-        tasks.spawn(members::run(self.clone()));
+        tasks.spawn(log_monitor::run(self.clone()));
+        tasks.spawn(election_state::run(self.clone()));
+        tasks.spawn(pre_vote::run(self.clone()));
+        tasks.spawn(leader::heartbeats::run(self.clone()));
+        tasks.spawn(membership::run(self.clone()));
         tasks.spawn(liveness::run(self.clone()));
         tasks.spawn(leader::run(self.clone()));
         tasks.close();
     }
 
-    /// Founds the cluster: with this node alone, and `proposal` as its first. May be repeated with the same proposal.
+    /// Bootstraps a single-node cluster with `proposal` as its first. May be retried with the same proposal.
     ///
     /// # Errors
-    /// [`FoundError`]. If the cluster was founded by another proposal, the result has the state's refusal.
-    pub async fn found(&self, proposal: Proposal, deadline: Duration) -> Result<Applied, FoundError> {
-        let Command::Found { name, address, .. } = &proposal.command else { return Err(FoundError::NotFound) };
-        let first = Member { name: name.clone(), address: *address };
+    /// [`BootstrapError`]. If another proposal bootstrapped the cluster, the result holds the state's refusal.
+    pub async fn bootstrap(&self, proposal: Proposal, deadline: Duration) -> Result<AppliedEntry, BootstrapError> {
+        let Command::Found { name, address, .. } = &proposal.command else { return Err(BootstrapError::WrongCommand) };
+        let first = RaftMember { name: name.clone(), address: *address };
         match self.raft().initialize(BTreeMap::from([(self.node().0, first)])).await {
             // Not allowed: the log exists already, so this was done before.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(FoundError::Stopped(error.to_string())),
+            Err(error) => return Err(BootstrapError::Stopped(error.to_string())),
         }
         Ok(self.propose(proposal, deadline).await?)
     }
 
     /// The state as this node has applied it. It may be outdated: see [`linearizable`](Self::linearizable).
     #[must_use]
-    pub fn watch(&self) -> watch::Receiver<View> {
+    pub fn watch(&self) -> watch::Receiver<AppliedState> {
         self.0.view.clone()
     }
 
-    /// The current leader, as far as this node knows; `None`: it hears none. After a `None`, everything that was read
-    /// before has to be read again before acting on it (safety rule 3).
+    /// The current leader, or `None` if this node is not in contact with one. After a `None`, earlier reads must be
+    /// repeated before acting on them (safety rule 3).
     #[must_use]
     pub fn leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.0.leader.subscribe()
     }
 
-    pub(crate) fn leads(&self, leader: Option<NodeId>) {
+    pub(crate) fn set_leader(&self, leader: Option<NodeId>) {
         self.0.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
     }
 
-    /// The state of openraft's core, as it was asked last.
-    pub(crate) fn core(&self) -> watch::Receiver<CoreState> {
+    /// The last polled state of openraft's core.
+    pub(crate) fn core(&self) -> watch::Receiver<RaftCoreState> {
         self.0.core.subscribe()
     }
 
-    pub(crate) fn core_is(&self, state: CoreState) {
+    pub(crate) fn set_core_state(&self, state: RaftCoreState) {
         let vote = self.leadership().borrow().vote;
-        self.0.counting.lock().unwrap_or_else(PoisonError::into_inner).see(self.node().0, &vote);
+        self.0.election_counter.lock().unwrap_or_else(PoisonError::into_inner).observe(self.node().0, &vote);
         self.0.core.send_replace(state);
     }
 
-    pub(crate) fn in_touch(&self, at: Instant) {
-        let mut touch = self.0.touch.lock().unwrap_or_else(PoisonError::into_inner);
-        *touch = (*touch).max(Some(at));
+    pub(crate) fn record_contact(&self, at: Instant) {
+        let mut last_contact = self.0.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        *last_contact = (*last_contact).max(Some(at));
     }
 
-    pub(crate) fn counts(&self) -> Counts {
-        self.0.counting.lock().unwrap_or_else(PoisonError::into_inner).counts()
+    pub(crate) fn counts(&self) -> ElectionStats {
+        self.0.election_counter.lock().unwrap_or_else(PoisonError::into_inner).counts()
     }
 
     /// Time since this node's last contact with the current leader: its state is at most this old. `None`: no contact
     /// since its start, and nothing is known about the age.
     #[must_use]
-    pub fn touched(&self) -> Option<Duration> {
-        let touch = *self.0.touch.lock().unwrap_or_else(PoisonError::into_inner);
-        touch.map(|at| at.elapsed())
+    pub fn since_leader_contact(&self) -> Option<Duration> {
+        let last_contact = *self.0.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        last_contact.map(|at| at.elapsed())
     }
 
     /// Sets the incarnation in this node's heartbeats. Before the first call it sends none.
@@ -245,11 +245,11 @@ impl Consensus {
         self.0.incarnation.send_replace(Some(incarnation));
     }
 
-    /// Stops taking part, writes pending data, and closes the store.
+    /// Stops Raft, flushes pending data and closes the store.
     pub async fn shutdown(&self) {
         self.0.stop.cancel();
         self.0.tasks.wait().await;
-        self.engine().end().await;
+        self.engine().shutdown().await;
     }
 
     /// This node.
@@ -270,22 +270,22 @@ impl Consensus {
         self.0.log.borrow().clone()
     }
 
-    /// Has this node's log fail or wait on purpose, until a deadline. This replaces an earlier fault.
-    pub fn disturb_log(&self, harm: LogHarm, until: Instant) {
-        self.0.shared.log_faults.begin(harm, until);
+    /// Makes this node's log fail or stall until a deadline. Replaces any earlier injected fault.
+    pub fn inject_log_fault(&self, fault: LogFault, until: Instant) {
+        self.0.shared.log_faults.inject(fault, until);
     }
 
-    /// Ends such a fault before its time.
-    pub fn calm_log(&self) {
-        self.0.shared.log_faults.end();
+    /// Clears the injected fault early.
+    pub fn clear_log_fault(&self) {
+        self.0.shared.log_faults.clear();
     }
 
     /// Sets the health. `true` if it has changed.
-    pub(crate) fn log_is(&self, health: LogHealth) -> bool {
+    pub(crate) fn set_log_health(&self, health: LogHealth) -> bool {
         self.0.log.send_if_modified(|known| {
-            let news = *known != health;
+            let changed = *known != health;
             *known = health;
-            news
+            changed
         })
     }
 
@@ -293,20 +293,20 @@ impl Consensus {
         *self.0.log_free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn log_has_room(&self, free_bytes: u64) {
+    pub(crate) fn set_log_free_bytes(&self, free_bytes: u64) {
         *self.0.log_free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = Some(free_bytes);
     }
 
-    pub(crate) fn shared(&self) -> &SharedParts {
+    pub(crate) fn shared(&self) -> &EngineShared {
         &self.0.shared
     }
 
-    /// The current run of openraft, or the failed one.
-    pub(crate) fn engine(&self) -> Engine {
+    /// The current openraft instance, which may have failed.
+    pub(crate) fn engine(&self) -> RaftEngine {
         self.0.engine.borrow().clone()
     }
 
-    pub(crate) fn goes_on_with(&self, engine: Engine) {
+    pub(crate) fn replace_engine(&self, engine: RaftEngine) {
         self.0.engine.send_replace(engine);
     }
 
@@ -322,32 +322,32 @@ impl Consensus {
         &self.0.shared.peers
     }
 
-    pub(crate) fn timing(&self) -> &Timing {
+    pub(crate) fn timing(&self) -> &RaftTiming {
         &self.0.shared.config.timing
     }
 
     /// Records that `node` called from `address` as the leader.
-    pub(crate) fn called_by(&self, node: NodeId, address: SocketAddr) {
-        *self.0.caller.lock().unwrap_or_else(PoisonError::into_inner) = Some((node, address));
+    pub(crate) fn set_calling_leader(&self, node: NodeId, address: SocketAddr) {
+        *self.0.calling_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some((node, address));
     }
 
-    pub(crate) fn caller(&self) -> Option<(NodeId, SocketAddr)> {
-        *self.0.caller.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn calling_leader(&self) -> Option<(NodeId, SocketAddr)> {
+        *self.0.calling_leader.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn heartbeats(&self) -> &Heartbeats {
+    pub(crate) fn heartbeats(&self) -> &HeartbeatTracker {
         &self.0.heartbeats
     }
 
-    pub(crate) fn leases(&self) -> &Arc<Leases> {
+    pub(crate) fn leases(&self) -> &Arc<LeaseTable> {
         &self.0.leases
     }
 
-    pub(crate) fn forgotten(&self) -> &watch::Sender<Option<Forgotten>> {
-        &self.0.forgotten
+    pub(crate) fn lost_entries(&self) -> &watch::Sender<Option<LostEntries>> {
+        &self.0.lost_entries
     }
 
-    /// Runs a task until this node stops taking part; then its result is `None`.
+    /// Spawns a task that is cancelled at shutdown, in which case it yields `None`.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -355,11 +355,11 @@ impl Consensus {
         self.0.tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(work))
     }
 
-    pub(crate) fn removing(&self) -> &Arc<tokio::sync::Mutex<()>> {
-        &self.0.removing
+    pub(crate) fn removal_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.0.removal_lock
     }
 
-    pub(crate) fn in_flight(&self) -> &Arc<InFlight> {
+    pub(crate) fn in_flight(&self) -> &Arc<InFlightProposals> {
         &self.0.shared.in_flight
     }
 
@@ -372,11 +372,11 @@ impl Consensus {
         self.0.leadership.subscribe()
     }
 
-    pub(crate) fn leadership_is(&self, leadership: Leadership) {
+    pub(crate) fn set_leadership(&self, leadership: Leadership) {
         self.0.leadership.send_if_modified(|known| {
-            let news = *known != leadership;
+            let changed = *known != leadership;
             *known = leadership;
-            news
+            changed
         });
     }
 
@@ -399,12 +399,12 @@ pub(crate) fn openraft_config(config: &Config) -> Result<openraft::Config, Start
     let Config { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
-        // `leader::beating` sends them.
+        // `leader::heartbeats` sends them.
         enable_heartbeat: false,
-        heartbeat_interval: millis(timing.answer()),
+        heartbeat_interval: millis(timing.rpc_timeout()),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: millis(SNAPSHOT_PIECE_TIMEOUT),
+        install_snapshot_timeout: millis(SNAPSHOT_CHUNK_TIMEOUT),
         max_payload_entries: limits::ENTRIES_PER_APPEND_MAX as u64,
         replication_lag_threshold: retention.snapshot_after,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(retention.snapshot_after),

@@ -1,20 +1,20 @@
-//! The encoding of values in the store and in messages, each with its limit. All are records, so that nodes of
-//! different versions can read each other's entries, snapshots and messages.
+//! Size-limited encoding of stored values and messages. All use the record format, so that nodes of different versions
+//! can read each other's entries, snapshots and messages.
 
 use bytes::Bytes;
 use pollux_wire::{
     codec::{DecodeError, EncodeError},
-    limits::Limit,
+    limits::SizeLimit,
     record,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The limit of values in the store; a snapshot is the largest.
-pub(crate) const STORED: Limit = Limit::State;
+pub(crate) const STORED: SizeLimit = SizeLimit::State;
 /// The limit of messages between consensus layers.
-const MESSAGE: Limit = Limit::Consensus;
+const MESSAGE: SizeLimit = SizeLimit::Consensus;
 /// The limit of one proposal. Many fit into one message.
-pub(crate) const PROPOSAL: Limit = Limit::Small;
+pub(crate) const PROPOSAL: SizeLimit = SizeLimit::Small;
 
 /// The reason why a value cannot be encoded or decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,9 +25,9 @@ pub(crate) enum CodecError {
     Decode(#[from] DecodeError),
     #[error("an empty value")]
     Empty,
-    #[error("a value of version {found}, this pollux knows up to {known}")]
+    #[error("the value has version {found}, but this pollux supports up to {known}")]
     Version { found: u8, known: u8 },
-    #[error("the cluster uses level {found}, and this version of pollux knows {known}: install a newer one")]
+    #[error("the cluster uses level {found}, but this version of pollux supports {known}: install a newer one")]
     Level { found: u32, known: u32 },
 }
 

@@ -1,18 +1,18 @@
 //! Publishes the current leader.
 //!
-//! openraft names a leader until it knows of another one: a node that is cut off, such as the old leader, keeps naming
-//! the last one for as long as the partition lasts. Here a leader counts only while there is contact: a follower has
-//! heard it, or the leader has heard a majority, within its lease.
+//! openraft reports a leader until it learns of another, so a partitioned node, including the old leader, keeps
+//! reporting a stale one. Here a leader counts only if there was contact within its lease: between a follower and the
+//! leader, or between the leader and a majority.
 //!
 //! One task per node, from start to shutdown.
 
-pub(crate) mod beating;
+pub(crate) mod heartbeats;
 
 use pollux_state::id::NodeId;
 
 use crate::{
     consensus::Consensus,
-    knowledge::{CoreState, Knowledge},
+    election_state::{ElectionState, RaftCoreState},
 };
 
 /// Publishes the leader until the consensus layer stops.
@@ -22,30 +22,30 @@ pub(crate) async fn run(consensus: Consensus) {
     loop {
         let state = core.borrow_and_update().clone();
         let leader = match state {
-            CoreState::Known(knowledge) if is_heard(&consensus, &knowledge) => {
+            RaftCoreState::Known(election) if has_leader_contact(&consensus, &election) => {
                 leadership.borrow().current_leader.map(NodeId)
             }
-            CoreState::Known(_) | CoreState::Unknown | CoreState::Ended => None,
+            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => None,
         };
-        consensus.leads(leader);
+        consensus.set_leader(leader);
         tokio::select! {
             () = consensus.stopping() => break,
             changed = core.changed() => if changed.is_err() { break },
         }
     }
-    consensus.leads(None);
+    consensus.set_leader(None);
 }
 
 /// True if this node is in contact with the current leader.
-fn is_heard(consensus: &Consensus, knowledge: &Knowledge) -> bool {
-    if !knowledge.leading {
-        return knowledge.hears_leader;
+fn has_leader_contact(consensus: &Consensus, election: &ElectionState) -> bool {
+    if !election.leading {
+        return election.has_leader_contact;
     }
-    hears_a_majority(consensus)
+    has_quorum_contact(consensus)
 }
 
 /// True if this node leads and a majority has answered it within its lease.
-pub(crate) fn hears_a_majority(consensus: &Consensus) -> bool {
+pub(crate) fn has_quorum_contact(consensus: &Consensus) -> bool {
     let acknowledged_ms = consensus.raft().metrics().borrow().millis_since_quorum_ack;
     acknowledged_ms.is_some_and(|ms| u128::from(ms) <= consensus.timing().lease().as_millis())
 }

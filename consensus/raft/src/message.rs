@@ -1,4 +1,4 @@
-//! The messages between consensus layers. Every exchange is one request and one answer in link's consensus class.
+//! Consensus RPCs. Each is one request and one reply in the link's consensus traffic class.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use openraft::{
     },
 };
 use pollux_state::{
-    Applied, Proposal,
-    detector::{LogHealth, NodeHealth},
+    AppliedEntry, Proposal,
+    failure_detector::{LogHealth, NodeHealth},
     id::{Generation, Incarnation, NodeId, VmId},
 };
 use pollux_wire::{fault::RemoteError, method};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    promises::Promise,
+    follower_acks::FollowerAck,
     types::{LogId, TypeConfig},
 };
 
-/// An exchange: its method number, and the types of its request and answer.
-pub(crate) trait Exchange {
+/// An RPC: its method number and its request and reply types.
+pub(crate) trait RaftRpc {
     const METHOD: u16;
     type Request: Serialize + DeserializeOwned + Send + Sync;
     type Reply: Serialize + DeserializeOwned + Send + Sync;
@@ -36,7 +36,7 @@ macro_rules! exchange {
     ($(#[$doc:meta])* $name:ident = $method:expr, $request:ty => $reply:ty) => {
         $(#[$doc])*
         pub(crate) enum $name {}
-        impl Exchange for $name {
+        impl RaftRpc for $name {
             const METHOD: u16 = $method;
             type Request = $request;
             type Reply = $reply;
@@ -54,16 +54,16 @@ exchange!(
 );
 exchange!(
     /// openraft: a chunk of a snapshot.
-    SnapshotPiece = method::SNAPSHOT,
+    SnapshotChunk = method::SNAPSHOT,
     InstallSnapshotRequest<TypeConfig> => Result<InstallSnapshotResponse<u64>, InstallSnapshotError>
 );
 exchange!(
     /// The receiver acknowledged these entries to the sender, and lacks them.
-    Forgot = method::FORGOT, Promise => ()
+    ReportLostEntries = method::LOG_LOST, FollowerAck => ()
 );
 exchange!(
     /// A pre-vote, requested before openraft may start an election.
-    MayStand = method::MAY_STAND, Standing => bool
+    PreVote = method::PRE_VOTE, PreVoteRequest => bool
 );
 exchange!(
     /// Append this proposal, if the receiver leads.
@@ -75,7 +75,7 @@ exchange!(
 );
 exchange!(
     /// The sender is alive; with the health of its log.
-    Heartbeat = method::HEARTBEAT, Beat => ()
+    Heartbeat = method::HEARTBEAT, HeartbeatRequest => ()
 );
 exchange!(
     /// The leader's list of live nodes.
@@ -104,15 +104,15 @@ pub(crate) enum LeaseReply {
     },
 }
 
-/// The end of the log of a node that wants to stand for election.
+/// The last log ID of a would-be candidate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Standing {
+pub(crate) struct PreVoteRequest {
     pub(crate) last_log: Option<LogId>,
 }
 
 /// The content of a heartbeat.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Beat {
+pub(crate) struct HeartbeatRequest {
     /// The incarnation of its daemon.
     pub(crate) incarnation: Incarnation,
     pub(crate) log: LogHealth,
@@ -123,8 +123,8 @@ pub(crate) struct ProposeRequest {
     pub(crate) proposal: Proposal,
     /// The time for which the caller waits, in milliseconds.
     pub(crate) wait_ms: u64,
-    /// Only while this node is lost. A leader of an older version skips this: a level would not help, for the lost node itself may keep the cluster
-    /// from the next one.
+    /// Append only while this node is lost. Older leaders ignore this field. A level would not help, because the lost
+    /// node itself may block the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lost: Option<NodeId>,
 }
@@ -132,8 +132,8 @@ pub(crate) struct ProposeRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ProposeReply {
     /// The proposal is in the log, and applied.
-    Applied(Applied),
-    /// This request has surely not put it into the log.
+    Applied(AppliedEntry),
+    /// This request definitely did not append it.
     NotAppended {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -145,7 +145,7 @@ pub(crate) enum ProposeReply {
         /// The reason why that is unknown.
         why: String,
     },
-    /// This request has surely not put it into the log: the leader objects.
+    /// The leader rejected it; this request definitely did not append it.
     Refused {
         /// The reason.
         why: String,
@@ -180,14 +180,14 @@ pub(crate) enum LivenessReply {
 /// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The peer surely did not get it.
+    /// The peer definitely did not receive it.
     #[error("not sent: {0}")]
     NotSent(String),
     /// The peer did not process it: as far as it knows, this node was removed from the cluster.
     #[error("not admitted: {0}")]
     NotAdmitted(String),
     /// The peer may have acted on it.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Unknown(String),
     /// The peer refused it.
     #[error("refused: {0}")]
@@ -220,7 +220,7 @@ pub(crate) trait Network: Send + Sync + 'static {
 }
 
 /// Sends a request over `network` and decodes the answer.
-pub(crate) async fn ask<E: Exchange>(
+pub(crate) async fn call_rpc<E: RaftRpc>(
     network: &dyn Network,
     node: NodeId,
     address: SocketAddr,
@@ -229,20 +229,20 @@ pub(crate) async fn ask<E: Exchange>(
 ) -> Result<E::Reply, CallError> {
     let body = crate::encoding::encode(request).map_err(|error| CallError::NotSent(error.to_string()))?;
     let reply = network.call(node, address, E::METHOD, body, deadline).await?;
-    crate::encoding::decode(&reply).map_err(|reason| CallError::Unknown(format!("the answer is garbled: {reason}")))
+    crate::encoding::decode(&reply).map_err(|reason| CallError::Unknown(format!("malformed response: {reason}")))
 }
 
 #[cfg(test)]
 mod tests {
     use openraft::CommittedLeaderId;
-    use pollux_state::{Command, Outcome, detector::Verdict, id::OpId};
+    use pollux_state::{Command, Outcome, failure_detector::LivenessVerdict, id::OpId};
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// Messages of other versions are understood: `then` is a message as it was first sent, as JSON, which has the same
-    /// structure. openraft defines its own messages; we define those around them.
-    fn means<T: Serialize + DeserializeOwned>(then: &Value, now: &T) {
+    /// Checks compatibility with other versions: `then` is a message in its original format, written as JSON, which has
+    /// the same structure. Covers our messages, not openraft's.
+    fn assert_decodes_as<T: Serialize + DeserializeOwned>(then: &Value, now: &T) {
         let read = crate::encoding::encode(then).and_then(|bytes| crate::encoding::decode::<T>(&bytes));
         let (read, now) = (read.and_then(|read| crate::encoding::encode(&read)), crate::encoding::encode(now));
         let today = now.as_ref().map(|bytes| crate::encoding::decode::<Value>(bytes));
@@ -250,47 +250,50 @@ mod tests {
     }
 
     #[test]
-    fn what_consensus_layers_say_to_each_other_is_what_it_was() {
+    fn consensus_message_format_is_stable() {
         let last_log = Some(LogId::new(CommittedLeaderId::new(3, 1), 9));
         let entry = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 9 });
-        means(&json!({ "last_log": entry }), &Standing { last_log });
+        assert_decodes_as(&json!({ "last_log": entry }), &PreVoteRequest { last_log });
         let command = Command::Cancel { op: OpId([4; 16]) };
         let proposal = Proposal { user: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
-        means(
+        assert_decodes_as(
             &json!({ "proposal": cancel, "wait_ms": 2000 }),
             &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None },
         );
-        means(
+        assert_decodes_as(
             &json!({ "proposal": cancel, "wait_ms": 2000, "lost": 3 }),
             &ProposeRequest { proposal, wait_ms: 2_000, lost: Some(NodeId(3)) },
         );
-        let done = ProposeReply::Applied(Applied { index: 9, outcome: Outcome::Done });
-        means(&json!({ "Applied": { "index": 9, "outcome": "Done" } }), &done);
+        let done = ProposeReply::Applied(AppliedEntry { index: 9, outcome: Outcome::Done });
+        assert_decodes_as(&json!({ "Applied": { "index": 9, "outcome": "Done" } }), &done);
         let elsewhere = ProposeReply::NotAppended { leader: Some(NodeId(1)), why: "no".into() };
-        means(&json!({ "NotAppended": { "leader": 1, "why": "no" } }), &elsewhere);
-        means(&json!({ "Unknown": { "why": "no" } }), &ProposeReply::Unknown { why: "no".into() });
-        means(&json!({ "Refused": { "why": "no" } }), &ProposeReply::Refused { why: "no".into() });
-        means(&json!({ "Index": 9 }), &ReadReply::Index(9));
-        means(&json!({ "NotNow": { "why": "no" } }), &ReadReply::NotNow { why: "no".into() });
+        assert_decodes_as(&json!({ "NotAppended": { "leader": 1, "why": "no" } }), &elsewhere);
+        assert_decodes_as(&json!({ "Unknown": { "why": "no" } }), &ProposeReply::Unknown { why: "no".into() });
+        assert_decodes_as(&json!({ "Refused": { "why": "no" } }), &ProposeReply::Refused { why: "no".into() });
+        assert_decodes_as(&json!({ "Index": 9 }), &ReadReply::Index(9));
+        assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &ReadReply::NotNow { why: "no".into() });
         let log = LogHealth::Failed { why: "full".into() };
         let health = NodeHealth {
             node: NodeId(1),
-            verdict: Verdict::Suspect,
+            verdict: LivenessVerdict::Suspect,
             silent_ms: 700,
             incarnation: None,
             log: log.clone(),
         };
         let failed = json!({ "Failed": { "why": "full" } });
         let node = json!({ "node": 1, "verdict": "suspect", "silent_ms": 700, "log": failed });
-        means(
+        assert_decodes_as(
             &json!({ "Nodes": { "nodes": [node], "term": 3 } }),
             &LivenessReply::Nodes { nodes: vec![health], term: 3 },
         );
-        means(&json!({ "vms": [[3, 7]] }), &LeaseRequest { vms: vec![(VmId(3), Generation(7))] });
-        means(&json!({ "Granted": [3] }), &LeaseReply::Granted(vec![VmId(3)]));
-        means(&json!({ "NotNow": { "why": "no" } }), &LeaseReply::NotNow { why: "no".into() });
-        means(&json!({ "NotNow": { "why": "no" } }), &LivenessReply::NotNow { why: "no".into() });
-        means(&json!({ "incarnation": 3, "log": failed }), &Beat { incarnation: Incarnation(3), log });
+        assert_decodes_as(&json!({ "vms": [[3, 7]] }), &LeaseRequest { vms: vec![(VmId(3), Generation(7))] });
+        assert_decodes_as(&json!({ "Granted": [3] }), &LeaseReply::Granted(vec![VmId(3)]));
+        assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LeaseReply::NotNow { why: "no".into() });
+        assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LivenessReply::NotNow { why: "no".into() });
+        assert_decodes_as(
+            &json!({ "incarnation": 3, "log": failed }),
+            &HeartbeatRequest { incarnation: Incarnation(3), log },
+        );
     }
 }

@@ -10,50 +10,50 @@ use openraft::{
         VoteResponse,
     },
 };
-use pollux_state::{View, id::NodeId};
+use pollux_state::{AppliedState, id::NodeId};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    message::{Append, CallError, Exchange, Forgot, Network, RequestVote, SnapshotPiece, ask},
-    promises::{Asked, Promise, Promises},
-    types::{Member, TypeConfig},
+    follower_acks::{AppendRange, FollowerAck, FollowerAcks},
+    message::{Append, CallError, Network, RaftRpc, ReportLostEntries, RequestVote, SnapshotChunk, call_rpc},
+    types::{RaftMember, TypeConfig},
 };
 
 /// The network, with the known addresses. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Peers {
     network: Arc<dyn Network>,
-    view: watch::Receiver<View>,
-    /// Time for which openraft leaves an unreachable node alone.
+    view: watch::Receiver<AppliedState>,
+    /// How long openraft waits before retrying an unreachable node.
     backoff: Duration,
     /// The message of a peer that no longer admits this node.
-    outcast: Arc<watch::Sender<Option<String>>>,
-    promises: Arc<Promises>,
-    /// The term in which this leader sends nothing, and the end of that.
-    hushed: Arc<watch::Sender<Option<(u64, Instant)>>>,
+    removal_notice: Arc<watch::Sender<Option<String>>>,
+    acks: Arc<FollowerAcks>,
+    /// The term in which this leader sends nothing, and until when.
+    muted: Arc<watch::Sender<Option<(u64, Instant)>>>,
 }
 
 impl Peers {
-    pub(crate) fn new(network: Arc<dyn Network>, view: watch::Receiver<View>, backoff: Duration) -> Self {
-        Self { network, view, backoff, outcast: Arc::default(), promises: Arc::default(), hushed: Arc::default() }
+    pub(crate) fn new(network: Arc<dyn Network>, view: watch::Receiver<AppliedState>, backoff: Duration) -> Self {
+        Self { network, view, backoff, removal_notice: Arc::default(), acks: Arc::default(), muted: Arc::default() }
     }
 
     /// No entry and no heartbeat of `term` is sent until then.
-    pub(crate) fn hush(&self, term: u64, until: Instant) {
-        self.hushed.send_replace(Some((term, until)));
+    pub(crate) fn mute(&self, term: u64, until: Instant) {
+        self.muted.send_replace(Some((term, until)));
     }
 
-    pub(crate) fn is_hushed(&self, term: u64) -> bool {
-        self.hushed.borrow().is_some_and(|(hushed, until)| hushed == term && Instant::now() < until)
+    pub(crate) fn is_muted(&self, term: u64) -> bool {
+        self.muted.borrow().is_some_and(|(muted, until)| muted == term && Instant::now() < until)
     }
 
     /// The message of a peer that does not admit this node: according to the peer's log, this node was removed.
-    pub(crate) fn outcast(&self) -> watch::Receiver<Option<String>> {
-        self.outcast.subscribe()
+    pub(crate) fn removal_notice(&self) -> watch::Receiver<Option<String>> {
+        self.removal_notice.subscribe()
     }
 
     /// Sends a request to `node`, at its address in the applied state, or else at `known`.
-    pub(crate) fn ask<E: Exchange>(
+    pub(crate) fn call<E: RaftRpc>(
         &self,
         node: NodeId,
         known: Option<SocketAddr>,
@@ -61,59 +61,58 @@ impl Peers {
         deadline: Duration,
     ) -> impl Future<Output = Result<E::Reply, CallError>> + Send {
         let address = self.view.borrow().state.nodes.get(&node).map(|node| node.address).or(known);
-        self.ask_at::<E>(node, address, request, deadline)
+        self.call_at::<E>(node, address, request, deadline)
     }
 
     /// Sends a request to `node` at `address`, regardless of the applied state.
-    pub(crate) fn ask_at<E: Exchange>(
+    pub(crate) fn call_at<E: RaftRpc>(
         &self,
         node: NodeId,
         address: Option<SocketAddr>,
         request: &E::Request,
         deadline: Duration,
     ) -> impl Future<Output = Result<E::Reply, CallError>> + Send {
-        let outcast = Arc::clone(&self.outcast);
+        let removal_notice = Arc::clone(&self.removal_notice);
         async move {
             let address = address.ok_or_else(|| CallError::NotSent(format!("the address of {node} is not known")))?;
-            let answer = ask::<E>(&*self.network, node, address, request, deadline).await;
-            if let Err(CallError::NotAdmitted(why)) = &answer {
-                outcast.send_if_modified(|known| known.is_none() && known.replace(why.clone()).is_none());
+            let response = call_rpc::<E>(&*self.network, node, address, request, deadline).await;
+            if let Err(CallError::NotAdmitted(why)) = &response {
+                removal_notice.send_if_modified(|known| known.is_none() && known.replace(why.clone()).is_none());
             }
-            answer
+            response
         }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
-    type Network = Peer;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Peer {
-        Peer { peers: self.clone(), target, address: node.address }
+    async fn new_client(&mut self, target: u64, node: &RaftMember) -> PeerClient {
+        PeerClient { peers: self.clone(), target, address: node.address }
     }
 }
 
 /// openraft's connection to one node.
-pub(crate) struct Peer {
+pub(crate) struct PeerClient {
     peers: Peers,
     target: u64,
     address: SocketAddr,
 }
 
-type Failed<E> = RPCError<u64, Member, RaftError<u64, E>>;
+type PeerRpcError<E> = RPCError<u64, RaftMember, RaftError<u64, E>>;
 
-impl Peer {
-    async fn ask<E: Exchange, F: std::error::Error>(
+impl PeerClient {
+    async fn call<E: RaftRpc, F: std::error::Error>(
         &self,
         request: &E::Request,
         option: &RPCOption,
-    ) -> Result<E::Reply, Failed<F>> {
-        let begun = Instant::now();
-        let asked = self.peers.ask::<E>(NodeId(self.target), Some(self.address), request, option.hard_ttl());
+    ) -> Result<E::Reply, PeerRpcError<F>> {
+        let started = Instant::now();
+        let asked = self.peers.call::<E>(NodeId(self.target), Some(self.address), request, option.hard_ttl());
         asked.await.map_err(|error| match error {
             CallError::NotSent(_) | CallError::NotAdmitted(_) => RPCError::Unreachable(Unreachable::new(&error)),
-            // openraft repeats these at once. A node that fails immediately, because its log has failed, would get
-            // requests without a pause.
-            CallError::Unknown(_) | CallError::Fault(_) if begun.elapsed() < self.peers.backoff => {
+            // openraft retries these immediately. A node that fails fast because its log has failed would be flooded.
+            CallError::Unknown(_) | CallError::Fault(_) if started.elapsed() < self.peers.backoff => {
                 RPCError::Unreachable(Unreachable::new(&error))
             }
             CallError::Unknown(_) | CallError::Fault(_) => RPCError::Network(NetworkError::new(&error)),
@@ -122,37 +121,41 @@ impl Peer {
 
     /// Tells the node that it lacks entries that it had acknowledged. It then stops; until it does, openraft sees it as
     /// unreachable.
-    async fn object<F: std::error::Error>(&self, broken: Promise, option: &RPCOption) -> Failed<F> {
+    async fn report_lost_entries<F: std::error::Error>(
+        &self,
+        lost: FollowerAck,
+        option: &RPCOption,
+    ) -> PeerRpcError<F> {
         let node = NodeId(self.target);
-        tracing::error!(%node, last = broken.last.index, "a node lacks log entries that it had acknowledged: it has to stop");
-        let told = self.peers.ask::<Forgot>(node, Some(self.address), &broken, option.hard_ttl()).await;
-        if let Err(error) = told {
+        tracing::error!(%node, last = lost.last.index, "a node lacks log entries that it had acknowledged: it must stop");
+        let sent = self.peers.call::<ReportLostEntries>(node, Some(self.address), &lost, option.hard_ttl()).await;
+        if let Err(error) = sent {
             tracing::warn!(%node, %error, "cannot tell the node that it lacks entries");
         }
-        RPCError::Unreachable(Unreachable::new(&BrokenPromise))
+        RPCError::Unreachable(Unreachable::new(&LostEntriesError))
     }
 }
 
 /// A follower has lost entries.
 #[derive(Debug, thiserror::Error)]
 #[error("it lacks entries that it had acknowledged")]
-struct BrokenPromise;
+struct LostEntriesError;
 
-impl RaftNetwork<TypeConfig> for Peer {
+impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failed<openraft::error::Infallible>> {
-        if self.peers.is_hushed(rpc.vote.leader_id.term) {
-            let error = CallError::NotSent("this leader waits for the others to elect another one".to_owned());
+    ) -> Result<AppendEntriesResponse<u64>, PeerRpcError<openraft::error::Infallible>> {
+        if self.peers.is_muted(rpc.vote.leader_id.term) {
+            let error = CallError::NotSent("this leader is waiting for the others to elect a new one".to_owned());
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let asked = Asked::by(&rpc);
-        let answer = self.ask::<Append, _>(&rpc, &option).await?;
-        match self.peers.promises.heard(self.target, &asked, &answer) {
-            Some(broken) => Err(self.object(broken, &option).await),
-            None => Ok(answer),
+        let asked = AppendRange::from_request(&rpc);
+        let response = self.call::<Append, _>(&rpc, &option).await?;
+        match self.peers.acks.check_response(self.target, &asked, &response) {
+            Some(lost) => Err(self.report_lost_entries(lost, &option).await),
+            None => Ok(response),
         }
     }
 
@@ -160,22 +163,22 @@ impl RaftNetwork<TypeConfig> for Peer {
         &mut self,
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, Failed<openraft::error::InstallSnapshotError>> {
-        let reply = self.ask::<SnapshotPiece, _>(&rpc, &option).await?;
-        let answer =
+    ) -> Result<InstallSnapshotResponse<u64>, PeerRpcError<openraft::error::InstallSnapshotError>> {
+        let reply = self.call::<SnapshotChunk, _>(&rpc, &option).await?;
+        let response =
             reply.map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, RaftError::APIError(error))))?;
-        if rpc.done && answer.vote == rpc.vote {
-            self.peers.promises.made(self.target, rpc.vote, rpc.meta.last_log_id);
+        if rpc.done && response.vote == rpc.vote {
+            self.peers.acks.record(self.target, rpc.vote, rpc.meta.last_log_id);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<u64>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failed<openraft::error::Infallible>> {
-        self.ask::<RequestVote, _>(&rpc, &option).await
+    ) -> Result<VoteResponse<u64>, PeerRpcError<openraft::error::Infallible>> {
+        self.call::<RequestVote, _>(&rpc, &option).await
     }
 
     fn backoff(&self) -> Backoff {

@@ -15,7 +15,7 @@ use std::{
 
 use openraft::{EntryPayload, ServerState, error::ClientWriteError, error::RaftError};
 use pollux_state::{
-    Applied, Proposal, Refusal,
+    AppliedEntry, Proposal, Refusal,
     id::{NodeId, OpId},
 };
 use tokio::{
@@ -28,16 +28,16 @@ use crate::{
     consensus::Consensus,
     encoding::{CodecError, check_proposal},
     leader,
-    leases::Bar,
+    leases::RenewalBlock,
     message::{CallError, Propose, ProposeReply, ProposeRequest},
-    removal::Objection,
+    removal::LeaderVeto,
     types::{Entry, Raft, Vote},
 };
 
 /// Delay before the next attempt if nothing has changed.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum time for one attempt. A leader that is silent for longer is asked again; it may be another one by then.
-const ATTEMPT_MAX: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for one attempt. The retry may go to a new leader.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why the outcome of a proposal is missing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,8 +54,8 @@ pub enum ProposeError {
         /// The result of the last attempt.
         last: String,
     },
-    /// No node accepted it: it will surely not take effect.
-    #[error("no leader took proposal {id} within {waited_ms} ms ({last}); nothing has changed, try again")]
+    /// No node accepted it: it will definitely not take effect.
+    #[error("no leader accepted proposal {id} within {waited_ms} ms ({last}); nothing has changed, try again")]
     NoLeader {
         /// The proposal's id.
         id: OpId,
@@ -64,8 +64,8 @@ pub enum ProposeError {
         /// The result of the last attempt.
         last: String,
     },
-    /// It was refused before it reached the log: it will surely not take effect, and repeating it would not help.
-    #[error("proposal {id} is refused: {why}")]
+    /// Refused before it reached the log: it will definitely not take effect, and retrying would not help.
+    #[error("proposal {id} was refused: {why}")]
     Refused {
         /// The proposal's id.
         id: OpId,
@@ -84,8 +84,8 @@ impl ProposeError {
 
 /// The reason why a proposal must not reach the log.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Inadmissible {
-    #[error("it says it is by {0}, but {1} proposes it")]
+pub(crate) enum InvalidProposal {
+    #[error("it claims to be from {0}, but was sent by {1}")]
     WrongProposer(NodeId, NodeId),
     #[error(transparent)]
     Level(#[from] Refusal),
@@ -94,29 +94,29 @@ pub(crate) enum Inadmissible {
 }
 
 /// The result of one attempt.
-enum Attempt {
-    Applied(Applied),
+enum AttemptOutcome {
+    Applied(AppliedEntry),
     NotAppended(String),
     Unknown(String),
     Refused(String),
 }
 
 impl Consensus {
-    /// Proposes until the log has decided, however long that takes, and returns the outcome. If the future is dropped,
-    /// the outcome is unknown.
-    pub async fn insist(&self, proposal: Proposal) -> Applied {
+    /// Retries indefinitely until the proposal is applied, and returns the outcome. If the future is dropped, the
+    /// outcome is unknown.
+    pub async fn propose_until_applied(&self, proposal: Proposal) -> AppliedEntry {
         loop {
-            match self.propose(proposal.clone(), ATTEMPT_MAX).await {
+            match self.propose(proposal.clone(), ATTEMPT_TIMEOUT).await {
                 Ok(applied) => return applied,
                 Err(error @ ProposeError::Refused { .. }) => {
-                    tracing::error!(%error, command = ?proposal.command, "a proposal is refused before it reaches the log");
-                    tokio::time::sleep(ATTEMPT_MAX).await;
+                    tracing::error!(%error, command = ?proposal.command, "a proposal was refused before it reached the log");
+                    tokio::time::sleep(ATTEMPT_TIMEOUT).await;
                 }
                 Err(error @ (ProposeError::Unknown { .. } | ProposeError::NoLeader { .. })) => {
                     tracing::debug!(%error, "the proposal's outcome is unknown; proposing again");
                 }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -129,109 +129,114 @@ impl Consensus {
         &self,
         proposal: Proposal,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Applied, ProposeError>> {
+    ) -> impl Future<Output = Result<AppliedEntry, ProposeError>> {
         self.propose_while_lost(proposal, None, deadline)
     }
 
-    /// Like [`Self::propose`], for a step that gives up what only the node `lost` has. The leader appends it only while that node counts as lost, by
-    /// its own list of the current term; so a node that returns keeps the rest.
+    /// Like [`Self::propose`], for a step that abandons data held only by the node `lost`. The leader appends it only
+    /// while its failure detector of the current term considers that node lost, so a returning node keeps the rest.
     ///
     /// # Errors
-    /// [`ProposeError`]; `Refused` if the leader hears that node, or heard it a moment ago.
+    /// [`ProposeError`]; `Refused` if that node is alive or was very recently.
     pub async fn propose_while_lost(
         &self,
         mut proposal: Proposal,
         lost: Option<NodeId>,
         deadline: Duration,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<AppliedEntry, ProposeError> {
         let started = Instant::now();
         let end = started + deadline;
         let id = proposal.id;
-        if let Err(why) = self.admissible(self.node(), &proposal) {
+        if let Err(why) = self.validate_proposal(self.node(), &proposal) {
             return Err(ProposeError::Refused { id, why: why.to_string() });
         }
-        let mut perhaps = false;
+        let mut maybe_appended = false;
         let mut last = "no leader is known".to_owned();
         let mut leadership = self.leadership();
         loop {
             let leader = leadership.borrow_and_update().current_leader;
             if let Some(leader) = leader {
                 let left = end.saturating_duration_since(Instant::now());
-                proposal.command.has_waited(u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX));
+                proposal.command.record_wait(u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX));
                 let attempt = tokio::select! {
-                    attempt = self.attempt(NodeId(leader), (&proposal, lost), left.min(ATTEMPT_MAX)) => attempt,
+                    attempt = self.attempt(NodeId(leader), (&proposal, lost), left.min(ATTEMPT_TIMEOUT)) => attempt,
                     // Another node leads: waiting for this one is useless, although it may have appended the entry.
                     Ok(_) = leadership.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => {
-                        Attempt::Unknown(format!("{} leads no more", NodeId(leader)))
+                        AttemptOutcome::Unknown(format!("{} is no longer the leader", NodeId(leader)))
                     }
                 };
                 match attempt {
-                    Attempt::Applied(applied) => return Ok(applied),
-                    Attempt::NotAppended(why) => last = why,
-                    Attempt::Unknown(why) => {
-                        perhaps = true;
+                    AttemptOutcome::Applied(applied) => return Ok(applied),
+                    AttemptOutcome::NotAppended(why) => last = why,
+                    AttemptOutcome::Unknown(why) => {
+                        maybe_appended = true;
                         last = why;
                     }
-                    Attempt::Refused(why) if perhaps => last = why,
-                    Attempt::Refused(why) => return Err(ProposeError::Refused { id, why }),
+                    AttemptOutcome::Refused(why) if maybe_appended => last = why,
+                    AttemptOutcome::Refused(why) => return Err(ProposeError::Refused { id, why }),
                 }
             }
             let now = Instant::now();
             if now >= end || self.is_stopping() {
                 let waited_ms = (now - started).as_millis();
-                return Err(if perhaps {
+                return Err(if maybe_appended {
                     ProposeError::Unknown { id, waited_ms, last }
                 } else {
                     ProposeError::NoLeader { id, waited_ms, last }
                 });
             }
             tokio::select! {
-                () = sleep_until(end.min(now + RETRY_PAUSE)) => {}
+                () = sleep_until(end.min(now + RETRY_DELAY)) => {}
                 Ok(_) = leadership.wait_for(|now| now.current_leader != leader) => {}
                 () = self.stopping() => {}
             }
         }
     }
 
-    /// Checks a proposal of `by` before it gets near the log.
-    pub(crate) fn admissible(&self, by: NodeId, proposal: &Proposal) -> Result<(), Inadmissible> {
+    /// Validates a proposal from `by` before it is appended.
+    pub(crate) fn validate_proposal(&self, by: NodeId, proposal: &Proposal) -> Result<(), InvalidProposal> {
         if proposal.by != by {
-            return Err(Inadmissible::WrongProposer(proposal.by, by));
+            return Err(InvalidProposal::WrongProposer(proposal.by, by));
         }
         // A node that does not know the command could no longer read its log.
         let state = self.watch().borrow().state.clone();
-        state.understands(&self.shared().config.rules, &proposal.command)?;
+        state.check_level(&self.shared().config.rules, &proposal.command)?;
         Ok(check_proposal(proposal)?)
     }
 
-    async fn attempt(&self, leader: NodeId, (proposal, lost): (&Proposal, Option<NodeId>), wait: Duration) -> Attempt {
+    async fn attempt(
+        &self,
+        leader: NodeId,
+        (proposal, lost): (&Proposal, Option<NodeId>),
+        wait: Duration,
+    ) -> AttemptOutcome {
         if leader == self.node() {
-            return match self.append_here(proposal.clone(), lost, wait).await {
-                ProposeReply::Applied(applied) => Attempt::Applied(applied),
-                ProposeReply::NotAppended { why, .. } => Attempt::NotAppended(why),
-                ProposeReply::Unknown { why } => Attempt::Unknown(why),
-                ProposeReply::Refused { why } => Attempt::Refused(why),
+            return match self.append_as_leader(proposal.clone(), lost, wait).await {
+                ProposeReply::Applied(applied) => AttemptOutcome::Applied(applied),
+                ProposeReply::NotAppended { why, .. } => AttemptOutcome::NotAppended(why),
+                ProposeReply::Unknown { why } => AttemptOutcome::Unknown(why),
+                ProposeReply::Refused { why } => AttemptOutcome::Refused(why),
             };
         }
         // A tenth of the time is reserved for the network.
         let wait_ms = u64::try_from((wait * 9 / 10).as_millis()).unwrap_or(u64::MAX);
         let request = ProposeRequest { proposal: proposal.clone(), wait_ms, lost };
-        let asked = self.peers().ask::<Propose>(leader, self.known_address(leader), &request, wait);
-        match asked.await {
-            Ok(ProposeReply::Applied(applied)) => Attempt::Applied(applied),
+        let reply = self.peers().call::<Propose>(leader, self.known_address(leader), &request, wait);
+        match reply.await {
+            Ok(ProposeReply::Applied(applied)) => AttemptOutcome::Applied(applied),
             Ok(ProposeReply::NotAppended { why, .. }) | Err(CallError::NotSent(why) | CallError::NotAdmitted(why)) => {
-                Attempt::NotAppended(format!("{leader}: {why}"))
+                AttemptOutcome::NotAppended(format!("{leader}: {why}"))
             }
             Ok(ProposeReply::Unknown { why }) | Err(CallError::Unknown(why)) => {
-                Attempt::Unknown(format!("{leader}: {why}"))
+                AttemptOutcome::Unknown(format!("{leader}: {why}"))
             }
-            Ok(ProposeReply::Refused { why }) => Attempt::Refused(why),
-            Err(CallError::Fault(why)) => Attempt::Refused(format!("{leader} says: {why}")),
+            Ok(ProposeReply::Refused { why }) => AttemptOutcome::Refused(why),
+            Err(CallError::Fault(why)) => AttemptOutcome::Refused(format!("{leader} replied: {why}")),
         }
     }
 
-    /// Appends `proposal` to this node's own log, if it leads, and if the node `lost` is.
-    pub(crate) async fn append_here(
+    /// Appends `proposal` to the local log, if this node leads and the node `lost` is indeed lost.
+    pub(crate) async fn append_as_leader(
         &self,
         mut proposal: Proposal,
         lost: Option<NodeId>,
@@ -239,15 +244,15 @@ impl Consensus {
     ) -> ProposeReply {
         let reserved = match self.reserve(&mut proposal, lost, wait).await {
             Ok(reserved) => reserved,
-            Err(Objection::NotNow(why)) => return ProposeReply::NotAppended { leader: None, why },
-            Err(Objection::No(why)) => return ProposeReply::Refused { why },
+            Err(LeaderVeto::Retry(why)) => return ProposeReply::NotAppended { leader: None, why },
+            Err(LeaderVeto::Reject(why)) => return ProposeReply::Refused { why },
         };
         let (by, in_flight) = (proposal.by, self.in_flight().watch(proposal.id));
-        self.leases().speaks(self.leadership().borrow().vote.leader_id.term, by);
+        self.leases().record_proposal(self.leadership().borrow().vote.leader_id.term, by);
         match timeout(wait, self.start_writing(proposal, reserved)).await {
             Ok(Ok(Some(Ok(applied)))) => {
                 let term = self.leadership().borrow().vote.leader_id.term;
-                if self.leases().answers(term, by) {
+                if self.leases().try_grant(term, by) {
                     ProposeReply::Applied(applied)
                 } else {
                     ProposeReply::Unknown { why: "its guests are being started elsewhere".to_owned() }
@@ -257,65 +262,64 @@ impl Consensus {
             // (where another node may have it, and win with it). The store knows the difference.
             Ok(Ok(Some(Err(refused)))) if in_flight.was_appended() => ProposeReply::Unknown { why: refused.why },
             Ok(Ok(Some(Err(refused)))) => ProposeReply::NotAppended { leader: refused.leader, why: refused.why },
-            Ok(Ok(None)) => ProposeReply::Unknown { why: "this node stops".to_owned() },
+            Ok(Ok(None)) => ProposeReply::Unknown { why: "this node is shutting down".to_owned() },
             Ok(Err(failed)) => ProposeReply::Unknown { why: failed.to_string() },
             // openraft may still have it in its queue.
             Err(_) => ProposeReply::Unknown { why: format!("not applied within {} ms", wait.as_millis()) },
         }
     }
 
-    /// Checks that nothing speaks against appending `proposal`, and reserves what keeps that true.
+    /// Checks the preconditions for appending `proposal`, and takes the guards that keep them true.
     async fn reserve(
         &self,
         proposal: &mut Proposal,
         lost: Option<NodeId>,
         wait: Duration,
-    ) -> Result<Reserved, Objection> {
-        // openraft's leader continues to lead when nobody hears it, and would keep proposals for as long as that lasts.
-        if !leader::hears_a_majority(self) {
-            return Err(Objection::NotNow("it does not hear a majority".to_owned()));
+    ) -> Result<AppendGuards, LeaderVeto> {
+        // A partitioned openraft leader keeps leading, and would queue proposals for as long as that lasts.
+        if !leader::has_quorum_contact(self) {
+            return Err(LeaderVeto::Retry("it cannot reach a majority".to_owned()));
         }
-        let (mut turn, mut led_in, mut bar) = (None, 0, None);
-        if proposal.command.costs_a_node() {
-            let locked = timeout(wait, self.removing().clone().lock_owned()).await;
-            turn = Some(locked.map_err(|_| Objection::NotNow("another node is being removed".to_owned()))?);
+        let (mut lock, mut leader_term, mut block) = (None, 0, None);
+        if proposal.command.removes_node() {
+            let locked = timeout(wait, self.removal_lock().clone().lock_owned()).await;
+            lock = Some(locked.map_err(|_| LeaderVeto::Retry("another node is being removed".to_owned()))?);
         }
-        if proposal.command.declares_dead() || proposal.command.costs_a_node() || lost.is_some() {
-            led_in = self.caught_up(wait).await?;
-            let keeps = lost.and_then(|lost| self.keeps_its_data(led_in, lost));
-            if let Some(objection) = keeps.or_else(|| self.objection(led_in, proposal)) {
-                return Err(objection);
+        if proposal.command.declares_dead() || proposal.command.removes_node() || lost.is_some() {
+            leader_term = self.catch_up_as_leader(wait).await?;
+            let keeps = lost.and_then(|lost| self.veto_data_loss(leader_term, lost));
+            if let Some(veto) = keeps.or_else(|| self.veto(leader_term, proposal)) {
+                return Err(veto);
             }
         }
-        if proposal.command.waits_for_lease().is_some() {
-            let term = self.caught_up(wait).await?;
-            bar = self.end_lease(term, proposal)?;
+        if proposal.command.lease_wait().is_some() {
+            let term = self.catch_up_as_leader(wait).await?;
+            block = self.revoke_lease(term, proposal)?;
         }
-        Ok(Reserved { removal: turn.map(|turn| (turn, led_in)), bar })
+        Ok(AppendGuards { removal: lock.map(|lock| (lock, leader_term)), block })
     }
 
     /// Writes an entry, even if nobody waits for its outcome any more. The reservations last until that is known.
     fn start_writing(
         &self,
         proposal: Proposal,
-        Reserved { removal, bar }: Reserved,
-    ) -> JoinHandle<Option<Result<Applied, NotWritten>>> {
+        AppendGuards { removal, block }: AppendGuards,
+    ) -> JoinHandle<Option<Result<AppliedEntry, AppendFailure>>> {
         let raft = self.raft();
         let (ended, end) = oneshot::channel::<()>();
-        if let Some((turn, led_in)) = removal {
-            self.hold_turn(turn, led_in, end);
+        if let Some((lock, leader_term)) = removal {
+            self.hold_removal_lock(lock, leader_term, end);
         }
         self.spawn(async move {
             let written = write(&raft, proposal).await;
-            drop((ended, bar));
+            drop((ended, block));
             written
         })
     }
 
-    /// Holds the turn of a removal until its outcome is known, or this node no longer leads: openraft may never tell a
-    /// replaced leader the fate of its entry, but before the node leads again it has applied the entry if that was
-    /// committed.
-    fn hold_turn(&self, turn: OwnedMutexGuard<()>, term: u64, end: oneshot::Receiver<()>) {
+    /// Holds the removal lock until the outcome is known or this node no longer leads. openraft may never report the
+    /// outcome to a deposed leader, but the node applies the entry, if committed, before it leads again.
+    fn hold_removal_lock(&self, lock: OwnedMutexGuard<()>, term: u64, end: oneshot::Receiver<()>) {
         let mut leadership = self.leadership();
         let mine = Vote::new_committed(term, self.node().0);
         self.spawn(async move {
@@ -324,53 +328,53 @@ impl Consensus {
                 _ = end => {}
                 _ = leadership.wait_for(|now| now.vote > mine || now.state == ServerState::Shutdown) => {}
             }
-            drop(turn);
+            drop(lock);
         });
     }
 }
 
-/// The reservations for an entry, until its outcome is known.
-struct Reserved {
-    /// The turn of a removal, so that no other is judged meanwhile, and the term in which this one was.
+/// Guards held until an entry's outcome is known.
+struct AppendGuards {
+    /// The lock that serializes removals, and the term in which this one was checked.
     removal: Option<(OwnedMutexGuard<()>, u64)>,
-    bar: Option<Bar>,
+    block: Option<RenewalBlock>,
 }
 
-struct NotWritten {
+struct AppendFailure {
     leader: Option<NodeId>,
     why: String,
 }
 
-async fn write(raft: &Raft, proposal: Proposal) -> Result<Applied, NotWritten> {
+async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, AppendFailure> {
     match raft.client_write(proposal).await {
         Ok(written) => written
             .data
-            .ok_or_else(|| NotWritten { leader: None, why: "the entry was applied without an outcome".to_owned() }),
+            .ok_or_else(|| AppendFailure { leader: None, why: "the entry was applied without an outcome".to_owned() }),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(NotWritten { leader: forward.leader_id.map(NodeId), why: "this node does not lead".to_owned() })
+            Err(AppendFailure { leader: forward.leader_id.map(NodeId), why: "this node is not the leader".to_owned() })
         }
-        Err(error) => Err(NotWritten { leader: None, why: error.to_string() }),
+        Err(error) => Err(AppendFailure { leader: None, why: error.to_string() }),
     }
 }
 
 /// Tracks which of the proposals in progress have reached the store.
 #[derive(Debug, Default)]
-pub(crate) struct InFlight {
-    watched: Mutex<BTreeMap<OpId, Watched>>,
+pub(crate) struct InFlightProposals {
+    watched: Mutex<BTreeMap<OpId, InFlightEntry>>,
 }
 
 #[derive(Debug, Default)]
-struct Watched {
+struct InFlightEntry {
     watchers: usize,
     appended: Arc<AtomicBool>,
 }
 
-impl InFlight {
-    fn watch(self: &Arc<Self>, id: OpId) -> Watch {
+impl InFlightProposals {
+    fn watch(self: &Arc<Self>, id: OpId) -> InFlightGuard {
         let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = watched.entry(id).or_default();
         entry.watchers += 1;
-        Watch { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
+        InFlightGuard { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
     }
 
     /// Records that the store got `entry`.
@@ -385,19 +389,19 @@ impl InFlight {
 }
 
 /// One attempt for one proposal, from before openraft gets it until its outcome is known.
-struct Watch {
-    all: Arc<InFlight>,
+struct InFlightGuard {
+    all: Arc<InFlightProposals>,
     id: OpId,
     appended: Arc<AtomicBool>,
 }
 
-impl Watch {
+impl InFlightGuard {
     fn was_appended(&self) -> bool {
         self.appended.load(Ordering::Acquire)
     }
 }
 
-impl Drop for Watch {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut watched = self.all.watched.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = watched.get_mut(&self.id) {

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::{
     consensus::Consensus,
     message::{LeaderCallError, ReadIndex, ReadReply},
-    types::Member,
+    types::RaftMember,
 };
 
 /// Delay before the next attempt if nothing has changed.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The reason why a read may be outdated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,16 +47,16 @@ pub enum ReadError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LeaderError {
     #[error(transparent)]
-    Raft(#[from] Box<RaftError<u64, CheckIsLeaderError<u64, Member>>>),
+    Raft(#[from] Box<RaftError<u64, CheckIsLeaderError<u64, RaftMember>>>),
     #[error(transparent)]
     Remote(RemoteError),
-    #[error("it leads without a log")]
+    #[error("the leader's log is empty")]
     EmptyLog,
     #[error("not confirmed within {} ms", .0.as_millis())]
     Timeout(Duration),
     #[error("the leader has not applied up to {0} yet")]
     Behind(u64),
-    #[error("it led in term {0}, and this is term {1}")]
+    #[error("it was the leader in term {0}, but the current term is {1}")]
     StaleTerm(u64, u64),
     #[error("its lease is valid for another {} ms", .0.as_millis())]
     LeaseValid(Duration),
@@ -64,7 +64,7 @@ pub(crate) enum LeaderError {
 
 /// A leader's position, confirmed by a majority after the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Leads {
+pub(crate) struct ConfirmedLeader {
     /// The term in which it leads.
     pub(crate) term: u64,
     /// The index that a read needs if it began then.
@@ -72,7 +72,7 @@ pub(crate) struct Leads {
 }
 
 impl Consensus {
-    /// Waits until this node's [`View`](crate::View) has everything that was committed before the call. Returns the
+    /// Waits until this node's [`AppliedState`](crate::AppliedState) has everything that was committed before the call. Returns the
     /// index up to which that is; any view with at least this `applied` is current enough.
     ///
     /// # Errors
@@ -98,7 +98,7 @@ impl Consensus {
         loop {
             let leader = leadership.borrow_and_update().current_leader;
             if let Some(leader) = leader {
-                match self.ask_index(NodeId(leader), end.saturating_duration_since(Instant::now())).await {
+                match self.request_read_index(NodeId(leader), end.saturating_duration_since(Instant::now())).await {
                     Ok(index) => return Ok(index),
                     Err(why) => last = why,
                 }
@@ -108,21 +108,21 @@ impl Consensus {
                 return Err(ReadError::NoLeader { waited_ms: (now - started).as_millis(), last });
             }
             tokio::select! {
-                () = sleep_until(end.min(now + RETRY_PAUSE)) => {}
+                () = sleep_until(end.min(now + RETRY_DELAY)) => {}
                 Ok(_) = leadership.wait_for(|now| now.current_leader != leader) => {}
                 () = self.stopping() => {}
             }
         }
     }
 
-    async fn ask_index(&self, leader: NodeId, left: Duration) -> Result<u64, LeaderCallError> {
+    async fn request_read_index(&self, leader: NodeId, left: Duration) -> Result<u64, LeaderCallError> {
         // Repeating a read is harmless, so do not wait for a lost leader for longer than an election takes.
         let wait = left.min(self.timing().election_max);
         let reply = if leader == self.node() {
-            self.index_for(leader, wait).await
+            self.read_index_for(leader, wait).await
         } else {
-            let asked = self.peers().ask::<ReadIndex>(leader, self.known_address(leader), &(), wait);
-            asked.await.map_err(|error| LeaderCallError::Call(leader, error))?
+            let call = self.peers().call::<ReadIndex>(leader, self.known_address(leader), &(), wait);
+            call.await.map_err(|error| LeaderCallError::Call(leader, error))?
         };
         match reply {
             ReadReply::Index(index) => Ok(index),
@@ -131,24 +131,24 @@ impl Consensus {
     }
 
     /// The index for a read of `node` that begins now, if this node leads and a majority confirms that.
-    pub(crate) async fn index_for(&self, node: NodeId, wait: Duration) -> ReadReply {
-        match self.leads_here(wait).await {
-            Ok(leads) if !self.leases().answers(leads.term, node) => {
+    pub(crate) async fn read_index_for(&self, node: NodeId, wait: Duration) -> ReadReply {
+        match self.confirm_leadership(wait).await {
+            Ok(confirmed) if !self.leases().try_grant(confirmed.term, node) => {
                 ReadReply::NotNow { why: "its guests are being started elsewhere".to_owned() }
             }
-            // Decisions made while the majority was asked count, too: the node's guests may have been started elsewhere
-            // by one of them.
-            Ok(leads) => ReadReply::Index(leads.index.max(self.watch().borrow().applied)),
+            // Include entries applied during the quorum check: one of them may have restarted the node's guests
+            // elsewhere.
+            Ok(confirmed) => ReadReply::Index(confirmed.index.max(self.watch().borrow().applied)),
             Err(why) => ReadReply::NotNow { why: why.to_string() },
         }
     }
 
     /// Checks that this node leads, by asking a majority now.
-    pub(crate) async fn leads_here(&self, wait: Duration) -> Result<Leads, LeaderError> {
+    pub(crate) async fn confirm_leadership(&self, wait: Duration) -> Result<ConfirmedLeader, LeaderError> {
         match tokio::time::timeout(wait, self.raft().get_read_log_id()).await {
             Ok(Ok((Some(last), _applied))) => {
                 // This is at least the first entry of the leader's own term, so nothing of a later term is committed.
-                Ok(Leads { term: last.leader_id.term, index: last.index })
+                Ok(ConfirmedLeader { term: last.leader_id.term, index: last.index })
             }
             Ok(Ok((None, _applied))) => Err(LeaderError::EmptyLog),
             Ok(Err(error)) => Err(Box::new(error).into()),

@@ -1,7 +1,7 @@
-//! A node's log, read and written without a running node, for a cluster whose majority is lost for good (docs/adr/0027).
+//! Offline access to a node's log, to recover a cluster that has permanently lost its quorum (docs/adr/0027).
 //!
-//! All entries of the survivor's log count, also those of which it never heard that they were committed: the lost majority may have acknowledged
-//! them, and a leader that had them would have brought them to all.
+//! All entries in the survivor's log count, even those not known to be committed: the lost majority may have
+//! acknowledged them, and a leader that had them would have replicated them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,53 +13,53 @@ use std::{
 };
 
 use openraft::{CommittedLeaderId, storage::RaftStateMachine};
-use pollux_link::{CallError, Class, DialError, Endpoint, NotSent, To};
-use pollux_state::{ClusterState, Place, Rules, View, id::NodeId};
+use pollux_link::{CallError, DialError, Endpoint, NotSent, PeerAddress, TrafficClass};
+use pollux_state::{AppliedState, ApplyRules, ClusterState, EntryPosition, id::NodeId};
 use tokio::sync::watch;
 
 use crate::{
-    message::{Exchange, MayStand, Standing},
+    message::{PreVote, PreVoteRequest, RaftRpc},
     store::{
-        self, Opening,
-        disk::{Change, Disk, Store, StoreError, StoreId, codec_failed},
+        self, StoreOpenMode,
+        database::{LogDatabase, StoreChange, StoreError, StoreId, StoreLocation, codec_failed},
     },
-    types::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote},
+    types::{Entry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Vote},
 };
 
-/// Everything that one node's log says.
+/// The result of replaying one node's entire log.
 #[derive(Debug, Clone)]
-pub struct Record {
+pub struct RecoveredLog {
     /// The state after the last entry.
     pub state: Arc<ClusterState>,
-    /// The last entry. Of two survivors the one with the higher term knows more, or in the same term the one with the higher index.
-    pub end: Place,
+    /// The last entry. Survivors are ranked by its term, then by its index.
+    pub end: EntryPosition,
     /// Nodes whose votes counted.
     pub voters: Vec<NodeId>,
-    /// The same by configuration: while they change there are two, and each needs a majority.
-    pub voting: Vec<BTreeSet<NodeId>>,
-    /// The highest term that the node has heard of.
+    /// The voters by configuration. During a membership change there are two, and each needs a majority.
+    pub voter_sets: Vec<BTreeSet<NodeId>>,
+    /// The highest term that the node has seen.
     term: u64,
     last_log: Option<LogId>,
 }
 
-/// Another node of the cluster, as one that does not run sees it.
+/// The result of probing a peer from a stopped node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum PeerLogStatus {
     /// Nothing answers at its address.
-    Nothing,
-    /// Its daemon runs. It has no newer log than the one who asks, and hears no leader either.
-    Equal,
+    Unreachable,
+    /// Its daemon is running, with no newer log than the caller's and no leader.
+    NotAhead,
     /// Its daemon runs, and has a newer log, or a leader.
-    More,
-    /// Something answers at its address that does not say how far its log goes.
-    Something,
+    Ahead,
+    /// Something responds at its address, but does not report on its log.
+    Unknown,
 }
 
-impl Record {
-    /// The place at which a new cluster goes on: later than anything that this node has seen.
+impl RecoveredLog {
+    /// The log position at which the recovered cluster starts: later than anything this node has seen.
     #[must_use]
-    pub fn next(&self) -> Place {
-        Place { index: self.end.index + 1, term: self.term.max(self.end.term) + 1 }
+    pub fn next_position(&self) -> EntryPosition {
+        EntryPosition { index: self.end.index + 1, term: self.term.max(self.end.term) + 1 }
     }
 }
 
@@ -67,11 +67,12 @@ impl Record {
 ///
 /// # Errors
 /// [`StoreError`].
-pub async fn read(path: &Path, known: StoreId) -> Result<Record, StoreError> {
+pub async fn read(path: &Path, known: StoreId) -> Result<RecoveredLog, StoreError> {
     let failed = |error: &dyn Display| StoreError::Io { what: "reading the log", reason: error.to_string() };
-    let store = Store::Dir { path: path.to_owned(), known: Some(known) };
-    let (view, watched) = watch::channel(View::default());
-    let mut opened = store::open(&store, Opening::First, Rules::default(), Arc::default(), Arc::new(view)).await?;
+    let store = StoreLocation::Dir { path: path.to_owned(), known: Some(known) };
+    let (view, watched) = watch::channel(AppliedState::default());
+    let mut opened =
+        store::open(&store, StoreOpenMode::Startup, ApplyRules::default(), Arc::default(), Arc::new(view)).await?;
     let (applied, _) = opened.machine.applied_state().await.map_err(|error| failed(&error))?;
     let rows = opened.disk.entries(applied.map_or(0, |id| id.index + 1).., usize::MAX)?;
     let entries: Result<Vec<Entry>, _> = rows.iter().map(|row| store::decode(row)).collect();
@@ -80,26 +81,35 @@ pub async fn read(path: &Path, known: StoreId) -> Result<Record, StoreError> {
     let vote = opened.disk.vote()?.map(|bytes| store::decode::<Vote>(&bytes)).transpose();
     let term = vote.map_err(|error| failed(&error))?.map_or(0, |vote| vote.leader_id.term);
     opened.writer.close().await?;
-    let (last_log, none) = (end, Place { index: 0, term: 0 });
-    let end = end.map_or(none, |id| Place { index: id.index, term: id.leader_id.term });
+    let (last_log, none) = (end, EntryPosition { index: 0, term: 0 });
+    let end = end.map_or(none, |id| EntryPosition { index: id.index, term: id.leader_id.term });
     let state = watched.borrow().state.clone();
     let voters = membership.membership().voter_ids().map(NodeId).collect();
-    let of = |set: &BTreeSet<u64>| set.iter().copied().map(NodeId).collect();
-    let voting = membership.membership().get_joint_config().iter().map(of).collect();
-    Ok(Record { state, end, voters, voting, term, last_log })
+    let node_ids = |set: &BTreeSet<u64>| set.iter().copied().map(NodeId).collect();
+    let voter_sets = membership.membership().get_joint_config().iter().map(node_ids).collect();
+    Ok(RecoveredLog { state, end, voters, voter_sets, term, last_log })
 }
 
-/// Asks the daemon of another node, within `patience`, whether its log is newer than this one.
-pub async fn ask(endpoint: &Endpoint, record: &Record, to: To, patience: Duration) -> Heard {
-    let Ok(body) = crate::encoding::encode(&Standing { last_log: record.last_log }) else { return Heard::Something };
-    match endpoint.call(&to, Class::Consensus, MayStand::METHOD, body, patience).await {
+/// Asks the daemon of another node, within `timeout`, whether its log is newer than this one.
+pub async fn probe_peer(
+    endpoint: &Endpoint,
+    record: &RecoveredLog,
+    to: PeerAddress,
+    timeout: Duration,
+) -> PeerLogStatus {
+    let Ok(body) = crate::encoding::encode(&PreVoteRequest { last_log: record.last_log }) else {
+        return PeerLogStatus::Unknown;
+    };
+    match endpoint.call(&to, TrafficClass::Consensus, PreVote::METHOD, body, timeout).await {
         Ok(reply) => match crate::encoding::decode::<bool>(&reply) {
-            Ok(true) => Heard::Equal,
-            Ok(false) => Heard::More,
-            Err(_) => Heard::Something,
+            Ok(true) => PeerLogStatus::NotAhead,
+            Ok(false) => PeerLogStatus::Ahead,
+            Err(_) => PeerLogStatus::Unknown,
         },
         Err(CallError::NotSent { reason: NotSent::Dial(error), .. }) => match error {
-            DialError::Unreachable { .. } | DialError::Deadline { .. } | DialError::BackingOff { .. } => Heard::Nothing,
+            DialError::Unreachable { .. } | DialError::Deadline { .. } | DialError::BackingOff { .. } => {
+                PeerLogStatus::Unreachable
+            }
             DialError::WrongCluster { .. }
             | DialError::WrongNode { .. }
             | DialError::Version { .. }
@@ -107,26 +117,26 @@ pub async fn ask(endpoint: &Endpoint, record: &Record, to: To, patience: Duratio
             | DialError::NotPollux { .. }
             | DialError::Broken { .. }
             | DialError::TooManyPeers { .. }
-            | DialError::Closing => Heard::Something,
+            | DialError::Closing => PeerLogStatus::Unknown,
         },
-        Err(_) => Heard::Something,
+        Err(_) => PeerLogStatus::Unknown,
     }
 }
 
-/// Makes a log in the directory `path` that begins with `state` at `place`, and in which `founder` alone votes.
+/// Creates a log in the directory `path` that starts with `state` at `position`, with `founder` as the only voter.
 ///
 /// # Errors
-/// [`StoreError`]; what is in the directory then is to be removed.
+/// [`StoreError`]; the caller must then clear the directory.
 pub fn write(
     path: &Path,
     state: &ClusterState,
-    place: Place,
+    position: EntryPosition,
     (founder, address): (NodeId, SocketAddr),
 ) -> Result<StoreId, StoreError> {
     let failed = |error| codec_failed("writing the log", error);
-    let disk = Disk::open(&Store::Dir { path: path.to_owned(), known: None })?;
-    let last = LogId::new(CommittedLeaderId::new(place.term, founder.0), place.index);
-    let member = Member { name: state.name_of(founder).unwrap_or_default().to_owned(), address };
+    let disk = LogDatabase::open(&StoreLocation::Dir { path: path.to_owned(), known: None })?;
+    let last = LogId::new(CommittedLeaderId::new(position.term, founder.0), position.index);
+    let member = RaftMember { name: state.name_of(founder).unwrap_or_default().to_owned(), address };
     let (voters, members) = (BTreeSet::from([founder.0]), BTreeMap::from([(founder.0, member)]));
     let meta = SnapshotMeta {
         last_log_id: Some(last),
@@ -135,9 +145,9 @@ pub fn write(
     };
     let data = store::encode(state).map_err(failed)?;
     disk.commit(&[
-        Change::Vote(store::encode(&Vote::new(place.term, founder.0)).map_err(failed)?),
-        Change::Snapshot { index: place.index, meta: store::encode(&meta).map_err(failed)?, data },
-        Change::Purge(place.index, store::encode(&last).map_err(failed)?),
+        StoreChange::Vote(store::encode(&Vote::new(position.term, founder.0)).map_err(failed)?),
+        StoreChange::Snapshot { index: position.index, meta: store::encode(&meta).map_err(failed)?, data },
+        StoreChange::Purge(position.index, store::encode(&last).map_err(failed)?),
     ])?;
     disk.close()?;
     Ok(disk.id())

@@ -1,17 +1,16 @@
-//! Removing nodes for good: the leader's objections, and how a node learns that it was removed.
+//! Permanent node removal: the leader's vetoes, and how a node learns that it was removed.
 //!
-//! The state compares generations and incarnations and has no clock. So the leader has to judge, before it appends,
-//! whether a node is dead and whether the remaining ones keep a quorum. Something may change between its check and the
-//! commit; the operator's declaration, or the next step of [`members`](crate::members), has to cover that
-//! (docs/adr/0011).
+//! The state machine compares generations and incarnations and has no clock. So before appending, the leader must check
+//! whether a node is dead and whether the rest keep a quorum. Changes between that check and the commit must be covered
+//! by the operator's declaration or the next step of [`membership`](crate::membership) (docs/adr/0011).
 
 use std::{collections::BTreeSet, time::Duration};
 
 use pollux_state::{
     Command, Proposal, VmCommand, VolumeCommand,
-    detector::{DOWN_AFTER_MS, NodeHealth, Verdict},
+    failure_detector::{DOWN_AFTER_MS, LivenessVerdict, NodeHealth},
     id::{Generation, NodeId, ReplicaId, VmId, VolumeId},
-    limits::{ANSWER_MS, FENCE_MS, LOST_AFTER_MS},
+    limits::{CONFIRMATION_AGE_MS, FENCE_MS, LOST_AFTER_MS},
     vm::Phase,
     volume::Replica,
 };
@@ -19,53 +18,53 @@ use tokio::time::timeout;
 
 use crate::{
     consensus::Consensus,
-    liveness::HEARTBEAT_EVERY_MS,
-    members,
-    promises::Promise,
-    read::{LeaderError, Leads},
+    follower_acks::FollowerAck,
+    liveness::HEARTBEAT_INTERVAL_MS,
+    membership,
+    read::{ConfirmedLeader, LeaderError},
     types::{LogId, Vote},
-    voters::{self, Candidate},
+    voters::{self, VoterCandidate},
 };
 
-// A host that fell asleep may have sent its last heartbeat up to two intervals earlier: one until the next was due, and
-// one in which it waited for the answer to the last. From then on the kernel may let its guests' frames pass for the
-// age of an answer and the time of the fence.
-const _: () = assert!(LOST_AFTER_MS >= 2 * HEARTBEAT_EVERY_MS + ANSWER_MS + FENCE_MS);
+// A stalled host may have sent its last heartbeat up to two intervals earlier: one until the next was due, and one
+// waiting for the last reply. After that the kernel may pass its guests' frames for the maximum reply age plus the
+// fence timeout.
+const _: () = assert!(LOST_AFTER_MS >= 2 * HEARTBEAT_INTERVAL_MS + CONFIRMATION_AGE_MS + FENCE_MS);
 // A node that counts as lost has counted as down for long, so no brief change of the verdict matters.
 const _: () = assert!(LOST_AFTER_MS > DOWN_AFTER_MS);
 
 /// The leader's reason not to append a proposal.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Objection {
+pub(crate) enum LeaderVeto {
     /// The leader may accept it a moment later.
-    NotNow(String),
+    Retry(String),
     /// The leader will not accept it.
-    No(String),
+    Reject(String),
 }
 
-impl From<LeaderError> for Objection {
+impl From<LeaderError> for LeaderVeto {
     fn from(error: LeaderError) -> Self {
-        Self::NotNow(error.to_string())
+        Self::Retry(error.to_string())
     }
 }
 
 /// A report of lost entries does not apply to this node.
 #[derive(Debug, thiserror::Error)]
-#[error("this node has what it acknowledged: its last entry is {0:?}, its vote {1}")]
+#[error("this node has all entries that it acknowledged: its last entry is {0:?}, its vote {1}")]
 pub(crate) struct LogIntact(Option<LogId>, Vote);
 
-/// The way in which this node learned that it was removed.
+/// How this node learned that it was removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Removal {
+pub enum RemovalNotice {
     /// From the log.
-    Decided,
-    /// Another node, whose log is further, no longer admits it and sent this message.
-    Told(String),
+    Committed,
+    /// A peer with a newer log no longer admits it, and sent this message.
+    RejectedByPeer(String),
 }
 
 /// Acknowledged entries that this node has lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct LostEntries {
     /// The last entry that it has.
     pub last: u64,
     /// The last entry that it acknowledged.
@@ -73,23 +72,25 @@ pub struct Forgotten {
 }
 
 impl Consensus {
-    /// The objection of this node, which leads in `term`, to `proposal`.
-    pub(crate) fn objection(&self, term: u64, proposal: &Proposal) -> Option<Objection> {
+    /// This node's veto of `proposal` as the leader of `term`, if any.
+    pub(crate) fn veto(&self, term: u64, proposal: &Proposal) -> Option<LeaderVeto> {
         match &proposal.command {
-            Command::Vm(VmCommand::ReleaseLost { vm, expect, .. }) => self.lives(term, *vm, *expect),
-            // For any other phase the state has the refusal.
-            Command::Vm(VmCommand::TakeBack { vm, expect, .. }) if self.arrives(*vm) => self.lives(term, *vm, *expect),
+            Command::Vm(VmCommand::ReleaseLost { vm, expect, .. }) => self.veto_vm_release(term, *vm, *expect),
+            // The state machine rejects any other phase.
+            Command::Vm(VmCommand::TakeBack { vm, expect, .. }) if self.is_arriving(*vm) => {
+                self.veto_vm_release(term, *vm, *expect)
+            }
             Command::RemoveNode { node, lost, .. } => {
-                let alive = lost.then(|| self.hears(term, *node)).flatten();
-                alive.or_else(|| self.costs_the_quorum(term, *node))
+                let alive = lost.then(|| self.veto_lost_node(term, *node)).flatten();
+                alive.or_else(|| self.veto_quorum_loss(term, *node))
             }
             Command::Volume(VolumeCommand::AcceptReplica { volume, expect, replica, .. }) => {
-                self.has_more(term, (*volume, *replica), *expect)
+                self.veto_replica_accept(term, (*volume, *replica), *expect)
             }
-            // What its storage holds may still change there.
+            // The current node may still write to the pool.
             Command::AdoptPool { pool, .. } => {
                 let node = self.watch().borrow().state.pools.get(pool).map(|pool| pool.node)?;
-                self.has_disks(term, node)
+                self.veto_pool_adoption(term, node)
             }
             Command::RollBack { .. }
             | Command::Vm(_)
@@ -114,10 +115,10 @@ impl Consensus {
         }
     }
 
-    /// Waits until this node certainly leads and has applied everything committed before: a newly elected leader may be
-    /// behind, and would find no objections. Returns its term.
-    pub(crate) async fn caught_up(&self, wait: Duration) -> Result<u64, LeaderError> {
-        let Leads { term, index } = self.leads_here(wait).await?;
+    /// Confirms leadership and waits until everything committed earlier is applied: a new leader may lag, and would
+    /// miss reasons to veto. Returns its term.
+    pub(crate) async fn catch_up_as_leader(&self, wait: Duration) -> Result<u64, LeaderError> {
+        let ConfirmedLeader { term, index } = self.confirm_leadership(wait).await?;
         let mut view = self.watch();
         let applied = view.wait_for(|view| view.applied >= index);
         match timeout(wait, applied).await {
@@ -126,120 +127,126 @@ impl Consensus {
         }
     }
 
-    fn arrives(&self, vm: VmId) -> bool {
+    fn is_arriving(&self, vm: VmId) -> bool {
         let state = self.watch().borrow().state.clone();
         state.vms.get(&vm).is_some_and(|vm| matches!(vm.phase, Phase::Arriving { .. }))
     }
 
-    /// Objects to releasing or taking back a VM while the leader hears its owner.
-    fn lives(&self, term: u64, vm: VmId, expect: Generation) -> Option<Objection> {
+    /// Vetoes releasing or taking back a VM until its owner counts as lost.
+    fn veto_vm_release(&self, term: u64, vm: VmId, expect: Generation) -> Option<LeaderVeto> {
         let state = self.watch().borrow().state.clone();
-        // If the VM does not exist, or its generation is over, the state has the refusal. A proposal for a future
-        // generation is judged by the current owner.
+        // The state machine rejects a missing VM or a stale generation. A proposal for a future generation is checked
+        // against the current owner.
         let vm = state.vms.get(&vm).filter(|vm| vm.generation <= expect)?;
         let owner = vm.phase.owner()?.node;
-        self.judged(term, owner, |name, health| verdict_against(&vm.spec.name, name, health, LOST_AFTER_MS))
+        self.veto_by_health(term, owner, |name, health| veto_live_owner(&vm.spec.name, name, health, LOST_AFTER_MS))
     }
 
-    /// Objects to giving up what only `node` has, until its host is certainly off the cluster.
-    pub(crate) fn keeps_its_data(&self, term: u64, node: NodeId) -> Option<Objection> {
+    /// Vetoes abandoning data held only by `node` until its host is definitely out of the cluster.
+    pub(crate) fn veto_data_loss(&self, term: u64, node: NodeId) -> Option<LeaderVeto> {
         if !self.watch().borrow().state.nodes.contains_key(&node) {
             return None;
         }
-        let words = (": nothing of its data has to be given up", ", and its data is kept");
-        self.judged(term, node, |name, health| not_lost(name, health, LOST_AFTER_MS, words))
+        let suffixes = (": none of its data has to be given up", ", and its data is kept");
+        self.veto_by_health(term, node, |name, health| veto_unless_lost(name, health, LOST_AFTER_MS, suffixes))
     }
 
-    /// Objects to another node's use of the disks of `node` until its host is certainly off the cluster.
-    fn has_disks(&self, term: u64, node: NodeId) -> Option<Objection> {
-        let words = (", and the pool is in its hands: stop its daemon, or remove the pool there", "");
-        self.judged(term, node, |name, health| not_lost(name, health, LOST_AFTER_MS, words))
+    /// Vetoes another node's use of the disks of `node` until its host is definitely out of the cluster.
+    fn veto_pool_adoption(&self, term: u64, node: NodeId) -> Option<LeaderVeto> {
+        let suffixes = (", and still owns the pool: stop its daemon, or remove the pool there", "");
+        self.veto_by_health(term, node, |name, health| veto_unless_lost(name, health, LOST_AFTER_MS, suffixes))
     }
 
-    /// Nothing that was acknowledged is given up while the leader hears a node that has it, or one that works on the volume; nor for a replica whose
-    /// own node is not there.
-    fn has_more(&self, term: u64, (volume, accepted): (VolumeId, ReplicaId), expect: Generation) -> Option<Objection> {
+    /// Vetoes discarding acknowledged writes while a node that has them, or holds the volume, is not lost; or if the
+    /// accepted replica's node is not alive.
+    fn veto_replica_accept(
+        &self,
+        term: u64,
+        (volume, accepted): (VolumeId, ReplicaId),
+        expect: Generation,
+    ) -> Option<LeaderVeto> {
         let state = self.watch().borrow().state.clone();
         let volume = state.volumes.get(&volume).filter(|volume| volume.generation <= expect)?;
         let is_away = |name: &str, health: &NodeHealth| {
-            (health.verdict != Verdict::Alive).then(|| {
-                Objection::No(format!(
-                    "{name}, which has that copy of volume {}, is not alive: bring it back first, since all others are deleted",
+            (health.verdict != LivenessVerdict::Alive).then(|| {
+                LeaderVeto::Reject(format!(
+                    "{name}, which has that replica of volume {}, is not alive: bring it back first, since all other \
+                     replicas will be deleted",
                     volume.name
                 ))
             })
         };
         let has_all = |name: &str, health: &NodeHealth| {
-            let who = format!("{name}, which has all that was written to volume {},", volume.name);
-            not_lost(&who, health, LOST_AFTER_MS, (": nothing of it has to be given up", ""))
+            let who = format!("{name}, which has every write to volume {},", volume.name);
+            veto_unless_lost(&who, health, LOST_AFTER_MS, (": no data has to be given up", ""))
         };
         let accepted = state.node_of_replica(volume, accepted);
-        let sound =
-            volume.replicas.iter().filter(|(id, replica)| volume.set.contains(id) && Replica::is_sound(replica));
-        let nodes: BTreeSet<NodeId> = sound.filter_map(|(id, _)| state.node_of_replica(volume, *id)).collect();
+        let intact =
+            volume.replicas.iter().filter(|(id, replica)| volume.set.contains(id) && Replica::is_healthy(replica));
+        let nodes: BTreeSet<NodeId> = intact.filter_map(|(id, _)| state.node_of_replica(volume, *id)).collect();
         let holder = volume.holder.map(|hold| hold.owner.node);
         accepted
-            .and_then(|node| self.judged(term, node, is_away))
-            .or_else(|| nodes.into_iter().chain(holder).find_map(|node| self.judged(term, node, has_all)))
+            .and_then(|node| self.veto_by_health(term, node, is_away))
+            .or_else(|| nodes.into_iter().chain(holder).find_map(|node| self.veto_by_health(term, node, has_all)))
     }
 
-    /// Objects to declaring a node lost while the leader hears it.
-    fn hears(&self, term: u64, node: NodeId) -> Option<Objection> {
+    /// Vetoes declaring a node lost unless it is down.
+    fn veto_lost_node(&self, term: u64, node: NodeId) -> Option<LeaderVeto> {
         self.watch().borrow().state.name_of(node)?;
-        self.judged(term, node, |name, health| match (health.verdict, health.log.failure()) {
-            (Verdict::Down, _) => None,
-            (Verdict::Alive | Verdict::Suspect, Some(failure)) => Some(Objection::No(format!(
-                "{name} is alive, and its guests run, though its log cannot be written ({failure}): make room there or mend its \
-                 disk, or end its daemon first"
+        self.veto_by_health(term, node, |name, health| match (health.verdict, health.log.failure()) {
+            (LivenessVerdict::Down, _) => None,
+            (LivenessVerdict::Alive | LivenessVerdict::Suspect, Some(failure)) => Some(LeaderVeto::Reject(format!(
+                "{name} is alive and its guests are running, although its log cannot be written ({failure}): free up \
+                 space there, repair its disk, or stop its daemon first"
             ))),
-            (Verdict::Alive | Verdict::Suspect, None) => {
-                Some(Objection::No(format!("{name} is alive: remove it without declaring it lost")))
+            (LivenessVerdict::Alive | LivenessVerdict::Suspect, None) => {
+                Some(LeaderVeto::Reject(format!("{name} is alive: remove it without declaring it lost")))
             }
         })
     }
 
-    /// The objection that `judge` has, given the name and the health of a node. A leader that has no news of it yet objects itself.
-    fn judged(
+    /// Runs `check` on a node's name and health. Asks for a retry if the leader has no health data for it yet.
+    fn veto_by_health(
         &self,
         term: u64,
         node: NodeId,
-        judge: impl FnOnce(&str, &NodeHealth) -> Option<Objection>,
-    ) -> Option<Objection> {
+        check: impl FnOnce(&str, &NodeHealth) -> Option<LeaderVeto>,
+    ) -> Option<LeaderVeto> {
         let Some(health) = self.heartbeats().health(term) else {
-            return Some(Objection::NotNow("the leader was just elected and has not listened yet".to_owned()));
+            return Some(LeaderVeto::Retry("the leader was just elected and has no heartbeats yet".to_owned()));
         };
         let state = self.watch().borrow().state.clone();
         let name = state.name_of(node).unwrap_or("its node");
         match health.iter().find(|health| health.node == node) {
-            Some(health) => judge(name, health),
-            // It has joined since the leader last updated its list.
-            None => Some(Objection::NotNow(format!("the leader does not listen to {name} yet"))),
+            Some(health) => check(name, health),
+            // It joined after the failure detector's last update.
+            None => Some(LeaderVeto::Retry(format!("the leader does not monitor {name} yet"))),
         }
     }
 
-    /// Objects if the remaining nodes would not have a quorum.
-    fn costs_the_quorum(&self, term: u64, node: NodeId) -> Option<Objection> {
+    /// Vetoes a removal that would leave no quorum.
+    fn veto_quorum_loss(&self, term: u64, node: NodeId) -> Option<LeaderVeto> {
         let state = self.watch().borrow().state.clone();
         let metrics = self.raft().metrics().borrow().clone();
         let configs = metrics.membership_config.membership().get_joint_config().clone();
         let voting = configs.last().filter(|_| configs.iter().any(|set| set.contains(&node.0)))?;
         let health = self.heartbeats().health(term);
-        let patience = self.timing().voter_patience;
-        let all = members::candidates(&state, &metrics, self.node(), health.as_deref(), patience);
-        let left: Vec<Candidate> = all.into_iter().filter(|candidate| candidate.id != node.0).collect();
+        let dead_after = self.timing().voter_timeout;
+        let all = membership::candidates(&state, &metrics, self.node(), health.as_deref(), dead_after);
+        let left: Vec<VoterCandidate> = all.into_iter().filter(|candidate| candidate.id != node.0).collect();
         if left.is_empty() {
             return None;
         }
         if configs.len() > 1 {
-            return Some(Objection::NotNow("the voters are being changed at this moment".to_owned()));
+            return Some(LeaderVeto::Retry("a voter change is in progress".to_owned()));
         }
         let leader = (self.node() != node).then_some(self.node().0);
         if voters::next(voting, leader, &left, false).is_some() {
             return None;
         }
         let name = state.name_of(node).unwrap_or("the node");
-        Some(Objection::No(format!(
-            "without {name} nobody could decide anything any more: no other node is alive, started and up to date; bring \
+        Some(LeaderVeto::Reject(format!(
+            "without {name} the cluster would have no quorum: no other node is alive, started and up to date; bring \
              one back first"
         )))
     }
@@ -255,76 +262,82 @@ impl Consensus {
     }
 
     /// Waits until this node was removed from the cluster.
-    pub async fn removed(&self) -> Removal {
+    pub async fn wait_for_removal(&self) -> RemovalNotice {
         let me = self.node();
         let mut view = self.watch();
-        let mut outcast = self.peers().outcast();
+        let mut notice = self.peers().removal_notice();
         tokio::select! {
-            Ok(_) = view.wait_for(|view| view.state.is_removed(me)) => Removal::Decided,
-            Ok(told) = outcast.wait_for(Option::is_some) => Removal::Told(told.clone().unwrap_or_default()),
+            Ok(_) = view.wait_for(|view| view.state.is_removed(me)) => RemovalNotice::Committed,
+            Ok(message) = notice.wait_for(Option::is_some) => RemovalNotice::RejectedByPeer(message.clone().unwrap_or_default()),
             else => std::future::pending().await,
         }
     }
 
     /// The leader reports that this node lacks entries that it had acknowledged. This is accepted only from the leader
     /// that the node follows, and only if its log is indeed that short.
-    pub(crate) async fn was_told_to_have_forgotten(&self, promise: &Promise) -> Result<(), LogIntact> {
+    pub(crate) async fn handle_lost_entries(&self, ack: &FollowerAck) -> Result<(), LogIntact> {
         let engine = self.engine();
         let vote = engine.raft.metrics().borrow().vote;
         let last = engine.log.last();
-        if vote != promise.vote || last >= Some(promise.last) {
+        if vote != ack.vote || last >= Some(ack.last) {
             return Err(LogIntact(last, vote));
         }
         let last = last.map_or(0, |last| last.index);
-        let forgotten = Forgotten { last, acknowledged: promise.last.index };
-        self.forgotten().send_if_modified(|known| known.is_none() && known.replace(forgotten).is_none());
+        let lost = LostEntries { last, acknowledged: ack.last.index };
+        self.lost_entries().send_if_modified(|known| known.is_none() && known.replace(lost).is_none());
         Ok(())
     }
 
     /// Waits until this node is known to have lost entries that it had acknowledged. Then it must stop.
-    pub async fn forgets(&self) -> Forgotten {
-        let mut forgotten = self.forgotten().subscribe();
-        let known = forgotten.wait_for(Option::is_some).await.ok().and_then(|known| *known);
+    pub async fn wait_for_lost_entries(&self) -> LostEntries {
+        let mut lost = self.lost_entries().subscribe();
+        let known = lost.wait_for(Option::is_some).await.ok().and_then(|known| *known);
         match known {
-            Some(forgotten) => forgotten,
+            Some(lost) => lost,
             None => std::future::pending().await,
         }
     }
 
-    /// Waits, for at most `limit`, until the log does not need this node's vote any more. If a removed node ends
-    /// earlier, a majority may need it.
-    pub async fn let_go(&self, limit: std::time::Duration) -> bool {
+    /// Waits at most `limit` until this node's vote is no longer needed. A removed node that exits earlier may break
+    /// the quorum.
+    pub async fn wait_for_demotion(&self, limit: std::time::Duration) -> bool {
         let me = self.node().0;
         let mut leadership = self.leadership();
-        let needless = leadership.wait_for(|now| {
+        let demoted = leadership.wait_for(|now| {
             let votes = now.membership_config.membership().get_joint_config().iter().any(|set| set.contains(&me));
             !votes && now.state != openraft::ServerState::Leader
         });
-        matches!(timeout(limit, needless).await, Ok(Ok(_)))
+        matches!(timeout(limit, demoted).await, Ok(Ok(_)))
     }
 }
 
-/// The objection to giving up the guests of a node with this health. `lost_after_ms` is [`LOST_AFTER_MS`].
-fn verdict_against(vm: &str, node: &str, health: &NodeHealth, lost_after_ms: u64) -> Option<Objection> {
-    if let (Verdict::Alive, Some(failure)) = (health.verdict, health.log.failure()) {
-        return Some(Objection::No(format!(
-            "{node}, which has the right to run VM {vm}, is alive, and its guests run, though its log cannot be written \
-             ({failure}): make room there or mend its disk, and it takes part again; or end its daemon, which ends its guests, \
-             and try again {} s later",
+/// The veto against releasing the guests of a node with this health. `lost_after_ms` is [`LOST_AFTER_MS`].
+fn veto_live_owner(vm: &str, node: &str, health: &NodeHealth, lost_after_ms: u64) -> Option<LeaderVeto> {
+    if let (LivenessVerdict::Alive, Some(failure)) = (health.verdict, health.log.failure()) {
+        return Some(LeaderVeto::Reject(format!(
+            "{node}, which owns VM {vm}, is alive and its guests are running, although its log cannot be written \
+             ({failure}): free up space there or repair its disk, and it will rejoin; or stop its daemon, which stops \
+             its guests, and try again {} s later",
             lost_after_ms.div_ceil(1000)
         )));
     }
-    let words = (": stop the VM or migrate it instead", ", and its guests may still be heard");
-    not_lost(&format!("{node}, which has the right to run VM {vm},"), health, lost_after_ms, words)
+    let suffixes = (": stop the VM or migrate it instead", ", and its guests may still be on the network");
+    veto_unless_lost(&format!("{node}, which owns VM {vm},"), health, lost_after_ms, suffixes)
 }
 
-/// The objection to taking a node with this health for lost. `alive` and `silent`: the words after it is said how the node is.
-fn not_lost(who: &str, health: &NodeHealth, lost_after_ms: u64, (alive, silent): (&str, &str)) -> Option<Objection> {
-    Some(Objection::No(match health.verdict {
-        Verdict::Down if health.silent_ms >= lost_after_ms => return None,
-        Verdict::Alive => format!("{who} is alive{alive}"),
-        Verdict::Suspect | Verdict::Down => format!(
-            "{who} has been silent for {} s only{silent}: try again in {} s",
+/// The veto against treating a node with this health as lost. `alive` and `silent` are the message suffixes for the two
+/// cases.
+fn veto_unless_lost(
+    who: &str,
+    health: &NodeHealth,
+    lost_after_ms: u64,
+    (alive, silent): (&str, &str),
+) -> Option<LeaderVeto> {
+    Some(LeaderVeto::Reject(match health.verdict {
+        LivenessVerdict::Down if health.silent_ms >= lost_after_ms => return None,
+        LivenessVerdict::Alive => format!("{who} is alive{alive}"),
+        LivenessVerdict::Suspect | LivenessVerdict::Down => format!(
+            "{who} has been unresponsive for only {} s{silent}: try again in {} s",
             health.silent_ms / 1000,
             lost_after_ms.saturating_sub(health.silent_ms).div_ceil(1000)
         ),
@@ -334,7 +347,7 @@ fn not_lost(who: &str, health: &NodeHealth, lost_after_ms: u64, (alive, silent):
 #[cfg(test)]
 mod tests {
     use pollux_state::{
-        detector::{Detector, LogHealth},
+        failure_detector::{FailureDetector, LogHealth},
         id::Incarnation,
     };
 
@@ -342,62 +355,61 @@ mod tests {
 
     const OWNER: NodeId = NodeId(3);
 
-    /// The silence, in milliseconds, after which the owner may be declared lost.
-    fn given_up_after(lost_after_ms: u64) -> u64 {
-        let mut detector = Detector::new(0, [OWNER]);
-        detector.heard(OWNER, Incarnation(1), LogHealth::Well, 0);
+    /// Milliseconds without a heartbeat after which the owner may be declared lost.
+    fn declared_lost_after(lost_after_ms: u64) -> u64 {
+        let mut detector = FailureDetector::new(0, [OWNER]);
+        detector.record_heartbeat(OWNER, Incarnation(1), LogHealth::Well, 0);
         let taken = |now_ms: &u64| {
             let health = detector.health(*now_ms);
-            verdict_against("web", "n3", &health[0], lost_after_ms).is_none()
+            veto_live_owner("web", "n3", &health[0], lost_after_ms).is_none()
         };
-        (0..=60_000).find(taken).expect("somebody dead is given up at some time")
+        (0..=60_000).find(taken).expect("a dead node is eventually declared lost")
     }
 
-    /// The longest time after its last heartbeat, in milliseconds, at which a guest may still be heard if its host
-    /// sleeps at the worst moments. The host falls asleep when the next heartbeat is due, after waiting as long as
-    /// possible for the answer to the last one. It wakes at the last moment at which the kernel accepts an answer to a
-    /// question noted just before; sleeps again; and sends a frame when it wakes just before the fence closes.
-    fn last_heard() -> u64 {
-        let asleep = 2 * HEARTBEAT_EVERY_MS - 1;
-        let unlocked = asleep + ANSWER_MS - 1;
+    /// The latest time, in milliseconds after its host's last heartbeat, at which a guest can send a frame. In the
+    /// worst case the host stalls when the next heartbeat is due, after the longest wait for the last reply. It resumes
+    /// at the last moment at which the kernel accepts the reply to a request recorded just before, stalls again, and
+    /// sends a frame just before the fence closes.
+    fn last_possible_frame_ms() -> u64 {
+        let asleep = 2 * HEARTBEAT_INTERVAL_MS - 1;
+        let unlocked = asleep + CONFIRMATION_AGE_MS - 1;
         unlocked + FENCE_MS - 1
     }
 
     #[test]
-    fn nobodys_guests_are_given_up_while_they_can_still_be_heard() {
-        assert!(last_heard() < given_up_after(LOST_AFTER_MS));
+    fn guests_are_released_only_once_fenced() {
+        assert!(last_possible_frame_ms() < declared_lost_after(LOST_AFTER_MS));
     }
 
-    /// Negative control: a guest may still be heard if its node only counts as down, or was silent only for the time of
-    /// the fence.
+    /// Negative control: a guest may still send if its node is merely down, or unresponsive only for the fence timeout.
     #[test]
-    fn with_less_patience_guests_are_given_up_that_can_still_be_heard() {
-        for hasty in [DOWN_AFTER_MS, ANSWER_MS + FENCE_MS] {
-            assert!(last_heard() >= given_up_after(hasty), "the control itself is broken: {hasty} ms");
+    fn shorter_timeout_releases_unfenced_guests() {
+        for hasty in [DOWN_AFTER_MS, CONFIRMATION_AGE_MS + FENCE_MS] {
+            assert!(last_possible_frame_ms() >= declared_lost_after(hasty), "the control itself is broken: {hasty} ms");
         }
     }
 
     /// True if the guests of a host can be given up an hour after its log has failed. `heard`: its heartbeats reach the leader.
-    fn given_up_after_its_log_failed(heard: bool) -> bool {
-        const BEATS: u64 = 3_600_000 / HEARTBEAT_EVERY_MS;
-        let mut detector = Detector::new(0, [OWNER]);
+    fn declared_lost_after_log_failure(heard: bool) -> bool {
+        const HEARTBEATS: u64 = 3_600_000 / HEARTBEAT_INTERVAL_MS;
+        let mut detector = FailureDetector::new(0, [OWNER]);
         let failed = LogHealth::Failed { why: "no space left on device".to_owned() };
-        for beat in (0..BEATS).filter(|_| heard) {
-            detector.heard(OWNER, Incarnation(1), failed.clone(), beat * HEARTBEAT_EVERY_MS);
+        for beat in (0..HEARTBEATS).filter(|_| heard) {
+            detector.record_heartbeat(OWNER, Incarnation(1), failed.clone(), beat * HEARTBEAT_INTERVAL_MS);
         }
-        let health = detector.health(BEATS * HEARTBEAT_EVERY_MS);
-        verdict_against("web", "n3", &health[0], LOST_AFTER_MS).is_none()
+        let health = detector.health(HEARTBEATS * HEARTBEAT_INTERVAL_MS);
+        veto_live_owner("web", "n3", &health[0], LOST_AFTER_MS).is_none()
     }
 
     #[test]
     fn a_host_whose_log_has_failed_keeps_its_guests() {
-        assert!(!given_up_after_its_log_failed(true));
+        assert!(!declared_lost_after_log_failure(true));
     }
 
-    /// Negative control: such a host cannot know who leads. If it told only the leader that it followed last, another one would count it
-    /// dead.
+    /// Negative control: such a host cannot track the leader. If it reported only to its last leader, a new one would
+    /// declare it dead.
     #[test]
-    fn unheard_a_host_whose_log_has_failed_loses_guests_that_run() {
-        assert!(given_up_after_its_log_failed(false));
+    fn without_heartbeats_host_with_failed_log_loses_its_guests() {
+        assert!(declared_lost_after_log_failure(false));
     }
 }

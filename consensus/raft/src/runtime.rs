@@ -22,53 +22,53 @@ pub(crate) async fn with_seed<F: Future>(seed: Option<u64>, future: F) -> F::Out
 
 /// Random numbers, from the operating system or from a seed.
 #[derive(Debug)]
-pub(crate) enum Dice {
-    Loaded(Box<StdRng>),
-    Fair(ThreadRng),
+pub(crate) enum RaftRng {
+    Seeded(Box<StdRng>),
+    System(ThreadRng),
 }
 
-impl RngCore for Dice {
+impl RngCore for RaftRng {
     fn next_u32(&mut self) -> u32 {
         match self {
-            Self::Loaded(rng) => rng.next_u32(),
-            Self::Fair(rng) => rng.next_u32(),
+            Self::Seeded(rng) => rng.next_u32(),
+            Self::System(rng) => rng.next_u32(),
         }
     }
 
     fn next_u64(&mut self) -> u64 {
         match self {
-            Self::Loaded(rng) => rng.next_u64(),
-            Self::Fair(rng) => rng.next_u64(),
+            Self::Seeded(rng) => rng.next_u64(),
+            Self::System(rng) => rng.next_u64(),
         }
     }
 
     fn fill_bytes(&mut self, dest: &mut [u8]) {
         match self {
-            Self::Loaded(rng) => rng.fill_bytes(dest),
-            Self::Fair(rng) => rng.fill_bytes(dest),
+            Self::Seeded(rng) => rng.fill_bytes(dest),
+            Self::System(rng) => rng.fill_bytes(dest),
         }
     }
 
     fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
         match self {
-            Self::Loaded(rng) => rng.try_fill_bytes(dest),
-            Self::Fair(rng) => rng.try_fill_bytes(dest),
+            Self::Seeded(rng) => rng.try_fill_bytes(dest),
+            Self::System(rng) => rng.try_fill_bytes(dest),
         }
     }
 }
 
-/// tokio with [`Dice`].
+/// tokio with [`RaftRng`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Runtime;
+pub(crate) struct RaftRuntime;
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = TokioInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Dice;
+    type ThreadLocalRng = RaftRng;
     type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
     type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
@@ -103,8 +103,8 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         match SEED.try_with(|seed| *seed) {
-            Ok(seed) => Dice::Loaded(Box::new(StdRng::seed_from_u64(seed))),
-            Err(_) => Dice::Fair(rand::thread_rng()),
+            Ok(seed) => RaftRng::Seeded(Box::new(StdRng::seed_from_u64(seed))),
+            Err(_) => RaftRng::System(rand::thread_rng()),
         }
     }
 
@@ -120,16 +120,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_seed_fixes_the_numbers_and_only_inside() {
-        let draw = || async { Runtime::thread_rng().gen_range(0..u64::MAX) };
+    async fn seed_applies_only_within_its_scope() {
+        let draw = || async { RaftRuntime::thread_rng().gen_range(0..u64::MAX) };
 
         let first = with_seed(Some(7), draw()).await;
         let again = with_seed(Some(7), draw()).await;
         let other = with_seed(Some(8), draw()).await;
-        let fair = with_seed(None, draw()).await;
+        let unseeded = with_seed(None, draw()).await;
 
         assert_eq!(first, again);
         assert_ne!(first, other);
-        assert_ne!(first, fair);
+        assert_ne!(first, unseeded);
     }
 }

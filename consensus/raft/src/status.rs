@@ -1,15 +1,15 @@
-//! The status of this node's consensus layer, for people and for metrics. Never use it to decide who may act.
+//! This node's consensus status, for display and metrics. Never use it for ownership decisions.
 
 use openraft::ServerState;
 use pollux_state::id::NodeId;
 use serde::Serialize;
 
-use crate::{consensus::Consensus, counts::Counts};
+use crate::{consensus::Consensus, election_stats::ElectionStats};
 
-/// A node's part in the cluster's consensus.
+/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum RaftRole {
     /// Receives the log without a vote.
     Learner,
     /// Votes.
@@ -24,11 +24,11 @@ pub enum Role {
 
 /// The status of a node's consensus layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Status {
+pub struct ConsensusStatus {
     /// This node.
     pub node: NodeId,
     /// Its role.
-    pub role: Role,
+    pub role: RaftRole,
     /// The leader, as far as it knows.
     pub leader: Option<NodeId>,
     /// Its current term.
@@ -48,10 +48,10 @@ pub struct Status {
     /// On the leader: time since a majority last answered, in milliseconds.
     pub quorum_seen_ms: Option<u64>,
     /// Time since this node's last contact with the current leader, in milliseconds; `null` before the first:
-    /// [`Consensus::touched`]. The metric is `pollux_raft_touched_seconds`.
+    /// [`Consensus::since_leader_contact`]. The metric is `pollux_raft_touched_seconds`.
     pub touched_ms: Option<u64>,
     /// Counters of changes of leadership.
-    pub counts: Counts,
+    pub counts: ElectionStats,
     /// Free bytes on the file system of its log, without the reserve; `None`: not known yet.
     pub log_free_bytes: Option<u64>,
     /// The reason why its log cannot be written, if so: until then it takes no part.
@@ -61,17 +61,17 @@ pub struct Status {
 impl Consensus {
     /// The status, from the last report of openraft.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ConsensusStatus {
         let metrics = self.raft().metrics().borrow().clone();
         let members = metrics.membership_config.membership();
-        Status {
+        ConsensusStatus {
             node: self.node(),
             role: match metrics.state {
-                ServerState::Learner => Role::Learner,
-                ServerState::Follower => Role::Follower,
-                ServerState::Candidate => Role::Candidate,
-                ServerState::Leader => Role::Leader,
-                ServerState::Shutdown => Role::Stopped,
+                ServerState::Learner => RaftRole::Learner,
+                ServerState::Follower => RaftRole::Follower,
+                ServerState::Candidate => RaftRole::Candidate,
+                ServerState::Leader => RaftRole::Leader,
+                ServerState::Shutdown => RaftRole::Stopped,
             },
             leader: metrics.current_leader.map(NodeId),
             term: metrics.current_term,
@@ -82,7 +82,7 @@ impl Consensus {
             snapshot: metrics.snapshot.map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
             quorum_seen_ms: metrics.millis_since_quorum_ack,
-            touched_ms: self.touched().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+            touched_ms: self.since_leader_contact().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
             counts: self.counts(),
             log_free_bytes: self.log_free_bytes(),
             failure: self.log_health().failure().map(str::to_owned),

@@ -1,13 +1,11 @@
 //! Selects the voters: an odd number of live nodes, at most [`VOTERS_MAX`].
 //!
-//! Pure: given the current voters and the leader's knowledge of the nodes, [`next`] returns the new voters. It changes
-//! no more than necessary. The reasons for a change are, in this order: a voter was removed; the number of nodes
-//! requires more or fewer voters; or a voter has been dead for long and another node can replace it. After every change
-//! a majority of the new voters is alive.
+//! Pure: from the current voters and the leader's view of the nodes, [`next`] computes a minimal change. The reasons
+//! for one are, in order: a voter was removed; the node count calls for more or fewer voters; or a long-dead voter can
+//! be replaced. After every change a majority of the new voters is alive.
 //!
-//! An even number is no better than the odd number below it: with four voters, as with three, one may be lost, and with
-//! two, as with one, none. So of two nodes only one votes (docs/adr/0014), and that is no witness if the other is able to: a host that decides by
-//! itself needs no other machine for that.
+//! An even number tolerates no more failures than the odd number below it. So only one of two nodes votes
+//! (docs/adr/0014), and an eligible host is preferred to a witness: it then needs no other machine for its quorum.
 
 use std::collections::BTreeSet;
 
@@ -16,29 +14,29 @@ pub const VOTERS_MAX: usize = 5;
 
 /// The number of voters among `nodes` healthy nodes: the largest odd number.
 #[must_use]
-pub const fn voters_of(nodes: usize) -> usize {
+pub const fn voter_count(nodes: usize) -> usize {
     let most = if nodes < VOTERS_MAX { nodes } else { VOTERS_MAX };
     if most == 0 { 0 } else { most - (most + 1) % 2 }
 }
 
 /// The leader's view of a node, for the purpose of its vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Life {
-    /// Heard recently.
-    Well,
-    /// Not heard recently; it may be restarting.
+pub(crate) enum VoterHealth {
+    /// Sent a heartbeat recently.
+    Healthy,
+    /// No recent heartbeat; it may be restarting.
     Overdue,
-    /// Silent for so long that another node should get its vote.
+    /// Unresponsive for so long that it should be replaced.
     Dead,
 }
 
 /// A node that may vote.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Candidate {
+pub(crate) struct VoterCandidate {
     pub(crate) id: u64,
-    pub(crate) life: Life,
+    pub(crate) health: VoterHealth,
     /// True if its daemon has started at least once and it has (nearly) all of the leader's log.
-    pub(crate) able: bool,
+    pub(crate) eligible: bool,
     /// True if it is there only to vote.
     pub(crate) witness: bool,
 }
@@ -48,84 +46,90 @@ pub(crate) struct Candidate {
 pub(crate) fn next(
     voters: &BTreeSet<u64>,
     leader: Option<u64>,
-    members: &[Candidate],
+    members: &[VoterCandidate],
     replace: bool,
 ) -> Option<BTreeSet<u64>> {
-    let plan = Plan::new(voters, leader, members);
+    let plan = VoterPlan::new(voters, leader, members);
     let removed = plan.keep.len() < voters.len();
-    let new = if removed || plan.keep.len() > plan.most {
+    let new = if removed || plan.keep.len() > plan.target {
         plan.best()
     } else {
-        plan.grown().or_else(|| plan.replaced().filter(|_| replace))
+        plan.grow().or_else(|| plan.replace_dead().filter(|_| replace))
     };
-    let heir = heir(new.as_ref().unwrap_or(voters), members);
-    heir.map(|heir| BTreeSet::from([heir])).or(new)
+    let host = sole_host_voter(new.as_ref().unwrap_or(voters), members);
+    host.map(|host| BTreeSet::from([host])).or(new)
 }
 
-/// The member that could have the only vote, if these voters are a witness alone. It gets that even if the witness leads.
-fn heir(voters: &BTreeSet<u64>, members: &[Candidate]) -> Option<u64> {
+/// If the only voter is a witness, the host that should replace it, even if the witness leads.
+fn sole_host_voter(voters: &BTreeSet<u64>, members: &[VoterCandidate]) -> Option<u64> {
     let alone = voters.len() == 1 && members.iter().any(|it| it.witness && voters.contains(&it.id));
-    let could = members.iter().find(|it| !it.witness && it.able && it.life == Life::Well);
-    could.filter(|_| alone).map(|it| it.id)
+    let host = members.iter().find(|it| !it.witness && it.eligible && it.health == VoterHealth::Healthy);
+    host.filter(|_| alone).map(|it| it.id)
 }
 
-struct Plan<'a> {
+struct VoterPlan<'a> {
     leader: Option<u64>,
     /// Voters that are still members: the leader first, then by their health.
-    keep: Vec<&'a Candidate>,
-    /// Other nodes that could vote at once.
-    spare: Vec<&'a Candidate>,
+    keep: Vec<&'a VoterCandidate>,
+    /// Other nodes that are ready to vote.
+    spare: Vec<&'a VoterCandidate>,
     /// The desired number of voters.
-    most: usize,
+    target: usize,
 }
 
-impl<'a> Plan<'a> {
-    fn new(voters: &BTreeSet<u64>, leader: Option<u64>, members: &'a [Candidate]) -> Self {
-        let votes = |candidate: &&Candidate| voters.contains(&candidate.id);
-        let mut keep: Vec<&Candidate> = members.iter().filter(votes).collect();
-        keep.sort_by_key(|voter| (leader != Some(voter.id), voter.life, voter.id));
-        let able = |candidate: &&Candidate| !votes(candidate) && candidate.able;
-        let started = members.iter().filter(able);
-        let spare: Vec<&Candidate> = started.filter(|candidate| candidate.life == Life::Well).collect();
-        let counted = members.iter().filter(|candidate| votes(candidate) || candidate.able).count();
-        Self { leader, keep, spare, most: voters_of(counted) }
+impl<'a> VoterPlan<'a> {
+    fn new(voters: &BTreeSet<u64>, leader: Option<u64>, members: &'a [VoterCandidate]) -> Self {
+        let votes = |candidate: &&VoterCandidate| voters.contains(&candidate.id);
+        let mut keep: Vec<&VoterCandidate> = members.iter().filter(votes).collect();
+        keep.sort_by_key(|voter| (leader != Some(voter.id), voter.health, voter.id));
+        let eligible = |candidate: &&VoterCandidate| !votes(candidate) && candidate.eligible;
+        let started = members.iter().filter(eligible);
+        let spare: Vec<&VoterCandidate> =
+            started.filter(|candidate| candidate.health == VoterHealth::Healthy).collect();
+        let counted = members.iter().filter(|candidate| votes(candidate) || candidate.eligible).count();
+        Self { leader, keep, spare, target: voter_count(counted) }
     }
 
     /// The largest odd number of voters with a live majority: current ones first, then other healthy nodes, then the
     /// rest.
     fn best(&self) -> Option<BTreeSet<u64>> {
-        let (well, unwell): (Vec<&Candidate>, Vec<_>) =
-            self.keep.iter().copied().partition(|voter| voter.life == Life::Well || self.leader == Some(voter.id));
-        let ranked: Vec<&Candidate> = well.into_iter().chain(self.spare.iter().copied()).chain(unwell).collect();
-        let sizes = (1..=self.most.min(ranked.len())).rev().filter(|size| size % 2 == 1);
-        sizes.map(|size| &ranked[..size]).find(|chosen| self.decide(chosen)).map(ids)
+        let (healthy, unhealthy): (Vec<&VoterCandidate>, Vec<_>) = self
+            .keep
+            .iter()
+            .copied()
+            .partition(|voter| voter.health == VoterHealth::Healthy || self.leader == Some(voter.id));
+        let ranked: Vec<&VoterCandidate> =
+            healthy.into_iter().chain(self.spare.iter().copied()).chain(unhealthy).collect();
+        let sizes = (1..=self.target.min(ranked.len())).rev().filter(|size| size % 2 == 1);
+        sizes.map(|size| &ranked[..size]).find(|chosen| self.has_quorum(chosen)).map(ids)
     }
 
     /// Adds voters, if enough nodes are able to make the number odd.
-    fn grown(&self) -> Option<BTreeSet<u64>> {
-        let size = voters_of((self.keep.len() + self.spare.len()).min(self.most));
+    fn grow(&self) -> Option<BTreeSet<u64>> {
+        let size = voter_count((self.keep.len() + self.spare.len()).min(self.target));
         let more = size.checked_sub(self.keep.len()).filter(|more| *more > 0)?;
-        let chosen: Vec<&Candidate> = self.keep.iter().chain(&self.spare[..more]).copied().collect();
-        self.decide(&chosen).then(|| ids(&chosen))
+        let chosen: Vec<&VoterCandidate> = self.keep.iter().chain(&self.spare[..more]).copied().collect();
+        self.has_quorum(&chosen).then(|| ids(&chosen))
     }
 
     /// Replaces one dead voter by a healthy node.
-    fn replaced(&self) -> Option<BTreeSet<u64>> {
-        let dead = |voter: &&&Candidate| voter.life == Life::Dead && self.leader != Some(voter.id);
+    fn replace_dead(&self) -> Option<BTreeSet<u64>> {
+        let dead = |voter: &&&VoterCandidate| voter.health == VoterHealth::Dead && self.leader != Some(voter.id);
         let (gone, new) = (self.keep.iter().find(dead)?, self.spare.first()?);
         let stay = self.keep.iter().filter(|voter| voter.id != gone.id);
-        let chosen: Vec<&Candidate> = stay.chain([new]).copied().collect();
-        self.decide(&chosen).then(|| ids(&chosen))
+        let chosen: Vec<&VoterCandidate> = stay.chain([new]).copied().collect();
+        self.has_quorum(&chosen).then(|| ids(&chosen))
     }
 
     /// True if the live nodes among `chosen` are a majority.
-    fn decide(&self, chosen: &[&Candidate]) -> bool {
-        let living = chosen.iter().filter(|voter| voter.life == Life::Well || self.leader == Some(voter.id)).count();
+    fn has_quorum(&self, chosen: &[&VoterCandidate]) -> bool {
+        let living =
+            chosen.iter().filter(|voter| voter.health == VoterHealth::Healthy || self.leader == Some(voter.id)).count();
         living * 2 > chosen.len()
     }
 }
 
-fn ids(chosen: &[&Candidate]) -> BTreeSet<u64> {
+fn ids(chosen: &[&VoterCandidate]) -> BTreeSet<u64> {
     chosen.iter().map(|voter| voter.id).collect()
 }
 
@@ -135,37 +139,37 @@ mod tests {
 
     /// `w` healthy, `b` healthy but behind (or never started), `v` a healthy witness, `o` overdue, `d` dead, `.` not a
     /// member; the first is node 1.
-    fn members(lives: &str) -> Vec<Candidate> {
+    fn members(states: &str) -> Vec<VoterCandidate> {
         let candidate = |(at, letter): (usize, char)| {
-            let life = match letter {
-                'w' | 'b' | 'v' => Life::Well,
-                'o' => Life::Overdue,
-                'd' => Life::Dead,
+            let health = match letter {
+                'w' | 'b' | 'v' => VoterHealth::Healthy,
+                'o' => VoterHealth::Overdue,
+                'd' => VoterHealth::Dead,
                 _ => return None,
             };
-            Some(Candidate { id: at as u64 + 1, life, able: letter != 'b', witness: letter == 'v' })
+            Some(VoterCandidate { id: at as u64 + 1, health, eligible: letter != 'b', witness: letter == 'v' })
         };
-        lives.chars().enumerate().filter_map(candidate).collect()
+        states.chars().enumerate().filter_map(candidate).collect()
     }
 
-    fn change(voters: &[u64], lives: &str) -> Option<Vec<u64>> {
+    fn change(voters: &[u64], states: &str) -> Option<Vec<u64>> {
         let voters = voters.iter().copied().collect();
-        next(&voters, Some(1), &members(lives), true).map(|set| set.into_iter().collect())
+        next(&voters, Some(1), &members(states), true).map(|set| set.into_iter().collect())
     }
 
-    fn without_leader(voters: &[u64], lives: &str) -> Option<Vec<u64>> {
+    fn without_leader(voters: &[u64], states: &str) -> Option<Vec<u64>> {
         let voters = voters.iter().copied().collect();
-        next(&voters, None, &members(lives), true).map(|set| set.into_iter().collect())
+        next(&voters, None, &members(states), true).map(|set| set.into_iter().collect())
     }
 
     #[test]
-    fn an_odd_number_votes_and_at_most_five() {
-        let wanted: Vec<usize> = (0..9).map(voters_of).collect();
+    fn voter_count_is_odd_and_at_most_five() {
+        let wanted: Vec<usize> = (0..9).map(voter_count).collect();
         assert_eq!(wanted, [0, 1, 1, 3, 3, 5, 5, 5, 5]);
     }
 
-    /// Number of voters that may be lost, whichever they are, while the others still decide.
-    fn may_be_lost(voters: usize) -> usize {
+    /// How many voters may fail without loss of quorum.
+    fn tolerated_failures(voters: usize) -> usize {
         (0..voters).rev().find(|lost| (voters - lost) * 2 > voters).unwrap_or_default()
     }
 
@@ -173,25 +177,25 @@ mod tests {
     #[test]
     fn an_even_number_of_voters_survives_no_more_than_the_odd_one_below_it() {
         for nodes in 1..2 * VOTERS_MAX {
-            let voters = voters_of(nodes);
-            assert_eq!(may_be_lost(voters + 1), may_be_lost(voters), "of {nodes} nodes");
+            let voters = voter_count(nodes);
+            assert_eq!(tolerated_failures(voters + 1), tolerated_failures(voters), "of {nodes} nodes");
         }
-        assert_eq!([2, 3].map(may_be_lost), [0, 1]);
+        assert_eq!([2, 3].map(tolerated_failures), [0, 1]);
     }
 
     #[test]
     fn voters_come_in_pairs() {
         assert_eq!(change(&[1], "w"), None);
-        assert_eq!(change(&[1], "ww"), None, "the second of two nodes would be one more to lose");
+        assert_eq!(change(&[1], "ww"), None, "a second voter would only add a point of failure");
         assert_eq!(change(&[1], "www"), Some(vec![1, 2, 3]));
         assert_eq!(change(&[1, 2, 3], "wwww"), None);
         assert_eq!(change(&[1, 2, 3], "wwwww"), Some(vec![1, 2, 3, 4, 5]));
         assert_eq!(change(&[1, 2, 3, 4, 5], "wwwwwww"), None);
-        assert_eq!(change(&[1], "wwwww"), Some(vec![1, 2, 3, 4, 5]), "all at once, if all are able");
+        assert_eq!(change(&[1], "wwwww"), Some(vec![1, 2, 3, 4, 5]), "in one step, if all are eligible");
     }
 
     #[test]
-    fn one_that_is_not_able_keeps_no_other_from_voting_but_the_number_odd() {
+    fn ineligible_nodes_are_skipped_and_count_stays_odd() {
         assert_eq!(change(&[1], "wbw"), None);
         assert_eq!(change(&[1], "wbww"), Some(vec![1, 3, 4]));
         assert_eq!(change(&[1], "wow"), None);
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_voter_is_replaced_by_one_that_is_well() {
+    fn dead_voter_is_replaced_by_a_healthy_node() {
         assert_eq!(change(&[1, 2, 3], "wwdw"), Some(vec![1, 2, 4]));
         assert_eq!(change(&[1, 2, 3], "wwow"), None, "it may be back in a moment");
         assert_eq!(change(&[1, 2, 3], "wwdo"), None);
@@ -216,36 +220,36 @@ mod tests {
         assert_eq!(change(&[1, 2, 3, 4, 5], "wddwwww"), Some(vec![1, 3, 4, 5, 6]), "one at a time");
     }
 
-    /// Node 3 of four cannot write its log, and then node 2 is lost. `counted_as`: the letter by which the leader counted node 3. True if
-    /// the voters that are left can decide.
-    fn decide_without_2_and_3(counted_as: char) -> bool {
+    /// Node 3 of four cannot write its log, and then node 2 is lost. `counted_as` is the leader's health letter for
+    /// node 3. True if the remaining voters have a quorum.
+    fn has_quorum_without_2_and_3(counted_as: char) -> bool {
         let voters = change(&[1, 2, 3], &format!("ww{counted_as}w")).unwrap_or(vec![1, 2, 3]);
         voters.iter().filter(|voter| ![2, 3].contains(*voter)).count() * 2 > voters.len()
     }
 
     #[test]
-    fn a_node_that_cannot_write_its_log_keeps_no_vote_that_is_needed() {
-        assert!(decide_without_2_and_3('d'));
+    fn replacing_a_voter_with_failed_log_preserves_quorum() {
+        assert!(has_quorum_without_2_and_3('d'));
     }
 
     /// Negative control: it answers, and is taken for healthy.
     #[test]
-    fn counted_as_healthy_a_node_that_cannot_write_its_log_keeps_a_vote_that_is_needed() {
-        assert!(!decide_without_2_and_3('w'));
+    fn keeping_a_voter_with_failed_log_loses_quorum() {
+        assert!(!has_quorum_without_2_and_3('w'));
     }
 
     #[test]
-    fn a_dead_voter_waits_for_its_turn() {
+    fn dead_voter_replacement_respects_backoff() {
         let voters = BTreeSet::from([1, 2, 3]);
         assert_eq!(next(&voters, Some(1), &members("wwdw"), false), None);
         assert_eq!(next(&voters, Some(1), &members("wwdww"), false), Some(BTreeSet::from([1, 2, 3, 4, 5])));
     }
 
     #[test]
-    fn a_removed_voter_is_let_go_at_once_and_never_at_the_cost_of_the_quorum() {
+    fn removed_voter_is_dropped_without_losing_quorum() {
         assert_eq!(change(&[1, 2, 3], "ww."), Some(vec![1]), "two nodes: one votes");
         assert_eq!(change(&[1, 2, 3], "ww.w"), Some(vec![1, 2, 4]));
-        assert_eq!(change(&[1, 2, 3], "w.dd"), Some(vec![1]), "the dead could decide nothing");
+        assert_eq!(change(&[1, 2, 3], "w.dd"), Some(vec![1]), "dead nodes cannot form a quorum");
         assert_eq!(change(&[1, 2, 3], "w.dw"), Some(vec![1, 3, 4]));
         assert_eq!(change(&[1, 2, 3, 4, 5], "wwww."), Some(vec![1, 2, 3]));
         assert_eq!(change(&[1, 2, 3, 4, 5], "wdww."), Some(vec![1, 3, 4]));
@@ -253,13 +257,13 @@ mod tests {
 
     #[test]
     fn a_witness_does_not_keep_the_only_vote_while_a_host_could_have_it() {
-        let led_by_witness = |voters: &[u64], lives: &str| {
+        let led_by_witness = |voters: &[u64], states: &str| {
             let voters = voters.iter().copied().collect();
-            next(&voters, Some(3), &members(lives), true).map(|set| set.into_iter().collect::<Vec<u64>>())
+            next(&voters, Some(3), &members(states), true).map(|set| set.into_iter().collect::<Vec<u64>>())
         };
         assert_eq!(led_by_witness(&[1, 2, 3], "wwv"), None);
         assert_eq!(led_by_witness(&[1, 2, 3], "w.v"), Some(vec![1]), "though the witness leads");
-        assert_eq!(led_by_witness(&[1, 2, 3], "d.v"), Some(vec![3]), "nobody else could decide");
+        assert_eq!(led_by_witness(&[1, 2, 3], "d.v"), Some(vec![3]), "no other node could form a quorum");
         assert_eq!(led_by_witness(&[3], "b.v"), None, "not before the host has the log");
         assert_eq!(led_by_witness(&[3], "w.v"), Some(vec![1]));
         assert_eq!(led_by_witness(&[1], "w.v"), None);
@@ -270,7 +274,7 @@ mod tests {
         assert_eq!(without_leader(&[1, 2, 3], ".ww"), Some(vec![2]));
         assert_eq!(without_leader(&[1, 2, 3], ".www"), Some(vec![2, 3, 4]));
         assert_eq!(without_leader(&[1], ".w"), Some(vec![2]));
-        assert_eq!(without_leader(&[1], ".b"), None, "nobody could decide");
+        assert_eq!(without_leader(&[1], ".b"), None, "there would be no quorum");
         assert_eq!(without_leader(&[1], ".d"), None);
     }
 }

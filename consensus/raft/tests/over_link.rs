@@ -10,14 +10,14 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    Authority, Binding, Class, Endpoint, Fault, Identity, JoinReply, JoinRequest, Peer, RecvStream, Role, Roles,
-    SendStream, Service,
+    AllowedRoles, ClusterCa, Endpoint, EndpointOptions, JoinReply, JoinRequest, LinkService, NodeIdentity, PeerRole,
+    RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
-use pollux_raft::{Config, Consensus, Store};
+use pollux_raft::{Config, Consensus, StoreLocation};
 use pollux_state::{
     Command, Outcome, Proposal,
     id::{ClusterId, Incarnation, NodeId, OpId},
-    node::Facts,
+    node::HostInfo,
 };
 use pollux_wire::fault;
 use tempfile::TempDir;
@@ -26,29 +26,35 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// A daemon's service for calls of the consensus class.
 #[derive(Default)]
-struct Calls(OnceLock<Consensus>);
+struct ConsensusService(OnceLock<Consensus>);
 
-impl Service for Calls {
-    fn allowed(&self, _method: u16) -> Roles {
-        Roles::All
+impl LinkService for ConsensusService {
+    fn allowed(&self, _method: u16) -> AllowedRoles {
+        AllowedRoles::All
     }
 
-    fn allowed_session(&self, _kind: u16) -> Roles {
-        Roles::None
+    fn allowed_session(&self, _kind: u16) -> AllowedRoles {
+        AllowedRoles::None
     }
 
-    fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+    fn call(
+        &self,
+        peer: VerifiedPeer,
+        _class: TrafficClass,
+        method: u16,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
         Box::pin(async move {
             match self.0.get() {
                 Some(consensus) => consensus.serve(peer, method, body).await,
-                None => Err(Fault::new(fault::CLOSING, "starting")),
+                None => Err(RpcFault::new(fault::CLOSING, "starting")),
             }
         })
     }
 
     fn session(
         &self,
-        _peer: Peer,
+        _peer: VerifiedPeer,
         _kind: u16,
         _header: Bytes,
         _send: SendStream,
@@ -57,16 +63,16 @@ impl Service for Calls {
         Box::pin(async move {})
     }
 
-    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
-        Box::pin(async move { Err(Fault::internal("not here")) })
+    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::internal("not here")) })
     }
 }
 
-/// Binds the address a node had before: the last task of its earlier life may hold it for a moment longer.
-async fn bind(address: SocketAddr, identity: Identity, calls: &Arc<Calls>) -> Endpoint {
+/// Binds a node's previous address, which a task of its last incarnation may still hold briefly.
+async fn bind(address: SocketAddr, identity: NodeIdentity, service: &Arc<ConsensusService>) -> Endpoint {
     let until = tokio::time::Instant::now() + LONG;
     loop {
-        match Endpoint::bind(Binding::new(address, identity.clone()), calls.clone()) {
+        match Endpoint::bind(EndpointOptions::new(address, identity.clone()), service.clone()) {
             Ok(endpoint) => return endpoint,
             Err(error) => assert!(tokio::time::Instant::now() < until, "{error}"),
         }
@@ -74,20 +80,20 @@ async fn bind(address: SocketAddr, identity: Identity, calls: &Arc<Calls>) -> En
     }
 }
 
-struct Node {
+struct TestNode {
     consensus: Consensus,
     endpoint: Endpoint,
 }
 
-impl Node {
-    async fn start(identity: Identity, address: SocketAddr, directory: PathBuf) -> Self {
-        let calls = Arc::new(Calls::default());
+impl TestNode {
+    async fn start(identity: NodeIdentity, address: SocketAddr, directory: PathBuf) -> Self {
+        let service = Arc::new(ConsensusService::default());
         let node = identity.node();
-        let endpoint = bind(address, identity, &calls).await;
-        let config = Config::new(node, Store::Dir { path: directory, known: None });
+        let endpoint = bind(address, identity, &service).await;
+        let config = Config::new(node, StoreLocation::Dir { path: directory, known: None });
         let consensus = Consensus::start(config, endpoint.clone()).await.unwrap();
         consensus.announce_incarnation(Incarnation(1));
-        assert!(calls.0.set(consensus.clone()).is_ok());
+        assert!(service.0.set(consensus.clone()).is_ok());
         Self { consensus, endpoint }
     }
 
@@ -97,18 +103,18 @@ impl Node {
     }
 }
 
-struct Cluster {
+struct TestCluster {
     directory: TempDir,
-    identities: Vec<Identity>,
+    identities: Vec<NodeIdentity>,
     addresses: Vec<SocketAddr>,
-    nodes: Vec<Option<Node>>,
+    nodes: Vec<Option<TestNode>>,
     proposals: u128,
 }
 
-impl Cluster {
-    async fn founded() -> Self {
-        let authority = Authority::create(ClusterId([7; 16])).unwrap();
-        let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), Role::Member).unwrap();
+impl TestCluster {
+    async fn bootstrapped() -> Self {
+        let authority = ClusterCa::create(ClusterId([7; 16])).unwrap();
+        let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), PeerRole::Member).unwrap();
         let identities = (1..=3).map(identity).collect();
         let mut cluster = Self {
             directory: TempDir::new().unwrap(),
@@ -118,9 +124,9 @@ impl Cluster {
             proposals: 0,
         };
         for id in 1..=3 {
-            // Where the endpoint listened first is where its node says it listens, as with a configured port.
+            // Each node keeps the address that it bound first, as with a configured port.
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            let node = Node::start(cluster.identities[id - 1].clone(), any, cluster.place(id)).await;
+            let node = TestNode::start(cluster.identities[id - 1].clone(), any, cluster.store_dir(id)).await;
             cluster.addresses.push(node.endpoint.local_address());
             cluster.nodes.push(Some(node));
         }
@@ -131,22 +137,22 @@ impl Cluster {
             key: [1; 32],
         };
         let found = cluster.proposal(1, found);
-        let founded = cluster.node(1).found(found, LONG).await.unwrap();
-        assert_eq!(founded.outcome, Outcome::Joined(NodeId(1)));
+        let applied = cluster.node(1).bootstrap(found, LONG).await.unwrap();
+        assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
         for id in 2..=3_u8 {
             let (secret_hash, name, address) = ([id; 32], format!("n{id}"), cluster.addresses[usize::from(id) - 1]);
             let add = Command::AddToken { secret_hash, node_name: name.clone(), expires: 1 << 40, witness: false };
             cluster.propose(1, add).await;
             let join = Command::Join { secret_hash, name, address, key: [id; 32] };
             assert_eq!(cluster.propose(1, join).await, Outcome::Joined(NodeId(u64::from(id))));
-            let life = Command::StartIncarnation { after: Incarnation(0), address, facts: Facts::default() };
-            assert_eq!(cluster.propose(usize::from(id), life).await, Outcome::Incarnation(Incarnation(1)));
+            let start = Command::StartIncarnation { after: Incarnation(0), address, facts: HostInfo::default() };
+            assert_eq!(cluster.propose(usize::from(id), start).await, Outcome::Incarnation(Incarnation(1)));
         }
-        cluster.until_all_vote().await;
+        cluster.wait_until_all_vote().await;
         cluster
     }
 
-    fn place(&self, id: usize) -> PathBuf {
+    fn store_dir(&self, id: usize) -> PathBuf {
         self.directory.path().join(format!("n{id}"))
     }
 
@@ -156,7 +162,7 @@ impl Cluster {
 
     async fn start(&mut self, id: usize) {
         let identity = self.identities[id - 1].clone();
-        self.nodes[id - 1] = Some(Node::start(identity, self.addresses[id - 1], self.place(id)).await);
+        self.nodes[id - 1] = Some(TestNode::start(identity, self.addresses[id - 1], self.store_dir(id)).await);
     }
 
     async fn stop(&mut self, id: usize) {
@@ -183,8 +189,8 @@ impl Cluster {
         assert_eq!(self.propose(by, add).await, Outcome::Done);
     }
 
-    /// Membership is not in the state, so this watches what each node says of it.
-    async fn until_all_vote(&self) {
+    /// Membership is not in the state, so this polls each node's status.
+    async fn wait_until_all_vote(&self) {
         let all_vote = async {
             for id in 1..=3 {
                 while self.node(id).status().voters.len() < 3 {
@@ -195,7 +201,7 @@ impl Cluster {
         tokio::time::timeout(LONG, all_vote).await.expect("the joined nodes never voted");
     }
 
-    async fn knows(&self, id: usize, numbers: impl IntoIterator<Item = u8>) -> bool {
+    async fn has_tokens(&self, id: usize, numbers: impl IntoIterator<Item = u8>) -> bool {
         self.node(id).linearizable(LONG).await.unwrap();
         let state = self.node(id).watch().borrow().state.clone();
         numbers.into_iter().all(|number| state.tokens.contains_key(&[number; 32]))
@@ -203,25 +209,25 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_forms_loses_its_leader_and_is_switched_off_and_on() {
-    let mut cluster = Cluster::founded().await;
+async fn cluster_survives_leader_loss_and_full_restart() {
+    let mut cluster = TestCluster::bootstrapped().await;
 
     // Any node proposes, any node reads what was written before.
     for number in 100..110 {
         cluster.add_token(usize::from(number % 3) + 1, number).await;
-        assert!(cluster.knows(usize::from((number + 1) % 3) + 1, [number]).await);
+        assert!(cluster.has_tokens(usize::from((number + 1) % 3) + 1, [number]).await);
     }
 
-    // The leader ends; the other two go on.
+    // The leader stops; the other two continue.
     let leader = usize::try_from(cluster.node(2).status().leader.unwrap().0).unwrap();
     cluster.stop(leader).await;
     let (one, other) = if leader == 1 { (2, 3) } else { (1, 5 - leader) };
     cluster.add_token(one, 110).await;
-    assert!(cluster.knows(other, 100..=110).await);
+    assert!(cluster.has_tokens(other, 100..=110).await);
 
     // It comes back and catches up.
     cluster.start(leader).await;
-    assert!(cluster.knows(leader, 100..=110).await);
+    assert!(cluster.has_tokens(leader, 100..=110).await);
 
     // All are switched off and on; nothing is lost.
     for id in 1..=3 {
@@ -231,7 +237,7 @@ async fn a_cluster_forms_loses_its_leader_and_is_switched_off_and_on() {
         cluster.start(id).await;
     }
     for id in 1..=3 {
-        assert!(cluster.knows(id, 100..=110).await, "node {id} lost something");
+        assert!(cluster.has_tokens(id, 100..=110).await, "node {id} lost something");
     }
     for id in 1..=3 {
         cluster.stop(id).await;

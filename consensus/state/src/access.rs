@@ -1,4 +1,4 @@
-//! The users who may use the cluster from afar. Whoever may open a daemon's socket needs to be none of them.
+//! Users with remote access to the cluster. Access through a daemon's local socket needs no user.
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
@@ -9,16 +9,16 @@ use crate::UnixMs;
 /// The rights of a user. Each role has those of the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Reads, but not what is inside of guests.
+pub enum AccessRole {
+    /// Read-only, without access to guest contents.
     Viewer,
-    /// Runs VMs, and uses them.
+    /// Operates and uses VMs.
     Operator,
     /// Everything.
     Admin,
 }
 
-impl Role {
+impl AccessRole {
     /// Its name.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -34,23 +34,23 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// Their rights.
-    pub role: Role,
+    pub role: AccessRole,
     /// SHA-256 of the secret in their key.
     pub key: [u8; 32],
     /// The time at which they got that key.
     pub since: UnixMs,
 }
 
-/// All of them, and the certificate by which they know the cluster.
+/// All users, and the CA certificate with which they verify the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
+pub struct AccessControl {
     /// By name; at most [`crate::limits::USERS_MAX`].
     pub users: BTreeMap<String, User>,
-    /// The certificate of the authority that signs those of the nodes' ports, as DER. Empty: there is none yet.
+    /// The certificate of the CA for the nodes' HTTPS APIs, as DER. Empty: none yet.
     pub authority: Vec<u8>,
 }
 
-impl Access {
+impl AccessControl {
     /// True if nobody has ever had access.
     #[must_use]
     pub fn is_unused(&self) -> bool {

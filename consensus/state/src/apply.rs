@@ -1,40 +1,40 @@
 //! Applies the log to the state.
 //!
-//! The consensus layer calls [`ClusterState::apply`] with every committed entry, in order, on every node. It recognises
-//! repeated proposals, passes the command to the file of its theme and records the outcome. Each handler checks everything
-//! before it changes anything, so a refusal leaves the state untouched.
+//! The consensus layer calls [`ClusterState::apply`] with every committed entry, in order, on every node. It
+//! deduplicates proposals, dispatches the command and records the outcome. Each handler validates everything before it
+//! changes anything, so a refusal leaves the state untouched.
 
 mod access;
-mod along;
+mod affinity;
 mod availability;
-mod changes;
 mod chaos;
 mod disks;
 mod drains;
 mod failovers;
+mod ha_restart;
 mod holds;
-mod moves;
+mod hotplug;
+mod migration_queue;
+mod migration_volumes;
+mod migrations;
+mod node_removal;
 mod nodes;
 mod ownership;
 mod pairs;
-mod plugs;
 mod pools;
-mod queue;
+mod reconfigure;
 pub(crate) mod recovery;
-mod removal;
-mod restarts;
+mod replicas;
 mod rewinds;
 mod serials;
-mod sets;
 mod snapshots;
+mod storage_migrations;
 mod successors;
 mod vms;
-mod volume_moves;
 mod volumes;
-mod wishes;
 mod witnesses;
 
-pub use successors::Replace;
+pub use successors::ReplaceSecondaryReason;
 
 use alloc::{
     collections::{BTreeMap, VecDeque},
@@ -46,18 +46,18 @@ use alloc::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::Access,
+    access::AccessControl,
     availability::Availability,
-    chaos::Chaos,
-    command::{Applied, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
+    chaos::ChaosState,
+    command::{AppliedEntry, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
     event::Event,
-    failover::Failovers,
-    healing::Healing,
+    failover::FailoverHistory,
+    ha::HaSettings,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX},
-    node::{JoinToken, Node, Removed},
+    node::{JoinTokenRecord, Node, RemovedNode},
     operation::{Operation, OperationKind, OperationResult},
-    text::{clip, plain},
+    text::{clip, sanitize},
     vm::{Phase, Vm},
     volume::{Pool, Volume},
 };
@@ -72,7 +72,7 @@ pub struct ClusterState {
     /// The highest node id ever minted.
     pub last_node: NodeId,
     /// Join tokens by the SHA-256 of their secret.
-    pub tokens: BTreeMap<[u8; 32], JoinToken>,
+    pub tokens: BTreeMap<[u8; 32], JoinTokenRecord>,
     /// VMs by id.
     pub vms: BTreeMap<VmId, Vm>,
     /// The highest VM id ever minted.
@@ -84,11 +84,11 @@ pub struct ClusterState {
     /// The number of the newest event.
     pub last_event: u64,
     /// Outcomes of recent proposals, so that a repeated proposal gets the same answer.
-    pub outcomes: BTreeMap<OpId, Applied>,
+    pub outcomes: BTreeMap<OpId, AppliedEntry>,
     /// The keys of `outcomes`, oldest first.
     pub outcome_order: VecDeque<OpId>,
     /// Nodes that were removed.
-    pub removed: BTreeMap<NodeId, Removed>,
+    pub removed: BTreeMap<NodeId, RemovedNode>,
     /// Pools by id.
     pub pools: BTreeMap<PoolId, Pool>,
     /// The highest pool id ever minted.
@@ -103,40 +103,41 @@ pub struct ClusterState {
     /// The level that all nodes understand: see [`crate::level`].
     #[serde(default)]
     pub level: u32,
-    /// Users' settings for automatic restarts on other nodes.
+    /// Settings for HA restarts.
     #[serde(default)]
-    pub healing: Healing,
-    /// Clusters that this one was recovered from. Pools of their nodes bear their names.
+    pub healing: HaSettings,
+    /// Clusters that this one was recovered from. Pools may still carry their IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<Former>,
+    pub former: Vec<FormerCluster>,
     /// The last failovers.
-    #[serde(default, skip_serializing_if = "Failovers::is_empty")]
-    pub failovers: Failovers,
-    /// Faults on purpose.
+    #[serde(default, skip_serializing_if = "FailoverHistory::is_empty")]
+    pub failovers: FailoverHistory,
+    /// Fault injection.
     #[serde(default)]
-    pub chaos: Chaos,
-    /// The users from afar.
-    #[serde(default, skip_serializing_if = "Access::is_unused")]
-    pub access: Access,
+    pub chaos: ChaosState,
+    /// Remote users.
+    #[serde(default, skip_serializing_if = "AccessControl::is_unused")]
+    pub access: AccessControl,
     /// Failed hosts and lost quorums that events have recorded.
     #[serde(default, skip_serializing_if = "Availability::is_empty")]
     pub availability: Availability,
 }
 
-/// A cluster that was recovered ([`crate::Recovery`]).
+/// A cluster that was recovered ([`crate::QuorumRecovery`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Former {
+pub struct FormerCluster {
     /// Its identity.
     pub cluster: ClusterId,
-    /// The last replica that the founder of the next cluster knew. The lost nodes may have had later ones, up to `skipped`.
+    /// The last replica ID known to the node that recovered the cluster. The lost nodes may have issued later ones, up
+    /// to `skipped`.
     pub last_replica: ReplicaId,
-    /// The number from which the next cluster went on.
+    /// The replica ID from which the new cluster continued.
     pub skipped: ReplicaId,
 }
 
 /// The position of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct EntryPosition {
     /// Its number.
     pub index: u64,
     /// The term in which it was appended.
@@ -144,7 +145,7 @@ pub struct Place {
 }
 
 /// For a log that has had only one leader.
-impl From<u64> for Place {
+impl From<u64> for EntryPosition {
     fn from(index: u64) -> Self {
         Self { index, term: 0 }
     }
@@ -152,45 +153,45 @@ impl From<u64> for Place {
 
 /// The state that a node has applied. Equal `applied` means equal `state`, on any two nodes.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct AppliedState {
     /// Index of the last entry applied; 0 before the first.
     pub applied: u64,
     /// The state after it.
     pub state: Arc<ClusterState>,
 }
 
-/// The protections in force: all of them. Weaker sets need the feature `negative-controls`; tests use them to show that
-/// a protection is necessary.
+/// The enabled safety checks: normally all. Disabling any needs the feature `negative-controls`; tests use that to show
+/// that a check is necessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rules {
+pub struct ApplyRules {
     compare_generation: bool,
     compare_version: bool,
-    compare_life: bool,
-    know_repeats: bool,
+    compare_incarnation: bool,
+    deduplicate: bool,
     await_lease: bool,
-    spare_others: bool,
+    scoped_rollback: bool,
     one_fault: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
-    pub(crate) pools_need: u32,
+    pub(crate) pools_level: u32,
 }
 
-impl Default for Rules {
+impl Default for ApplyRules {
     fn default() -> Self {
         Self {
             compare_generation: true,
             compare_version: true,
-            compare_life: true,
-            know_repeats: true,
+            compare_incarnation: true,
+            deduplicate: true,
             await_lease: true,
-            spare_others: true,
+            scoped_rollback: true,
             one_fault: true,
-            pools_need: 0,
+            pools_level: 0,
         }
     }
 }
 
 #[cfg(any(test, feature = "negative-controls"))]
-impl Rules {
+impl ApplyRules {
     /// Ownership proposals take effect regardless of the generation that they name.
     #[must_use]
     pub fn without_generation_check() -> Self {
@@ -200,10 +201,10 @@ impl Rules {
     /// Treats pools as a feature introduced at `level`.
     #[must_use]
     pub fn with_pools_since(level: u32) -> Self {
-        Self { pools_need: level, ..Self::default() }
+        Self { pools_level: level, ..Self::default() }
     }
 
-    /// Faults on purpose begin while another one is in force.
+    /// A fault may be injected while another one is active.
     #[must_use]
     pub fn without_one_fault_at_a_time() -> Self {
         Self { one_fault: false, ..Self::default() }
@@ -218,45 +219,50 @@ impl Rules {
     /// Proposals of an earlier incarnation take effect.
     #[must_use]
     pub fn without_incarnation_check() -> Self {
-        Self { compare_life: false, ..Self::default() }
+        Self { compare_incarnation: false, ..Self::default() }
     }
 
     /// A repeated proposal takes effect again.
     #[must_use]
-    pub fn without_memory_of_outcomes() -> Self {
-        Self { know_repeats: false, ..Self::default() }
+    pub fn without_deduplication() -> Self {
+        Self { deduplicate: false, ..Self::default() }
     }
 
     /// VMs are started elsewhere although their owner never committed to a lease.
     #[must_use]
-    pub fn without_commitment_to_leases() -> Self {
+    pub fn without_lease_commitment() -> Self {
         Self { await_lease: false, ..Self::default() }
     }
 
-    /// A move that fails removes the new replicas of other operations, too.
+    /// A failed migration also removes the new replicas of other operations.
     #[must_use]
     pub fn with_greedy_rollbacks() -> Self {
-        Self { spare_others: false, ..Self::default() }
+        Self { scoped_rollback: false, ..Self::default() }
     }
 }
 
 impl ClusterState {
-    /// Applies the entry at `place`. Total: every entry gets an answer in every state, and a refusal changes nothing
-    /// but the recorded outcomes.
-    pub fn apply(&mut self, place: impl Into<Place>, proposal: &Proposal) -> Applied {
-        self.apply_with(&Rules::default(), place, proposal)
+    /// Applies the entry at this log position. Total: every entry gets an outcome in every state, and a refusal changes
+    /// nothing but the recorded outcomes.
+    pub fn apply(&mut self, position: impl Into<EntryPosition>, proposal: &Proposal) -> AppliedEntry {
+        self.apply_with(&ApplyRules::default(), position, proposal)
     }
 
     /// [`Self::apply`] under other rules. Other rules exist only with the feature `negative-controls`.
-    pub fn apply_with(&mut self, rules: &Rules, place: impl Into<Place>, proposal: &Proposal) -> Applied {
-        if let Some(applied) = self.outcomes.get(&proposal.id).filter(|_| rules.know_repeats) {
-            // The recorded place goes along: the answer describes the state then, not the current one.
+    pub fn apply_with(
+        &mut self,
+        rules: &ApplyRules,
+        position: impl Into<EntryPosition>,
+        proposal: &Proposal,
+    ) -> AppliedEntry {
+        if let Some(applied) = self.outcomes.get(&proposal.id).filter(|_| rules.deduplicate) {
+            // Includes the original index: the outcome describes the state at that time, not the current one.
             return applied.clone();
         }
-        let place = place.into();
-        let outcome = Step { state: self, rules, place, proposal }.carry_out().unwrap_or_else(Outcome::Refused);
-        let applied = Applied { index: place.index, outcome };
-        self.remember(proposal.id, applied.clone());
+        let position = position.into();
+        let outcome = Applier { state: self, rules, position, proposal }.execute().unwrap_or_else(Outcome::Refused);
+        let applied = AppliedEntry { index: position.index, outcome };
+        self.record_outcome(proposal.id, applied.clone());
         applied
     }
 
@@ -266,11 +272,11 @@ impl ClusterState {
         node.0 > 0 && node <= self.last_node && !self.nodes.contains_key(&node)
     }
 
-    /// True if this cluster, or one that it was recovered from, certainly decided about `replica`. Only then a replica that no volume has was
-    /// forgotten.
+    /// True if this cluster, or one that it was recovered from, is known to have issued `replica`. Only then does its
+    /// absence from all volumes mean that it was deleted.
     #[must_use]
-    pub fn has_heard_of(&self, replica: ReplicaId) -> bool {
-        let skipped = |former: &Former| replica > former.last_replica && replica <= former.skipped;
+    pub fn has_issued(&self, replica: ReplicaId) -> bool {
+        let skipped = |former: &FormerCluster| replica > former.last_replica && replica <= former.skipped;
         replica <= self.last_replica && !self.former.iter().any(skipped)
     }
 
@@ -282,7 +288,7 @@ impl ClusterState {
         member.or_else(|| self.removed.get(&node).map(|removed| removed.name.as_str()))
     }
 
-    /// The name of a node, for people; its number if it is forgotten.
+    /// The display name of a node; its ID if the name is forgotten.
     #[must_use]
     pub fn node_name(&self, node: NodeId) -> String {
         self.name_of(node).map_or_else(|| node.to_string(), ToString::to_string)
@@ -290,22 +296,22 @@ impl ClusterState {
 
     /// True if `owner` is the current incarnation of its node's daemon, so that whatever it held still exists.
     #[must_use]
-    pub fn lives(&self, owner: Owner) -> bool {
+    pub fn is_current(&self, owner: Owner) -> bool {
         self.nodes.get(&owner.node).is_some_and(|node| node.incarnation == owner.incarnation)
     }
 
-    /// The move of `vm` that is waiting for its turn, if any.
+    /// The queued migration of `vm`, if any.
     #[must_use]
-    pub fn waiting_move_of(&self, vm: VmId) -> Option<OpId> {
+    pub fn queued_migration(&self, vm: VmId) -> Option<OpId> {
         let of_vm = |operation: &&Operation| {
-            operation.waits() && matches!(operation.kind, OperationKind::Migrate { vm: moved, .. } if moved == vm)
+            operation.is_queued() && matches!(operation.kind, OperationKind::Migrate { vm: moved, .. } if moved == vm)
         };
         self.operations.values().find(of_vm).map(|operation| operation.id)
     }
 
-    /// The last move of `vm` that has ended.
+    /// The last finished migration of `vm`.
     #[must_use]
-    pub fn last_move_of(&self, vm: VmId) -> Option<&Operation> {
+    pub fn last_migration(&self, vm: VmId) -> Option<&Operation> {
         let of_vm =
             |operation: &&Operation| matches!(operation.kind, OperationKind::Migrate { vm: moved, .. } if moved == vm);
         let ended = self.operations.values().filter(of_vm);
@@ -314,7 +320,7 @@ impl ClusterState {
     }
 
     /// Records refusals like successes: a retry whose first answer was lost must not turn a "no" into a late "yes".
-    fn remember(&mut self, id: OpId, applied: Applied) {
+    fn record_outcome(&mut self, id: OpId, applied: AppliedEntry) {
         if self.outcome_order.len() >= OUTCOMES_MAX
             && let Some(oldest) = self.outcome_order.pop_front()
         {
@@ -325,34 +331,34 @@ impl ClusterState {
     }
 }
 
-/// One entry in the course of its application.
-pub(crate) struct Step<'a> {
+/// The context for applying one log entry.
+pub(crate) struct Applier<'a> {
     pub(crate) state: &'a mut ClusterState,
-    rules: &'a Rules,
-    place: Place,
+    rules: &'a ApplyRules,
+    position: EntryPosition,
     proposal: &'a Proposal,
 }
 
 /// The objects that an event is about.
 #[derive(Default)]
-pub(crate) struct About {
+pub(crate) struct EventSubject {
     node: Option<NodeId>,
     vm: Option<VmId>,
     op: Option<OpId>,
     volume: Option<VolumeId>,
 }
 
-impl Step<'_> {
-    fn carry_out(&mut self) -> Result<Outcome, Refusal> {
+impl Applier<'_> {
+    fn execute(&mut self) -> Result<Outcome, Refusal> {
         let proposal = self.proposal;
-        self.admit()?;
-        self.state.understands(self.rules, &proposal.command)?;
+        self.check_proposer()?;
+        self.state.check_level(self.rules, &proposal.command)?;
         let outcome = match &proposal.command {
-            Command::Vm(command) => self.change_vm(command),
-            Command::Volume(command) => self.change_volume(command),
-            Command::Chaos(command) => self.change_chaos(command),
-            Command::Access(command) => self.change_access(command),
-            Command::Found { cluster, name, address, key } => self.found(*cluster, name, *address, *key),
+            Command::Vm(command) => self.apply_vm_command(command),
+            Command::Volume(command) => self.apply_volume_command(command),
+            Command::Chaos(command) => self.apply_chaos_command(command),
+            Command::Access(command) => self.apply_access_command(command),
+            Command::Found { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
             }
@@ -360,7 +366,7 @@ impl Step<'_> {
             Command::StartIncarnation { after, address, facts } => self.start_incarnation(*after, *address, facts),
             Command::CreateVm { spec, home, desired } => self.create_vm(spec, *home, *desired),
             Command::Cancel { op } => self.cancel(*op),
-            Command::HeardAgain { op, silence_ms } => self.heard_again(*op, *silence_ms),
+            Command::HeardAgain { op, silence_ms } => self.record_downtime(*op, *silence_ms),
             Command::RemoveNode { node, after, heir, lost } => self.remove_node(*node, *after, *heir, *lost),
             Command::AddPool { name, path } => self.add_pool(name, path),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
@@ -368,60 +374,60 @@ impl Step<'_> {
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),
             Command::RollBack { volumes } => self.roll_back(volumes),
             Command::RewindVolumes { replicas } => self.rewind_volumes(replicas),
-            Command::Observed { what } => self.observed(*what),
-            Command::SetHealing { healing } => self.set_healing(*healing),
+            Command::Observed { what } => self.record_observation(*what),
+            Command::SetHealing { healing } => self.set_ha_settings(*healing),
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
         }?;
         self.end_pairs_without_disks();
         self.review_successors();
         self.end_drains();
-        // Any entry may have freed a slot, or made a waiting move pointless.
+        // Any entry may have freed a slot, or made a queued migration obsolete.
         self.advance_queue();
-        self.forget_outages();
-        self.count_exposure();
+        self.prune_outages();
+        self.update_exposure();
         Ok(outcome)
     }
 
-    fn change_vm(&mut self, command: &VmCommand) -> Result<Outcome, Refusal> {
+    fn apply_vm_command(&mut self, command: &VmCommand) -> Result<Outcome, Refusal> {
         match command {
             VmCommand::SetDesired { vm, desired, home } => self.set_desired(*vm, *desired, *home),
             VmCommand::DeleteVm { vm } => self.delete_vm(*vm),
             VmCommand::Claim { vm, expect, incarnation } => self.claim(*vm, *expect, *incarnation),
-            VmCommand::Continue { vm, expect, incarnation } => self.go_on(*vm, *expect, *incarnation),
+            VmCommand::Continue { vm, expect, incarnation } => self.resume_guest(*vm, *expect, *incarnation),
             VmCommand::Release { vm, expect, incarnation, cause } => self.release(*vm, *expect, *incarnation, cause),
             VmCommand::BeginMove { vm, expect, to, wishes, along } => {
-                self.begin_move(*vm, *expect, *to, *wishes, along)
+                self.begin_migration(*vm, *expect, *to, *wishes, along)
             }
             VmCommand::Switchover { vm, op, expect, incarnation } => self.switchover(*vm, *op, *expect, *incarnation),
-            VmCommand::Arrived { vm, op, expect, report } => self.arrived(*vm, *op, *expect, report),
-            VmCommand::GiveBack { vm, op, expect, reason } => self.give_back(*vm, *op, *expect, reason),
-            VmCommand::AbortMove { vm, op, expect, reason } => self.abort_move(*vm, *op, *expect, reason),
+            VmCommand::Arrived { vm, op, expect, report } => self.complete_migration(*vm, *op, *expect, report),
+            VmCommand::GiveBack { vm, op, expect, reason } => self.hand_back(*vm, *op, *expect, reason),
+            VmCommand::AbortMove { vm, op, expect, reason } => self.abort_migration(*vm, *op, *expect, reason),
             VmCommand::TakeBack { vm, expect, operator } => self.take_back(*vm, *expect, operator),
             VmCommand::ReleaseLost { vm, expect, operator } => self.release_lost(*vm, *expect, operator),
             VmCommand::Protect { vm, protection, terms } => self.protect(*vm, *protection, *terms),
             VmCommand::BeginPair { vm, expect, to } => self.begin_pair(*vm, *expect, *to),
-            VmCommand::Paired { vm, op, expect } => self.paired(*vm, *op, *expect),
+            VmCommand::Paired { vm, op, expect } => self.activate_pair(*vm, *op, *expect),
             VmCommand::TakeOver { vm, op, expect, incarnation, reason } => {
                 self.take_over(*vm, *op, *expect, *incarnation, reason)
             }
             VmCommand::EndPair { vm, op, expect, reason } => self.end_pair(*vm, *op, *expect, reason),
             VmCommand::Regroup { vm, op, expect } => self.regroup(*vm, *op, *expect),
-            VmCommand::CallOff { vm, op, expect, reason } => self.call_off(*vm, *op, *expect, reason),
+            VmCommand::CallOff { vm, op, expect, reason } => self.abort_succession(*vm, *op, *expect, reason),
             VmCommand::DismissSecondary { vm, expect } => self.dismiss_secondary(*vm, *expect),
-            VmCommand::Leased { vm, expect, incarnation } => self.leased(*vm, *expect, *incarnation),
+            VmCommand::Leased { vm, expect, incarnation } => self.commit_to_lease(*vm, *expect, *incarnation),
             VmCommand::Restart { vm, expect, to, term, silence } => self.restart(*vm, *expect, *to, *term, *silence),
-            VmCommand::Place { vm, placement } => self.place_vm(*vm, placement),
-            VmCommand::ChangeVm { vm, change } => self.make_another(*vm, change),
+            VmCommand::Place { vm, placement } => self.set_affinity(*vm, placement),
+            VmCommand::ChangeVm { vm, change } => self.reconfigure_vm(*vm, change),
             VmCommand::Reboot { vm, force } => self.reboot(*vm, *force),
-            VmCommand::Hung { vm, expect, incarnation } => self.hung(*vm, *expect, *incarnation),
+            VmCommand::Hung { vm, expect, incarnation } => self.report_hang(*vm, *expect, *incarnation),
             VmCommand::Plug { vm, expect, incarnation, device } => self.plug(*vm, *expect, *incarnation, device),
             VmCommand::Unplug { vm, expect, incarnation, device } => self.unplug(*vm, *expect, *incarnation, device),
-            VmCommand::Survived { vm, parts } => self.survived(*vm, *parts),
+            VmCommand::Survived { vm, parts } => self.end_outage(*vm, *parts),
         }
     }
 
-    fn change_volume(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+    fn apply_volume_command(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
         match command {
             VolumeCommand::DeleteVolume { volume, expect } => self.delete_volume(*volume, *expect),
             VolumeCommand::GrowVolume { volume, size } => self.grow_volume(*volume, *size),
@@ -430,10 +436,12 @@ impl Step<'_> {
             VolumeCommand::Snapshot { volume, expect, label, sources, moment } => {
                 self.snapshot(*volume, *expect, label, *moment, sources)
             }
-            VolumeCommand::KeepSnapshot { volume, made } => self.keep_snapshot(*volume, made),
+            VolumeCommand::KeepSnapshot { volume, made } => self.finish_snapshot(*volume, made),
             VolumeCommand::CloneVolume { volume, name, sources } => self.clone_volume(*volume, name, sources),
-            VolumeCommand::ReplicaMade { volume, replica } => self.replica_made(*volume, *replica),
-            VolumeCommand::ReplicaFailed { volume, replica, reason } => self.replica_failed(*volume, *replica, reason),
+            VolumeCommand::ReplicaMade { volume, replica } => self.mark_replica_created(*volume, *replica),
+            VolumeCommand::ReplicaFailed { volume, replica, reason } => {
+                self.mark_replica_failed(*volume, *replica, reason)
+            }
             VolumeCommand::AddReplica { volume, pool, version } => self.add_replica(*volume, *pool, *version),
             VolumeCommand::RemoveReplica { volume, replica, version } => {
                 self.remove_replica(*volume, *replica, *version)
@@ -454,23 +462,27 @@ impl Step<'_> {
             VolumeCommand::HoldVolume { volume, expect, incarnation, purpose } => {
                 self.hold_volume(*volume, *expect, *incarnation, *purpose)
             }
-            VolumeCommand::DropVolume { volume, expect, done } => self.drop_volume(*volume, *expect, *done),
+            VolumeCommand::DropVolume { volume, expect, done } => self.release_hold(*volume, *expect, *done),
             VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms, version, bandwidth } => {
-                self.begin_volume_move(*volume, *from, *pool, *keep_ms, *bandwidth, *version)
+                self.begin_storage_migration(*volume, *from, *pool, *keep_ms, *bandwidth, *version)
             }
             VolumeCommand::Compared { volume, op, generation, version, comparison } => {
-                self.compared(*volume, *op, *generation, *version, comparison)
+                self.record_comparison(*volume, *op, *generation, *version, comparison)
             }
-            VolumeCommand::EndVolumeMove { volume, op, version } => self.end_volume_move(*volume, *op, *version),
+            VolumeCommand::EndVolumeMove { volume, op, version } => self.end_storage_migration(*volume, *op, *version),
         }
     }
 
-    /// A cluster is founded once; from then on only its members write.
-    fn admit(&self) -> Result<(), Refusal> {
-        let founding = matches!(self.proposal.command, Command::Found { .. });
+    /// A cluster is bootstrapped once; from then on only its members may propose.
+    fn check_proposer(&self) -> Result<(), Refusal> {
+        let is_bootstrap = matches!(self.proposal.command, Command::Found { .. });
         match self.state.cluster {
-            Some(cluster) if founding => Err(Refusal::Founding(alloc::format!("founded already, as {cluster}"))),
-            None if !founding => Err(Refusal::Founding("not founded yet; run `pollux cluster init`".to_string())),
+            Some(cluster) if is_bootstrap => {
+                Err(Refusal::Founding(alloc::format!("already initialized, as {cluster}")))
+            }
+            None if !is_bootstrap => {
+                Err(Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()))
+            }
             None => Ok(()),
             Some(_) => self.node(self.proposal.by).map(|_| ()),
         }
@@ -510,12 +522,12 @@ impl Step<'_> {
     }
 
     /// Refuses an incarnation that is not the node's current one: whatever an earlier one ran is gone.
-    fn current_life(&self, vm: &Vm, claimed: Owner) -> Result<(), Refusal> {
+    fn check_incarnation(&self, vm: &Vm, claimed: Owner) -> Result<(), Refusal> {
         let current = self.node(claimed.node)?.incarnation;
         if current == Incarnation::default() {
-            return Err(Refusal::not_yours(vm, claimed.node, "its daemon never started"));
+            return Err(Refusal::not_owner(vm, claimed.node, "its daemon never started"));
         }
-        if self.rules.compare_life && claimed.incarnation != current {
+        if self.rules.compare_incarnation && claimed.incarnation != current {
             return Err(Refusal::stale(vm, claimed, current));
         }
         Ok(())
@@ -544,7 +556,7 @@ impl Step<'_> {
     }
 
     /// The volume, if its set is still at the version that the proposer knew.
-    fn volume_of(&self, id: VolumeId, expected: u64) -> Result<&Volume, Refusal> {
+    fn volume_at_version(&self, id: VolumeId, expected: u64) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
         if self.rules.compare_version && volume.version != expected {
             let (volume, current) = (volume.name.clone(), volume.version);
@@ -553,24 +565,24 @@ impl Step<'_> {
         Ok(volume)
     }
 
-    /// Hands over the right to run the VM and, if the owner changes, the right to write to each of its volumes.
-    fn enter(&mut self, id: VmId, phase: Phase) -> Result<Generation, Refusal> {
+    /// Sets the VM's phase. If the owner changes, so does the writer of each of its volumes.
+    fn enter_phase(&mut self, id: VmId, phase: Phase) -> Result<Generation, Refusal> {
         let at = self.proposal.at;
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
         let generation = vm.enter(phase, at);
         if generation != before {
-            self.pass_on_disks(id);
+            self.bump_disk_generations(id);
         }
         Ok(generation)
     }
 
-    fn make_room_for_operation(&mut self) -> Result<(), Refusal> {
+    fn reserve_operation_slot(&mut self) -> Result<(), Refusal> {
         if self.state.operations.len() < OPERATIONS_MAX {
             return Ok(());
         }
-        // A volume that is still moving depends on the result of its operation.
-        let needed = |op: OpId| self.state.moved_by(op).next().is_some();
+        // A volume that is still migrating depends on the result of its operation.
+        let needed = |op: OpId| self.state.migrating_volumes(op).next().is_some();
         let finished = self.state.operations.values().filter(|it| it.ended.is_some() && !needed(it.id));
         let Some(oldest) = finished.min_by_key(|operation| (operation.index, operation.id)).map(|it| it.id) else {
             return Err(Refusal::full("running operations", OPERATIONS_MAX));
@@ -579,32 +591,32 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Ends an operation. If a VM's move failed, its volumes stay where they were, too.
+    /// Ends an operation. If a VM migration failed, its storage migrations are rolled back, too.
     fn end_operation(&mut self, op: OpId, result: OperationResult) {
         let done = result.is_done();
         if let Some(operation) = self.state.operations.get_mut(&op) {
             operation.ended = Some((self.proposal.at, result));
         }
         if !done {
-            self.leave_behind(op);
+            self.revert_migration_volumes(op);
         }
     }
 
-    pub(crate) fn event(&mut self, about: About, text: impl AsRef<str>) {
+    pub(crate) fn event(&mut self, subject: EventSubject, text: impl AsRef<str>) {
         let state = &mut *self.state;
         if state.events.len() >= EVENTS_MAX {
             state.events.pop_front();
         }
         state.last_event += 1;
-        let About { node, vm, op, volume } = about;
+        let EventSubject { node, vm, op, volume } = subject;
         let (number, at) = (state.last_event, self.proposal.at);
         let user = self.proposal.user.as_deref().map(|user| clip(user, NAME_MAX));
-        state.events.push_back(Event { number, at, node, vm, op, volume, user, text: plain(text.as_ref()) });
+        state.events.push_back(Event { number, at, node, vm, op, volume, user, text: sanitize(text.as_ref()) });
     }
 }
 
-/// The name of the user who answers for a decision. `hint` is for one who gives none.
-fn responsible(operator: &str, hint: &str) -> Result<String, Refusal> {
+/// Validates the name of the operator responsible for a decision. `hint` is the error text if it is empty.
+fn require_operator(operator: &str, hint: &str) -> Result<String, Refusal> {
     let operator = clip(operator.trim(), NAME_MAX);
     if operator.is_empty() { Err(Refusal::invalid("operator", hint)) } else { Ok(operator) }
 }

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// Something that a node has seen.
+/// A change in node or quorum availability that a node has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Observation {
+pub enum AvailabilityChange {
     /// The leader gets no heartbeats from this node.
     Down(NodeId),
     /// It gets them again.

@@ -1,18 +1,18 @@
-//! Faults on purpose: the permission for them, and the one that is in force.
+//! Fault injection: the permission, and the active fault.
 //!
-//! `pollux chaos` breaks nodes to show that their VMs survive it. A user permits that for a time, and a node then
-//! proposes a fault of its own. The log accepts one at a time, whoever asked for it:
+//! `pollux chaos` injects node failures to show that VMs survive them. A user permits that for a limited time, and a
+//! node then proposes its own fault. The log accepts one at a time, whoever requested it:
 //!
 //! ```text
-//!             allow                begin, one less left             end, by its node; or its time is over
-//!   nothing --------> Permission ------------------------> Fault --------------------------------------> Permission
+//!             allow                begin, one fewer left            ended by its node, or expired
+//!   nothing --------> permission ------------------------> fault --------------------------------------> permission
 //!                         |                                  |
-//!                         '----> nothing <---- abort --------'  its node ends it as soon as it hears of that
+//!                         '----> nothing <---- abort --------'  its node ends it as soon as it sees the abort
 //! ```
 //!
-//! Permissions and faults expire by the clock of the node that proposes. That decides nothing about who may run a VM: the
-//! safety rules hold whatever fails, and however much at once. Two faults at once could cost the quorum, so a fault keeps
-//! others away for [`CLOCKS_APART_MS`] longer than it lasts.
+//! Permissions and faults expire by the proposer's clock. That has no effect on who may run a VM: the safety rules hold
+//! under any number of failures. Two concurrent faults could cost the quorum, so a fault blocks others for
+//! [`CLOCK_SKEW_MS`] beyond its end.
 
 use alloc::{collections::BTreeSet, format, string::String};
 
@@ -26,22 +26,22 @@ use crate::{
 
 /// Longest time for which faults can be permitted, in milliseconds: one day.
 pub const ALLOWED_MS_MAX: u64 = 86_400_000;
-/// Most faults under one permission.
+/// Maximum number of faults under one permission.
 pub const FAULTS_MAX: u32 = 10_000;
 /// Shortest and longest fault, in milliseconds. After ten minutes everything has happened that a fault can cause.
 pub const FAULT_MS: core::ops::RangeInclusive<u64> = 1_000..=600_000;
 /// Greatest difference between the clocks of two nodes at which their faults still exclude each other, in milliseconds.
 /// `pollux cluster status` reports much smaller ones.
-pub const CLOCKS_APART_MS: u64 = 10_000;
-/// Time for the log's answer to a node that asked for a fault, in milliseconds. After a later one the node does nothing.
-pub const ANSWER_MS_MAX: u64 = 2_000;
+pub const CLOCK_SKEW_MS: u64 = 10_000;
+/// Timeout for committing a node's fault, in milliseconds. If the response comes later, the node injects nothing.
+pub const COMMIT_TIMEOUT_MS: u64 = 2_000;
 
 /// The kind of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum FaultKind {
-    /// The daemon is killed, its VMs with it, and stays away.
+    /// The daemon is killed along with its VMs, and stays down.
     Kill,
     /// The process of one VM is killed.
     KillVm,
@@ -49,13 +49,13 @@ pub enum FaultKind {
     Pause,
     /// The daemon restarts as for an upgrade.
     Restart,
-    /// Nothing passes between the node and others.
+    /// The node is partitioned from others.
     Cut,
-    /// Messages of the node reach others later.
+    /// The node's outgoing packets are delayed.
     Slow,
-    /// Some of what passes between the node and others is lost.
+    /// Some packets between the node and others are dropped.
     Lose,
-    /// The node's pools or its log have no room.
+    /// The node's pools or its log are out of space.
     Full,
     /// The node's pools or its log fail.
     IoError,
@@ -90,25 +90,24 @@ impl FaultKind {
         self.into()
     }
 
-    /// True if a permission has to name it, because it harms more than Pollux: whatever else runs on the host ends, too.
+    /// True if a permission must list it explicitly, because it also kills everything else on the host.
     #[must_use]
-    pub const fn is_only_by_name(self) -> bool {
+    pub const fn is_opt_in(self) -> bool {
         matches!(self, Self::Reset)
     }
 
     /// True if it is a fault of disks: of a node's pools, or of its log.
     #[must_use]
-    pub const fn is_of_storage(self) -> bool {
+    pub const fn is_storage_fault(self) -> bool {
         matches!(self, Self::Full | Self::IoError | Self::IoSlow)
     }
 
-    /// Longest time in milliseconds that it takes, if it is over as soon as it has happened. `None`: it lasts for as long as
-    /// users want.
+    /// Maximum duration of a one-shot fault, in milliseconds. `None`: the user chooses the duration.
     #[must_use]
-    pub const fn takes_ms_max(self) -> Option<u64> {
+    pub const fn one_shot_ms_max(self) -> Option<u64> {
         match self {
             Self::KillVm => Some(10_000),
-            // A daemon saves its guests before it ends.
+            // A daemon saves its guests before it exits.
             Self::Restart => Some(120_000),
             // A host tests its memory before it boots.
             Self::Reset => Some(*FAULT_MS.end()),
@@ -124,7 +123,7 @@ impl FaultKind {
         }
     }
 
-    /// The state of a node that has it.
+    /// Describes a node that has this fault.
     #[must_use]
     pub const fn state(self) -> &'static str {
         match self {
@@ -136,9 +135,9 @@ impl FaultKind {
             Self::Slow => "slow to send",
             Self::Lose => "losing packets",
             Self::Full => "out of disk space",
-            Self::IoError => "failing to use its disks",
-            Self::IoSlow => "slow to use its disks",
-            Self::Clock => "using a wrong time",
+            Self::IoError => "getting disk I/O errors",
+            Self::IoSlow => "slow at disk I/O",
+            Self::Clock => "running with a wrong clock",
             Self::Reset => "rebooting",
         }
     }
@@ -152,8 +151,8 @@ impl core::fmt::Display for FaultKind {
 
 /// A user's permission for faults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permission {
-    /// The proposal that gave it. A fault names it, so that none comes under a later one.
+pub struct FaultPermission {
+    /// The proposal that granted it. A fault refers to this ID, so that it cannot start under a later permission.
     pub id: OpId,
     /// The user who gave it.
     pub operator: String,
@@ -171,7 +170,7 @@ pub struct Permission {
 
 /// A fault of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct InjectedFault {
     /// The proposal that began it.
     pub id: OpId,
     /// The node.
@@ -187,32 +186,32 @@ pub struct Fault {
     pub until: UnixMs,
     /// The user who permitted it.
     pub operator: String,
-    /// A user wants it to end. Its node may not have heard of that.
+    /// A user has aborted it. Its node may not know yet.
     #[serde(default)]
     pub aborted: bool,
 }
 
-impl Fault {
-    /// The state of its node for people: `down on purpose until 14:05:10 UTC (ada)`.
+impl InjectedFault {
+    /// Describes its node's state: `down due to an injected fault until 14:05:10 UTC (ada)`.
     #[must_use]
-    pub fn told(&self) -> String {
+    pub fn describe(&self) -> String {
         let (state, operator) = (self.kind.state(), &self.operator);
-        match self.kind.takes_ms_max() {
-            None => format!("{state} on purpose until {} ({operator})", clock(self.until)),
-            Some(_) => format!("{state} on purpose ({operator})"),
+        match self.kind.one_shot_ms_max() {
+            None => format!("{state} due to an injected fault until {} ({operator})", time_of_day(self.until)),
+            Some(_) => format!("{state} due to an injected fault ({operator})"),
         }
     }
 }
 
 /// The permission and the fault in force, if any. Each is only replaced or ended by an entry, so it may have expired.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chaos {
+pub struct ChaosState {
     /// The last permission, unless it was withdrawn.
     #[serde(default)]
-    pub permission: Option<Permission>,
+    pub permission: Option<FaultPermission>,
     /// The last fault, unless its node has ended it.
     #[serde(default)]
-    pub fault: Option<Fault>,
+    pub fault: Option<InjectedFault>,
 }
 
 /// The reason why a fault was not permitted, or did not begin.
@@ -221,7 +220,7 @@ pub enum FaultRefusal {
     /// There is a permission already.
     #[error(
         "{operator} has allowed faults until {} already; withdraw that first: `pollux chaos abort`",
-        clock(*.until)
+        time_of_day(*.until)
     )]
     AllowedAlready {
         /// The user who gave it.
@@ -233,10 +232,10 @@ pub enum FaultRefusal {
     #[error("no faults are allowed now; see `pollux chaos allow --help`")]
     NotAllowed,
     /// The permission that the proposer saw was replaced by another.
-    #[error("faults were allowed anew in the meantime; see `pollux chaos list`, and repeat this")]
+    #[error("the permission for faults was replaced in the meantime; see `pollux chaos list`, and try again")]
     AllowedAnew,
     /// The permission is for other nodes.
-    #[error("no faults are allowed on {node}; `pollux chaos list` shows the nodes on which they are")]
+    #[error("no faults are allowed on {node}; `pollux chaos list` shows the allowed nodes")]
     OtherNodes {
         /// The node.
         node: NodeId,
@@ -248,13 +247,13 @@ pub enum FaultRefusal {
         kind: FaultKind,
     },
     /// All permitted faults have happened.
-    #[error("all faults that {operator} allowed have happened; allow more with `pollux chaos allow`")]
+    #[error("all faults that {operator} allowed are used up; allow more with `pollux chaos allow`")]
     UsedUp {
         /// The user who gave the permission.
         operator: String,
     },
     /// The fault would outlast the permission.
-    #[error("faults are allowed until {} only: choose a shorter one, or allow more time", clock(*.until))]
+    #[error("faults are allowed until {} only: choose a shorter one, or allow more time", time_of_day(*.until))]
     TooLate {
         /// The time at which the permission expires.
         until: UnixMs,
@@ -268,40 +267,40 @@ pub enum FaultRefusal {
         state: String,
     },
     /// The fault to end is not that node's, or has ended.
-    #[error("that fault is over already, or another node's; see `pollux chaos list`")]
+    #[error("that fault has already ended, or belongs to another node; see `pollux chaos list`")]
     NotInForce,
 }
 
-impl Chaos {
+impl ChaosState {
     /// The permission in force at `now`.
     #[must_use]
-    pub fn permission_at(&self, now: UnixMs) -> Option<&Permission> {
+    pub fn permission_at(&self, now: UnixMs) -> Option<&FaultPermission> {
         self.permission.as_ref().filter(|permission| now < permission.until)
     }
 
     /// The fault in force at `now`.
     #[must_use]
-    pub fn fault_at(&self, now: UnixMs) -> Option<&Fault> {
+    pub fn fault_at(&self, now: UnixMs) -> Option<&InjectedFault> {
         self.fault.as_ref().filter(|fault| now < fault.until)
     }
 
     /// The fault in force on `node` at `now`.
     #[must_use]
-    pub fn fault_of(&self, node: NodeId, now: UnixMs) -> Option<&Fault> {
+    pub fn fault_of(&self, node: NodeId, now: UnixMs) -> Option<&InjectedFault> {
         self.fault_at(now).filter(|fault| fault.node == node)
     }
 
-    /// The fault that keeps others away at `now`, by the clock of any node.
+    /// The fault that blocks new ones at `now`, allowing for clock skew.
     #[must_use]
-    pub fn keeps_away(&self, now: UnixMs) -> Option<&Fault> {
-        self.fault.as_ref().filter(|fault| now < fault.until.saturating_add(CLOCKS_APART_MS))
+    pub fn blocking_fault(&self, now: UnixMs) -> Option<&InjectedFault> {
+        self.fault.as_ref().filter(|fault| now < fault.until.saturating_add(CLOCK_SKEW_MS))
     }
 
     /// Gives a permission.
     ///
     /// # Errors
     /// Another one is in force.
-    pub(crate) fn allow(&mut self, permission: Permission) -> Result<(), FaultRefusal> {
+    pub(crate) fn allow(&mut self, permission: FaultPermission) -> Result<(), FaultRefusal> {
         if let Some(given) = self.permission_at(permission.since) {
             return Err(FaultRefusal::AllowedAlready { operator: given.operator.clone(), until: given.until });
         }
@@ -309,13 +308,18 @@ impl Chaos {
         Ok(())
     }
 
-    /// Begins a fault under the permission `under`. `alone`: unless another one keeps it away.
+    /// Starts a fault under the permission `under`. With `alone`, another fault can block it.
     ///
     /// # Errors
     /// The first condition that it does not meet.
-    pub(crate) fn begin(&mut self, under: OpId, alone: bool, fault: Fault) -> Result<&Fault, FaultRefusal> {
-        if let Some(other) = self.keeps_away(fault.since).filter(|_| alone) {
-            return Err(FaultRefusal::OneAtATime { node: other.node, state: other.told() });
+    pub(crate) fn begin(
+        &mut self,
+        under: OpId,
+        alone: bool,
+        fault: InjectedFault,
+    ) -> Result<&InjectedFault, FaultRefusal> {
+        if let Some(other) = self.blocking_fault(fault.since).filter(|_| alone) {
+            return Err(FaultRefusal::OneAtATime { node: other.node, state: other.describe() });
         }
         let now = fault.since;
         let Some(permission) = self.permission.as_mut().filter(|permission| now < permission.until) else {
@@ -338,7 +342,7 @@ impl Chaos {
         };
         permission.left = left;
         let operator = permission.operator.clone();
-        let begun: &Fault = self.fault.insert(Fault { operator, ..fault });
+        let begun: &InjectedFault = self.fault.insert(InjectedFault { operator, ..fault });
         Ok(begun)
     }
 
@@ -346,13 +350,12 @@ impl Chaos {
     ///
     /// # Errors
     /// It is not in force there.
-    pub(crate) fn end(&mut self, id: OpId, node: NodeId) -> Result<Fault, FaultRefusal> {
-        let its = |fault: &mut Fault| (fault.id, fault.node) == (id, node);
+    pub(crate) fn end(&mut self, id: OpId, node: NodeId) -> Result<InjectedFault, FaultRefusal> {
+        let its = |fault: &mut InjectedFault| (fault.id, fault.node) == (id, node);
         self.fault.take_if(its).ok_or(FaultRefusal::NotInForce)
     }
 
-    /// Withdraws the permission, and has the fault end. It keeps others away until its node has ended it, or its time is
-    /// over.
+    /// Withdraws the permission and aborts the fault, which blocks others until its node has ended it or it expires.
     pub(crate) fn abort(&mut self) {
         self.permission = None;
         if let Some(fault) = &mut self.fault {
@@ -361,16 +364,16 @@ impl Chaos {
     }
 }
 
-/// Time that is left of a fault of `ms` milliseconds once the log has accepted it. All are milliseconds of the node's own
-/// steady clock, which no other node has to share. `None`: the answer came too late, and the node does nothing.
+/// Remaining time of a fault of `ms` milliseconds once it is committed. All times are milliseconds on the node's own
+/// monotonic clock. `None`: the response came too late, and the node injects nothing.
 #[must_use]
-pub const fn left_of(ms: u64, asked: u64, answered: u64) -> Option<u64> {
+pub const fn remaining_ms(ms: u64, asked: u64, answered: u64) -> Option<u64> {
     let waited = answered.saturating_sub(asked);
-    if waited > ANSWER_MS_MAX || waited >= ms { None } else { Some(ms - waited) }
+    if waited > COMMIT_TIMEOUT_MS || waited >= ms { None } else { Some(ms - waited) }
 }
 
 /// The time of day, for people. Faults and permissions last a day at most.
-fn clock(at: UnixMs) -> String {
+fn time_of_day(at: UnixMs) -> String {
     let seconds = at / 1_000;
     format!("{:02}:{:02}:{:02} UTC", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60)
 }
@@ -380,9 +383,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_told_to_be_broken_on_purpose_with_the_time_and_the_name() {
+    fn fault_description_has_deadline_and_operator() {
         let at = |hours: u64, minutes: u64, seconds: u64| (hours * 3_600 + minutes * 60 + seconds) * 1_000;
-        let fault = Fault {
+        let fault = InjectedFault {
             id: OpId([1; 16]),
             node: NodeId(2),
             kind: FaultKind::Kill,
@@ -392,12 +395,16 @@ mod tests {
             operator: "ada".into(),
             aborted: false,
         };
-        assert_eq!(fault.told(), "down on purpose until 14:05:10 UTC (ada)");
-        let restart = Fault { kind: FaultKind::Restart, ..fault.clone() };
-        assert_eq!(restart.told(), "restarting on purpose (ada)", "it is over as soon as it has happened");
-        let chaos = Chaos { permission: None, fault: Some(fault) };
+        assert_eq!(fault.describe(), "down due to an injected fault until 14:05:10 UTC (ada)");
+        let restart = InjectedFault { kind: FaultKind::Restart, ..fault.clone() };
+        assert_eq!(
+            restart.describe(),
+            "restarting due to an injected fault (ada)",
+            "a one-shot fault shows no deadline"
+        );
+        let chaos = ChaosState { permission: None, fault: Some(fault) };
         assert!(chaos.fault_of(NodeId(2), at(14, 5, 9)).is_some() && chaos.fault_of(NodeId(1), at(14, 5, 9)).is_none());
-        assert!(chaos.fault_at(at(14, 5, 10)).is_none() && chaos.keeps_away(at(14, 5, 19)).is_some());
-        assert!(chaos.keeps_away(at(14, 5, 20)).is_none());
+        assert!(chaos.fault_at(at(14, 5, 10)).is_none() && chaos.blocking_fault(at(14, 5, 19)).is_some());
+        assert!(chaos.blocking_fault(at(14, 5, 20)).is_none());
     }
 }

@@ -2,7 +2,7 @@
 
 mod access;
 mod chaos;
-mod flat;
+mod flat_serde;
 mod vm;
 mod volume;
 
@@ -15,17 +15,17 @@ pub use self::{
     access::AccessCommand,
     chaos::ChaosCommand,
     vm::VmCommand,
-    volume::{Comparison, VolumeCommand},
+    volume::{DigestComparison, VolumeCommand},
 };
 pub use crate::refusal::{Refusal, TokenRefusal};
 
 use crate::{
     UnixMs,
-    availability::Observation,
-    healing::Healing,
+    availability::AvailabilityChange,
+    ha::HaSettings,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    node::{DrainWish, Facts},
-    vm::{Desired, VmSpec},
+    node::{DrainSpec, HostInfo},
+    vm::{DesiredState, VmSpec},
 };
 
 /// One entry of the log. `id` makes it idempotent: applied twice, it changes the state once and gives the same answer.
@@ -38,7 +38,7 @@ pub struct Proposal {
     pub by: NodeId,
     /// The time, by the proposer's clock.
     pub at: UnixMs,
-    /// The user who asked for it from afar, as the proposer knows them.
+    /// The remote user who requested it, as authenticated by the proposer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The change.
@@ -55,7 +55,7 @@ pub enum Command {
     /// Changes one volume.
     #[serde(skip)]
     Volume(VolumeCommand),
-    /// Faults on purpose.
+    /// Fault injection.
     #[serde(skip)]
     Chaos(ChaosCommand),
     /// Users.
@@ -103,8 +103,8 @@ pub enum Command {
         after: Incarnation,
         /// The address at which it listens now.
         address: SocketAddr,
-        /// The facts that it found about its host.
-        facts: Facts,
+        /// The host info that it detected.
+        facts: HostInfo,
     },
     /// A new VM, stopped or to be started, on `home`. Outcome: [`Outcome::Created`].
     CreateVm {
@@ -113,22 +113,22 @@ pub enum Command {
         /// Its home.
         home: NodeId,
         /// Its desired state: running or stopped.
-        desired: Desired,
+        desired: DesiredState,
     },
     /// A user cancels an operation.
     Cancel {
         /// The operation.
         op: OpId,
     },
-    /// The target of a completed move saw the guest's first frame leave.
+    /// The target of a completed migration saw the guest's first frame leave.
     HeardAgain {
         /// The operation.
         op: OpId,
         /// Time without any frame from the guest, in milliseconds since the pause at the source.
         silence_ms: u32,
     },
-    /// Remove a node for good: from here on its id, certificate and key are refused (safety rule 19). Refused while it
-    /// owns a VM or takes part in a move.
+    /// Remove a node permanently: from here on its ID, certificate and key are refused (safety rule 19). Refused while
+    /// it owns a VM or takes part in a migration.
     RemoveNode {
         /// The node.
         node: NodeId,
@@ -136,8 +136,8 @@ pub enum Command {
         after: Incarnation,
         /// The new home of stopped VMs that have theirs on this node.
         heir: NodeId,
-        /// An operator gave up the host: VMs that were to be started there are set to stopped and wait for a person.
-        /// Without this, such a VM keeps the node in the cluster.
+        /// An operator declared the host lost: VMs due to start there are set to stopped and await manual action.
+        /// Without this, such a VM blocks the removal.
         lost: bool,
     },
     /// A directory of `by`, which has checked it, becomes a pool. Outcome: [`Outcome::PoolAdded`].
@@ -147,14 +147,14 @@ pub enum Command {
         /// Its path on that node.
         path: String,
     },
-    /// A pool's storage is in `by`'s host now, which has checked it: the host that had it is dead or was installed anew.
+    /// A pool's storage is now attached to `by`, which has checked it: the previous host is dead or was reinstalled.
     AdoptPool {
         /// The pool.
         pool: PoolId,
         /// Its path on `by`.
         path: String,
     },
-    /// Forget a pool without replicas.
+    /// Remove a pool without replicas.
     RemovePool {
         /// The pool.
         pool: PoolId,
@@ -168,13 +168,13 @@ pub enum Command {
         /// One to three, all different. The first replica is the authority.
         pools: Vec<PoolId>,
     },
-    /// Volumes that nobody writes to return to snapshots of theirs, all of them or none. What they hold now is lost.
+    /// Roll idle volumes back to their snapshots, all or none. Their current content is lost.
     RollBack {
         /// Each volume, with its snapshot.
-        volumes: Vec<Return>,
+        volumes: Vec<VolumeRollback>,
     },
-    /// After a takeover: `by` has stored what it needs to return these replicas to the VM's last epoch. From here on only their
-    /// content counts, and whoever opens one of them finishes that (safety rule 13).
+    /// After a takeover: `by` has persisted what it needs to roll these replicas back to the VM's last epoch. From here
+    /// on only their content is valid, and whoever opens one completes the rollback (safety rule 13).
     RewindVolumes {
         /// One replica of each volume, with the generation under which `by` writes to it.
         replicas: Vec<(VolumeId, Generation, ReplicaId)>,
@@ -182,12 +182,12 @@ pub enum Command {
     /// Records an event about the availability of a host, or of the quorum.
     Observed {
         /// The observation of `by`.
-        what: Observation,
+        what: AvailabilityChange,
     },
     /// A user pauses, forces or resumes automatic restarts on other nodes.
     SetHealing {
         /// The new settings.
-        healing: Healing,
+        healing: HaSettings,
     },
     /// Replace the labels of a node.
     LabelNode {
@@ -196,18 +196,18 @@ pub enum Command {
         /// The complete new set.
         labels: BTreeSet<String>,
     },
-    /// Drain a node, or take it back in.
+    /// Drain or undrain a node.
     DrainNode {
         /// The node.
         node: NodeId,
         /// The user's request; `None`: the node accepts VMs again.
-        drain: Option<DrainWish>,
+        drain: Option<DrainSpec>,
     },
 }
 
-/// A volume that returns to a snapshot.
+/// The rollback of one volume to a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Return {
+pub struct VolumeRollback {
     /// The volume.
     pub volume: VolumeId,
     /// The generation that the user saw.
@@ -250,20 +250,20 @@ pub enum Outcome {
 impl Command {
     /// The VM and the generation that the command compares, if it changes who may run a VM (safety rule 1).
     #[must_use]
-    pub fn compares(&self) -> Option<(VmId, Generation)> {
-        if let Self::Vm(command) = self { command.compares() } else { None }
+    pub fn expected_generation(&self) -> Option<(VmId, Generation)> {
+        if let Self::Vm(command) = self { command.expected_generation() } else { None }
     }
 
     /// The volume and the generation that the command compares, if it changes the right to write or comes from the
     /// volume's writer.
     #[must_use]
-    pub fn compares_volume(&self) -> Option<(VolumeId, Generation)> {
-        if let Self::Volume(command) = self { command.compares() } else { None }
+    pub fn expected_volume_generation(&self) -> Option<(VolumeId, Generation)> {
+        if let Self::Volume(command) = self { command.expected_generation() } else { None }
     }
 
     /// True if both are of the same kind, regardless of their contents.
     #[must_use]
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn is_same_kind(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Vm(one), Self::Vm(two)) => mem::discriminant(one) == mem::discriminant(two),
             (Self::Volume(one), Self::Volume(two)) => mem::discriminant(one) == mem::discriminant(two),
@@ -285,16 +285,16 @@ impl Command {
         )
     }
 
-    /// The VM, the generation and the term of a `Restart`. The leader accepts that only once no lease that it granted
-    /// to the VM's owner holds any more, and records the term in which it waited.
+    /// The VM, generation and term of a `Restart`. The leader accepts it only once all leases that it granted to the
+    /// VM's owner have expired, and records the term in which it waited.
     #[must_use]
-    pub fn waits_for_lease(&mut self) -> Option<(VmId, Generation, &mut u64)> {
+    pub fn lease_wait(&mut self) -> Option<(VmId, Generation, &mut u64)> {
         let Self::Vm(VmCommand::Restart { vm, expect, term, .. }) = self else { return None };
         Some((*vm, *expect, term))
     }
 
-    /// Notes how long a `Restart` has waited since it was first proposed, in milliseconds. For people.
-    pub fn has_waited(&mut self, ms: u32) {
+    /// Records how long a `Restart` has waited since it was first proposed, in milliseconds. For display only.
+    pub fn record_wait(&mut self, ms: u32) {
         if let Self::Vm(VmCommand::Restart { silence, .. }) = self {
             silence.decided_ms = ms;
         }
@@ -303,14 +303,14 @@ impl Command {
     /// True if this removes a node. The leader handles such commands one at a time and checks that the remaining voters
     /// keep a quorum.
     #[must_use]
-    pub fn costs_a_node(&self) -> bool {
+    pub fn removes_node(&self) -> bool {
         matches!(self, Self::RemoveNode { .. })
     }
 
-    /// The move that this is a step of, if any.
+    /// The migration that this is a step of, if any.
     #[must_use]
-    pub fn move_of(&self) -> Option<OpId> {
-        if let Self::Vm(command) = self { command.move_of() } else { None }
+    pub fn migration_op(&self) -> Option<OpId> {
+        if let Self::Vm(command) = self { command.migration_op() } else { None }
     }
 }
 
@@ -343,14 +343,14 @@ impl Outcome {
     ///
     /// # Errors
     /// The refusal.
-    pub fn done(self) -> Result<Self, Refusal> {
+    pub fn into_result(self) -> Result<Self, Refusal> {
         if let Self::Refused(refusal) = self { Err(refusal) } else { Ok(self) }
     }
 }
 
 /// The outcome of an entry, with its position in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// Index in the log.
     pub index: u64,
     /// The outcome.

@@ -1,4 +1,4 @@
-//! Recent events, for people: a bounded list with consecutive numbers, so that a reader can resume where it stopped.
+//! The event log: a bounded list with consecutive numbers, so that a reader can resume where it stopped.
 
 use alloc::string::String;
 
@@ -22,11 +22,11 @@ pub struct Event {
     pub vm: Option<VmId>,
     /// The operation that it is part of.
     pub op: Option<OpId>,
-    /// One sentence for people.
+    /// One human-readable sentence.
     pub text: String,
     /// The volume that it is about.
     pub volume: Option<VolumeId>,
-    /// The user who asked for it from afar.
+    /// The remote user who requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
 }

@@ -1,41 +1,41 @@
-//! Invariants of every state, and of every step from one state to the next (docs/safety.md).
+//! Invariants of every state and every state transition (docs/safety.md).
 //!
 //! They are written from the rules, independently of `apply`, so that the two can disagree. Tests and simulations call
-//! both checks after every entry: [`ClusterState::check`] looks at one state, [`check`] at the effect of one proposal.
-//! A violation is a defect of Pollux, whatever the input was.
+//! both checks after every entry: [`ClusterState::check`] examines one state, [`check`] the effect of one proposal. A
+//! violation is a bug in Pollux, whatever the input was.
 
-mod chaos_steps;
-mod disk_steps;
-mod disks;
-mod moment;
-mod snapshot_steps;
-mod step;
+mod chaos_transitions;
+mod snapshot_transitions;
+mod state_checks;
+mod transitions;
+mod volume_transitions;
+mod volumes;
 
 use alloc::string::String;
 
-pub use step::check;
+pub use transitions::check;
 
 use crate::{ClusterState, command::Proposal};
 
 /// A violated rule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{rule}: {what}")]
-pub struct Violation {
+pub struct InvariantViolation {
     /// The rule, as a sentence.
     pub rule: &'static str,
     /// The object that violates it.
     pub what: String,
 }
 
-/// One step: the states before and after it, and its proposal.
+/// A proposal with the states before and after it.
 #[derive(Clone, Copy)]
-struct Between<'a> {
+struct Transition<'a> {
     before: &'a ClusterState,
     after: &'a ClusterState,
     proposal: &'a Proposal,
 }
 
 /// `Err` with the rule and the offender unless `holds`.
-fn hold(holds: bool, rule: &'static str, what: impl FnOnce() -> String) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation { rule, what: what() }) }
+fn require(holds: bool, rule: &'static str, what: impl FnOnce() -> String) -> Result<(), InvariantViolation> {
+    if holds { Ok(()) } else { Err(InvariantViolation { rule, what: what() }) }
 }

@@ -1,7 +1,7 @@
 //! The level of the cluster: the kinds of entries and messages that all of its nodes understand.
 //!
 //! Hosts are upgraded one after the other, so nodes of two successive releases form one cluster. With each incarnation
-//! a daemon reports the highest level that it understands ([`Facts::level`](crate::node::Facts::level)). The cluster's
+//! a daemon reports the highest level that it understands ([`HostInfo::level`](crate::node::HostInfo::level)). The cluster's
 //! level is the lowest of those, and rises with the entry after which all nodes understand more. It never falls: a
 //! daemon that is too old for it is refused when it starts. New features wait for their level; until they are used they
 //! have their default, which older versions skip ([`pollux_wire::record`]).
@@ -12,32 +12,32 @@
 use alloc::format;
 
 use crate::{
-    ClusterState, Command, Refusal, Rules, VolumeCommand,
-    apply::{About, Step},
+    ApplyRules, ClusterState, Command, Refusal, VolumeCommand,
+    apply::{Applier, EventSubject},
     id::{Incarnation, NodeId},
-    limits::{CPU_MAX_BEFORE, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
+    limits::{CPU_MAX_LEGACY, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
     vm::Nic,
-    volume::Purpose,
+    volume::HoldPurpose,
 };
 
 /// The highest level that this build understands. 0 stands for all versions from before there were levels.
 pub const LEVEL: u32 = 7;
-/// The level from which owners keep to leases.
+/// The level from which owners honour leases.
 pub const LEASES_SINCE: u32 = 3;
-/// The level from which an owner can commit to a lease while its VM moves away.
-pub const LEASES_IN_MOVES_SINCE: u32 = 5;
+/// The level from which an owner can commit to a lease during a migration.
+pub const MIGRATION_LEASES_SINCE: u32 = 5;
 /// The level from which a daemon can be asked whether its bridges would carry a guest's frames out of the host.
-pub const REACH_SINCE: u32 = 4;
+pub const UPLINK_CHECK_SINCE: u32 = 4;
 /// The level from which a join token names the node by whose clock it expires.
 pub const TOKEN_CLOCKS_SINCE: u32 = 4;
 
 /// The level from which a volume may grow while its VM runs.
-pub const GROWS_IN_USE_SINCE: u32 = 4;
+pub const ONLINE_GROW_SINCE: u32 = 4;
 /// The level from which there are snapshots.
 pub const SNAPSHOTS_SINCE: u32 = 4;
-/// The level from which disks and network cards come and go while a VM runs.
-pub const PORTS_SINCE: u32 = 4;
-/// The level from which a CPU model may have more than [`CPU_MAX_BEFORE`] bytes.
+/// The level from which disks and NICs can be hotplugged.
+pub const HOTPLUG_SINCE: u32 = 4;
+/// The level from which a CPU model may have more than [`CPU_MAX_LEGACY`] bytes.
 pub const LONG_CPUS_SINCE: u32 = 5;
 
 /// The level from which VMs get a UUID at their next start: an older daemon would start them without it.
@@ -46,34 +46,34 @@ pub const UUIDS_SINCE: u32 = 5;
 pub const WATCHDOGS_SINCE: u32 = 5;
 /// The level from which VMs have priorities.
 pub const PRIORITIES_SINCE: u32 = 5;
-/// The level from which a VM that waits to move gets no volume that would stay behind.
-pub const NOTHING_LEFT_BEHIND_SINCE: u32 = 5;
+/// The level from which a VM with a queued migration cannot attach a volume that would stay behind.
+pub const QUEUED_ATTACH_CHECK_SINCE: u32 = 5;
 /// The level from which a node may be a witness.
 pub const WITNESS_SINCE: u32 = 5;
-/// The level from which nodes can have faults on purpose.
+/// The level from which faults can be injected.
 pub const CHAOS_SINCE: u32 = 5;
-/// The level from which a secondary can report that it took a VM over in vain, or that it has lost its copy.
-pub const IN_VAIN_SINCE: u32 = 5;
+/// The level from which a secondary can report a failed takeover, or the loss of its copy.
+pub const FAILED_TAKEOVERS_SINCE: u32 = 5;
 /// The level from which the log knows how long failovers took.
 pub const FAILOVERS_SINCE: u32 = 5;
-/// The level from which network cards make checksums and segments: an older daemon could not load such a guest.
+/// The level from which NICs offload checksums and segmentation: an older daemon could not load such a guest.
 pub const OFFLOADS_SINCE: u32 = 5;
 
-/// The level from which a VM in lockstep keeps a secondary while it moves, or gets another.
+/// The level from which a lockstep VM stays protected while it migrates or its secondary is replaced.
 pub const SUCCESSORS_SINCE: u32 = 6;
 /// The level from which a volume may grow while its VM is in lockstep.
-pub const GROWS_IN_LOCKSTEP_SINCE: u32 = 6;
-/// The level from which disks and network cards come and go in lockstep.
-pub const PLUGS_IN_LOCKSTEP_SINCE: u32 = 6;
-/// The level from which a daemon can be asked whether it has a remnant of a guest.
-pub const REMNANTS_SINCE: u32 = 6;
+pub const LOCKSTEP_GROW_SINCE: u32 = 6;
+/// The level from which disks and NICs can be hotplugged in lockstep.
+pub const LOCKSTEP_HOTPLUG_SINCE: u32 = 6;
+/// The level from which a daemon can be asked whether it has retained memory of a guest.
+pub const RETAINED_MEMORY_SINCE: u32 = 6;
 /// The level from which the log counts the time for which VMs lack their protection.
 pub const EXPOSURE_SINCE: u32 = 6;
-/// The level from which VMs have screens and discs.
+/// The level from which VMs have screens and CD-ROM drives.
 pub const SCREENS_SINCE: u32 = 6;
 /// The level from which there are users.
 pub const USERS_SINCE: u32 = 6;
-/// The level from which network cards have VLANs: an older daemon would put them into the bridge's default one.
+/// The level from which NICs have VLANs: an older daemon would put them into the bridge's default one.
 pub const VLANS_SINCE: u32 = 6;
 /// The level from which VMs have a TPM, Secure Boot, and a machine for Windows.
 pub const WINDOWS_SINCE: u32 = 6;
@@ -82,7 +82,7 @@ pub const WINDOWS_SINCE: u32 = 6;
 pub const BACKGROUND_CLONES_SINCE: u32 = 7;
 /// The level from which users set the serial numbers of volumes.
 pub const SERIALS_SINCE: u32 = 7;
-/// The level from which all volumes of a VM return to its last epoch together.
+/// The level from which all volumes of a VM roll back to its last epoch together.
 pub const REWINDS_SINCE: u32 = 7;
 /// The level from which events record failed hosts and a lost quorum.
 pub const AVAILABILITY_SINCE: u32 = 7;
@@ -114,17 +114,17 @@ impl Command {
                 | VolumeCommand::Snapshot { .. }
                 | VolumeCommand::KeepSnapshot { .. }
                 | VolumeCommand::CloneVolume { .. }
-                | VolumeCommand::HoldVolume { purpose: Purpose::Snapshot, .. },
+                | VolumeCommand::HoldVolume { purpose: HoldPurpose::Snapshot, .. },
             )
             | Self::RollBack { .. }
             | Self::AdoptPool { .. } => 4,
             Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
             Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,
             Self::CreateVm { spec, .. } if spec.tpm().is_some() || spec.secure_boot || spec.windows => WINDOWS_SINCE,
-            Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_BEFORE => LONG_CPUS_SINCE,
+            Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_LEGACY => LONG_CPUS_SINCE,
             Self::CreateVm { spec, .. } if !spec.watchdog.is_none() => WATCHDOGS_SINCE,
             Self::CreateVm { spec, .. } if !spec.priority.is_normal() => PRIORITIES_SINCE,
-            Self::CreateVm { spec, .. } if spec.ports.is_some() => PORTS_SINCE,
+            Self::CreateVm { spec, .. } if spec.ports.is_some() => HOTPLUG_SINCE,
             Self::AddToken { witness: true, .. } => WITNESS_SINCE,
             Self::SetHealing { .. } | Self::LabelNode { .. } | Self::DrainNode { .. } => 3,
             Self::Volume(_)
@@ -143,11 +143,11 @@ impl Command {
     }
 }
 
-impl Rules {
+impl ApplyRules {
     /// The cluster level that `command` needs.
     #[must_use]
-    pub fn level_of(&self, command: &Command) -> u32 {
-        let as_if_new = if matches!(command, Command::AddPool { .. }) { self.pools_need } else { 0 };
+    pub fn required_level(&self, command: &Command) -> u32 {
+        let as_if_new = if matches!(command, Command::AddPool { .. }) { self.pools_level } else { 0 };
         command.level().max(as_if_new)
     }
 }
@@ -157,13 +157,13 @@ impl ClusterState {
     ///
     /// # Errors
     /// [`Refusal::NotYet`].
-    pub fn understands(&self, rules: &Rules, command: &Command) -> Result<(), Refusal> {
-        let (needed, cluster) = (rules.level_of(command), self.level);
+    pub fn check_level(&self, rules: &ApplyRules, command: &Command) -> Result<(), Refusal> {
+        let (needed, cluster) = (rules.required_level(command), self.level);
         if needed > cluster { Err(Refusal::NotYet { needed, cluster }) } else { Ok(()) }
     }
 
     /// The nodes that keep the cluster from the next level, each with its own level.
-    pub fn behind(&self) -> impl Iterator<Item = (NodeId, u32)> {
+    pub fn outdated_nodes(&self) -> impl Iterator<Item = (NodeId, u32)> {
         let started = self.nodes.values().filter(|node| node.incarnation != Incarnation::default());
         let levels = started.map(|node| (node.id, node.facts.level()));
         let highest = self.nodes.values().map(|node| node.facts.level()).max().unwrap_or_default();
@@ -171,9 +171,9 @@ impl ClusterState {
     }
 }
 
-impl Step<'_> {
+impl Applier<'_> {
     /// Refuses a daemon that does not understand messages already in use.
-    pub(super) fn is_new_enough(&self, node: &str, level: u32) -> Result<(), Refusal> {
+    pub(super) fn check_daemon_level(&self, node: &str, level: u32) -> Result<(), Refusal> {
         let cluster = self.state.level;
         if level < cluster {
             return Err(Refusal::TooOld { node: node.into(), level, cluster });
@@ -187,9 +187,8 @@ impl Step<'_> {
         let common = started.map(|node| node.facts.level()).min().unwrap_or_default();
         if common > self.state.level {
             self.state.level = common;
-            let text =
-                format!("all nodes understand level {common}; older versions of pollux cannot take part any more");
-            self.event(About::default(), text);
+            let text = format!("all nodes support level {common}; older versions of pollux can no longer join");
+            self.event(EventSubject::default(), text);
         }
     }
 }

@@ -35,23 +35,23 @@ pub mod apply;
 pub mod availability;
 pub mod chaos;
 pub mod command;
-pub mod detector;
 pub mod event;
-pub mod exposure;
 pub mod failover;
-pub mod healing;
+pub mod failure_detector;
+pub mod ha;
+pub mod hotplug_ports;
+mod id_names;
 pub mod invariant;
 pub mod level;
 pub mod limits;
-mod names;
 pub mod node;
 pub mod operation;
 pub mod placement;
-pub mod ports;
 mod refusal;
-pub mod spec;
 pub mod text;
+pub mod unprotected_time;
 pub mod uuid;
+pub mod validation;
 pub mod vlan;
 pub mod vm;
 pub mod volume;
@@ -59,9 +59,13 @@ pub mod volume;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{ClusterState, Former, Place, Replace, Rules, View, recovery::Recovery};
+pub use apply::{
+    AppliedState, ApplyRules, ClusterState, EntryPosition, FormerCluster, ReplaceSecondaryReason,
+    recovery::QuorumRecovery,
+};
 pub use command::{
-    AccessCommand, Applied, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand, VolumeCommand,
+    AccessCommand, AppliedEntry, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand,
+    VolumeCommand,
 };
 pub use pollux_wire::{frozen, id};
 

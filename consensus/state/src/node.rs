@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     id::{Incarnation, NodeId, OpId, VmId},
-    limits::FACT_MAX,
+    limits::HOST_INFO_MAX,
 };
 
 /// A member of the cluster.
@@ -28,8 +28,8 @@ pub struct Node {
     pub key: [u8; 32],
     /// The current incarnation of its daemon; 0 until its first start.
     pub incarnation: Incarnation,
-    /// Facts about the host that its daemon found when it started.
-    pub facts: Facts,
+    /// Host info that its daemon detected at startup.
+    pub facts: HostInfo,
     /// The time at which it joined.
     pub joined: UnixMs,
     /// True if it holds the cluster's CA key, so that it can admit others.
@@ -47,8 +47,8 @@ pub struct Node {
 
 /// A user's request to drain a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainWish {
-    /// The reason, for people; may be empty.
+pub struct DrainSpec {
+    /// A human-readable reason; may be empty.
     pub reason: String,
     /// The time at which the drain gives up and the remaining VMs stay; `None`: no limit.
     pub deadline: Option<UnixMs>,
@@ -68,12 +68,12 @@ pub struct Drain {
     /// The time at which the drain began.
     pub since: UnixMs,
     /// The user's request.
-    pub wish: DrainWish,
+    pub wish: DrainSpec,
 }
 
 /// A removed node. Its id, certificate and key are never accepted again, not even from the same host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removed {
+pub struct RemovedNode {
     /// Its name. A new node may have it.
     pub name: String,
     /// SHA-256 of its public key, which cannot join again.
@@ -86,7 +86,7 @@ pub struct Removed {
 
 /// Capabilities of a host, as its daemon found them when it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Facts {
+pub struct HostInfo {
     /// `pollux` version.
     pub version: String,
     /// `uname -r`.
@@ -97,52 +97,52 @@ pub struct Facts {
     pub accelerator: String,
     /// Memory of the host in MiB.
     pub memory_mib: u64,
-    /// Logical processors.
+    /// Logical CPUs.
     pub processors: u32,
     /// Names of the bridges to which VMs can be attached.
     pub bridges: Vec<String>,
-    /// The reason why the memory of guests cannot be tracked, so that they cannot be moved from here; empty: it can.
+    /// The reason why dirty pages cannot be tracked, which prevents live migration from here; empty: they can.
     pub tracking_refused: String,
-    /// Facts added by newer versions.
+    /// Entries added by newer versions.
     pub extra: BTreeMap<String, String>,
 }
 
-/// Name of the fact that says whether the node holds the CA's key.
+/// Key in `extra`: whether the node holds the CA key.
 const AUTHORITY: &str = "authority";
-/// Prefix of the names of facts about missing capabilities.
-const LACKS: &str = "lacks ";
+/// Key prefix for missing capabilities.
+const MISSING_PREFIX: &str = "lacks ";
 
-/// Name of the fact with the highest level that the daemon understands.
+/// Key for the highest level that the daemon supports.
 const LEVEL: &str = "level";
 
-/// Name of the fact with the build of UEFI firmware for guests.
+/// Key for the UEFI firmware build for guests.
 const UEFI: &str = "uefi";
 /// The same with Secure Boot.
 const SECURE_BOOT: &str = "secure-boot";
-/// Name of the fact that the host can give guests a TPM.
+/// Key for TPM support.
 const TPM: &str = "tpm";
 
-/// Name of the fact with the MTUs of the bridges.
+/// Key for the MTUs of the bridges.
 const MTUS: &str = "mtus";
 
-/// Name of the fact with the processors' level of x86-64.
+/// Key for the CPUs' x86-64 level.
 const X86_64: &str = "x86-64";
 
-/// Names of the facts about the processors' time stamp counter.
+/// Keys for the CPUs' time stamp counter.
 const TSC_KHZ: &str = "tsc-khz";
 const TSC_SCALES: &str = "tsc-scales";
 
-/// Names of the facts about the processors themselves.
+/// Keys for the CPUs' vendor, model and mitigations.
 const CPU_VENDOR: &str = "cpu-vendor";
 const CPU_MODEL: &str = "cpu-model";
-const CPU_GUARDS: &str = "cpu-guards";
+const CPU_MITIGATIONS: &str = "cpu-guards";
 
-/// The time stamp counter (TSC) of a host's processors, if guests use it directly.
+/// The time stamp counter (TSC) of a host's CPUs, if guests use it directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tsc {
     /// Its frequency in kHz.
     pub khz: u32,
-    /// The processors can present another frequency to a guest (TSC scaling).
+    /// The CPUs can present another frequency to a guest (TSC scaling).
     pub scales: bool,
 }
 
@@ -150,20 +150,20 @@ impl Tsc {
     /// True if a guest whose counter runs at `khz` keeps correct time here. The tolerance of 250 parts in a million is
     /// KVM's own (`tsc_tolerance_ppm`).
     #[must_use]
-    pub fn takes(self, khz: u32) -> bool {
+    pub fn supports(self, khz: u32) -> bool {
         self.scales || u64::from(self.khz.abs_diff(khz)) * 1_000_000 <= u64::from(khz) * 250
     }
 }
 
-impl Facts {
-    /// Adds the fact that the host holds the cluster's CA key, or does not.
+impl HostInfo {
+    /// Records whether the host holds the cluster's CA key.
     #[must_use]
-    pub fn with_authority(mut self, held: bool) -> Self {
+    pub fn with_ca_key(mut self, held: bool) -> Self {
         self.extra.insert(AUTHORITY.into(), if held { "yes" } else { "no" }.into());
         self
     }
 
-    /// Adds the fact about the processors' time stamp counter.
+    /// Records the CPUs' time stamp counter.
     #[must_use]
     pub fn with_tsc(mut self, tsc: Tsc) -> Self {
         self.extra.insert(TSC_KHZ.into(), alloc::format!("{}", tsc.khz));
@@ -191,24 +191,23 @@ impl Facts {
         self.extra.get(X86_64).and_then(|level| level.parse().ok()).unwrap_or(2)
     }
 
-    /// Adds the maker and the model of the processors that guests use directly, and flags with which guests can guard against flaws of
-    /// them.
+    /// Records the vendor and model of the CPUs that guests use directly, and their mitigation flags.
     #[must_use]
-    pub fn with_processor(mut self, vendor: &str, model: &str, guards: &[&str]) -> Self {
-        let facts = [(CPU_VENDOR, vendor.into()), (CPU_MODEL, model.into()), (CPU_GUARDS, guards.join(" "))];
+    pub fn with_cpu(mut self, vendor: &str, model: &str, mitigations: &[&str]) -> Self {
+        let facts = [(CPU_VENDOR, vendor.into()), (CPU_MODEL, model.into()), (CPU_MITIGATIONS, mitigations.join(" "))];
         self.extra.extend(facts.map(|(name, value): (&str, String)| (name.into(), value)));
         self
     }
 
-    /// The maker and the model of the processors; `None`: QEMU emulates them, or nothing is known.
+    /// The CPU vendor and model; `None`: QEMU emulates the CPU, or they are unknown.
     #[must_use]
-    pub fn processor(&self) -> Option<(&str, &str)> {
+    pub fn cpu(&self) -> Option<(&str, &str)> {
         Some((self.extra.get(CPU_VENDOR)?, self.extra.get(CPU_MODEL)?))
     }
 
-    /// Flags with which guests can guard against flaws of the processors.
-    pub fn cpu_guards(&self) -> impl Iterator<Item = &str> {
-        self.extra.get(CPU_GUARDS).into_iter().flat_map(|guards| guards.split_whitespace())
+    /// CPU flags with which guests can mitigate hardware vulnerabilities.
+    pub fn cpu_mitigations(&self) -> impl Iterator<Item = &str> {
+        self.extra.get(CPU_MITIGATIONS).into_iter().flat_map(|mitigations| mitigations.split_whitespace())
     }
 
     /// Adds the MTUs of the bridges, in bytes. Bridges for which there is no room are left out.
@@ -217,7 +216,7 @@ impl Facts {
         let mut text = String::new();
         for (bridge, mtu) in bridges {
             let one = alloc::format!("{bridge}={mtu} ");
-            if text.len() + one.len() <= FACT_MAX {
+            if text.len() + one.len() <= HOST_INFO_MAX {
                 text.push_str(&one);
             }
         }
@@ -258,7 +257,7 @@ impl Facts {
         self.extra.get(if secure_boot { SECURE_BOOT } else { UEFI }).map(String::as_str)
     }
 
-    /// Adds the fact that the host can give guests a TPM.
+    /// Records that the host can give guests a TPM.
     #[must_use]
     pub fn with_tpm(mut self) -> Self {
         self.extra.insert(TPM.into(), "yes".into());
@@ -271,22 +270,22 @@ impl Facts {
         self.extra.contains_key(TPM)
     }
 
-    /// Adds a missing capability: `what` is a keyword, `why` a reason for people.
+    /// Records a missing capability: `what` is a keyword, with a human-readable reason.
     #[must_use]
-    pub fn with_lack(mut self, what: &str, why: &str) -> Self {
-        self.extra.insert([LACKS, what].concat(), why.into());
+    pub fn with_missing(mut self, what: &str, reason: &str) -> Self {
+        self.extra.insert([MISSING_PREFIX, what].concat(), reason.into());
         self
     }
 
     /// The reason why it lacks `what`, if it does.
     #[must_use]
-    pub fn lack(&self, what: &str) -> Option<&str> {
-        self.extra.get(&[LACKS, what].concat()).map(String::as_str)
+    pub fn missing_reason(&self, what: &str) -> Option<&str> {
+        self.extra.get(&[MISSING_PREFIX, what].concat()).map(String::as_str)
     }
 
-    /// Keywords of the capabilities for guests that it lacks.
-    pub fn lacks(&self) -> impl Iterator<Item = &str> {
-        self.extra.iter().filter(|(name, _)| name.starts_with(LACKS)).map(|(_, why)| why.as_str())
+    /// The reason for each missing capability.
+    pub fn missing_reasons(&self) -> impl Iterator<Item = &str> {
+        self.extra.iter().filter(|(name, _)| name.starts_with(MISSING_PREFIX)).map(|(_, reason)| reason.as_str())
     }
 
     /// Adds the highest level that the daemon understands.
@@ -311,7 +310,7 @@ impl Facts {
 
 /// A single-use, name-bound permission to join. The secret itself is never stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinToken {
+pub struct JoinTokenRecord {
     /// The name of the node that it admits.
     pub node_name: String,
     /// Refused from this moment on.
@@ -319,7 +318,7 @@ pub struct JoinToken {
     /// The user of the token: the SHA-256 of the joiner's public key, and the id that it got. The same key may ask
     /// again, since its first answer may have been lost; any other is refused.
     pub used: Option<([u8; 32], NodeId)>,
-    /// The node that made it. The token expires by that node's clock.
+    /// The node that created it. The token expires by that node's clock.
     #[serde(default)]
     pub by: Option<NodeId>,
     /// True if it admits a witness.

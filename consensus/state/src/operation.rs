@@ -1,4 +1,4 @@
-//! Long-running changes that users asked for.
+//! Long-running operations: migrations and drains.
 
 use alloc::string::String;
 
@@ -23,7 +23,7 @@ pub struct Operation {
     pub index: u64,
     /// The time at which it was accepted.
     pub started: UnixMs,
-    /// The time at which its turn came; `None` while it waits for free slots at its nodes.
+    /// The time at which it left the queue; `None` while it waits for free slots on its nodes.
     pub begun: Option<UnixMs>,
     /// The time and the result, once it has ended.
     pub ended: Option<(UnixMs, OperationResult)>,
@@ -47,9 +47,9 @@ impl Operation {
         self.ended.as_ref().is_some_and(|(_, result)| result.is_done())
     }
 
-    /// True if its turn has not come yet.
+    /// True if it is still queued.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn is_queued(&self) -> bool {
         self.begun.is_none() && self.ended.is_none()
     }
 
@@ -68,8 +68,8 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
-    /// A VM moves to another node: live, or, if it was stopped when the move was accepted, only its home. Volumes may
-    /// move along, ahead of the VM: those whose [`crate::volume::VolumeMove`] names this operation.
+    /// A VM migrates to another node: live, or only its home if it was stopped at acceptance. Volumes whose
+    /// [`crate::volume::StorageMigration`] names this operation migrate ahead of it.
     Migrate {
         /// The VM.
         vm: VmId,
@@ -79,15 +79,15 @@ pub enum OperationKind {
         from: NodeId,
         /// The target node.
         to: NodeId,
-        /// The generation for which it was accepted. A VM that changed hands while its move waited is not moved.
+        /// The generation for which it was accepted. A VM whose owner changed while it was queued is not migrated.
         generation: Generation,
-        /// The user's wishes.
-        wishes: MoveWishes,
+        /// The migration options.
+        wishes: MigrationOptions,
         /// True if the VM was stopped. It stays stopped.
         cold: bool,
     },
     /// A replica of a volume is replaced by one in another pool, whether or not the volume is in use. The volume has
-    /// the progress: [`crate::volume::VolumeMove`].
+    /// the progress: [`crate::volume::StorageMigration`].
     MoveVolume {
         /// The volume.
         volume: VolumeId,
@@ -97,18 +97,18 @@ pub enum OperationKind {
         from: ReplicaId,
         /// The new replica.
         to: ReplicaId,
-        /// The place of the old replica, as `NODE:POOL`, kept for after its removal.
+        /// The location of the old replica, as `NODE:POOL`, kept for after its removal.
         from_place: String,
-        /// The place of the new replica, as `NODE:POOL`.
+        /// The location of the new replica, as `NODE:POOL`.
         to_place: String,
         /// Time for which the old replica is kept in sync after the digests matched, in milliseconds. Until then the
-        /// move can be undone.
+        /// migration can be undone.
         keep_ms: u64,
         /// Limit on the copying rate, in bytes per second: see [`crate::limits::BANDWIDTH`]. `None`: as fast as the
         /// nodes allow.
         bandwidth: Option<u64>,
     },
-    /// A node is drained: its VMs move to others, by operations of their own.
+    /// A node is drained: its VMs migrate to others, in separate operations.
     Drain {
         /// The node.
         node: NodeId,
@@ -129,9 +129,9 @@ impl OperationKind {
     }
 }
 
-/// A user's settings for the move of a VM.
+/// A user's options for a VM migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoveWishes {
+pub struct MigrationOptions {
     /// Maximum blackout, in milliseconds: see [`crate::limits::BLACKOUT_MS`].
     pub blackout_ms_max: u32,
     /// Limit on the copying rate, in bytes per second: see [`crate::limits::BANDWIDTH`]. `None`: as fast as the nodes
@@ -143,9 +143,9 @@ pub struct MoveWishes {
     pub warm: bool,
 }
 
-/// A volume that moves along with its VM: a new replica at the target replaces another one.
+/// A volume that migrates with its VM: a new replica on the target replaces another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Along {
+pub struct AccompanyingVolume {
     /// The volume.
     pub volume: VolumeId,
     /// The replica that is removed once the VM has arrived.
@@ -160,16 +160,16 @@ pub struct Along {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationResult {
-    /// The VM has moved, with these measurements.
-    Succeeded(MoveReport),
+    /// The VM has migrated, with these statistics.
+    Succeeded(MigrationReport),
     /// It failed; the VM is where it was.
     Failed {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// A user cancelled it; the VM is where it was.
     Cancelled,
-    /// A volume has moved, with these measurements.
+    /// A volume has migrated, with these statistics.
     VolumeMoved(CopyReport),
     /// The home of a stopped VM is now at the target.
     Relocated,
@@ -188,9 +188,9 @@ pub struct CopyReport {
     pub compare_ms: u64,
 }
 
-/// Measurements of a move, reported by its target with `Arrived`. All times are in milliseconds.
+/// Statistics of a migration, reported by its target with `Arrived`. All times are in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoveReport {
+pub struct MigrationReport {
     /// Passes over the guest's memory, the last one (paused) included.
     pub rounds: u32,
     /// Payload bytes sent.
@@ -204,8 +204,8 @@ pub struct MoveReport {
     pub pause_ms: u32,
     /// From the beginning to `Arrived`.
     pub total_ms: u64,
-    /// The parts of the pause.
-    pub parts: PauseParts,
+    /// The breakdown of the pause.
+    pub parts: PauseBreakdown,
     /// Largest part of its speed that the guest lost to throttling, in percent; 0: none.
     pub throttle_percent: u8,
     /// Time during which neither node let a frame of the guest pass, in milliseconds: from the pause at the source to
@@ -216,7 +216,7 @@ pub struct MoveReport {
 /// The parts of a pause, in microseconds. They overlap: the device state is saved while the last pages travel, and
 /// loaded while the switchover is committed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PauseParts {
+pub struct PauseBreakdown {
     /// Until the guest was paused, all of its frames had left and the gate was closed.
     pub stop_us: u32,
     /// Finding and sending the last pages.

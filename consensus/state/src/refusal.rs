@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     chaos::FaultRefusal,
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId},
-    text::plain,
+    text::sanitize,
     vm::{Phase, Vm},
     volume::Volume,
 };
@@ -19,16 +19,16 @@ pub enum Refusal {
     #[error("this cluster is {0}")]
     Founding(String),
     /// No such node.
-    #[error("there is no node {0}; `pollux node list` shows those there are")]
+    #[error("there is no node {0}; see `pollux node list`")]
     NoSuchNode(String),
     /// No such VM.
-    #[error("there is no VM {0}; `pollux vm list` shows those there are")]
+    #[error("there is no VM {0}; see `pollux vm list`")]
     NoSuchVm(String),
     /// No such operation (or it is older than the cluster remembers).
-    #[error("there is no operation {0}; `pollux op list` shows those there are")]
+    #[error("there is no operation {0}; see `pollux op list`")]
     NoSuchOperation(OpId),
     /// No such user.
-    #[error("there is no user {0}; `pollux user list` shows those there are")]
+    #[error("there is no user {0}; see `pollux user list`")]
     NoSuchUser(String),
     /// The name is taken.
     #[error("the name {0} is taken; choose another")]
@@ -42,7 +42,7 @@ pub enum Refusal {
         why: String,
     },
     /// The join token is unknown, used, expired or for another name.
-    #[error("the join token is refused: {0}; make a new one with `pollux cluster token --node NAME`")]
+    #[error("the join token is refused: {0}; create a new one with `pollux cluster token --node NAME`")]
     Token(TokenRefusal),
     /// The VM is at another generation: it was changed in the meantime.
     #[error("VM {vm} has generation {current} ({phase}), not {expected}: it was changed in the meantime")]
@@ -103,7 +103,7 @@ pub enum Refusal {
     WrongPhase {
         /// The VM.
         vm: String,
-        /// The obstacle, with the remedy.
+        /// The reason, with the remedy.
         why: String,
         /// The VM's generation now.
         current: Generation,
@@ -119,12 +119,12 @@ pub enum Refusal {
         limit: u64,
     },
     /// The operation has ended.
-    #[error("operation {0} has ended already; `pollux op show` has the result")]
+    #[error("operation {0} has already ended; `pollux op show` has the result")]
     Ended(OpId),
     /// The node was removed and its identity revoked.
     #[error(
-        "node {0} was removed from the cluster, and its identity never comes back: remove its state directory and let the \
-         host join as a new node, with a new token"
+        "node {0} was removed from the cluster, and its identity is permanently revoked: remove its state directory \
+         and let the host join as a new node, with a new token"
     )]
     Removed(String),
     /// The node cannot be removed.
@@ -132,17 +132,17 @@ pub enum Refusal {
     NodeInUse {
         /// The node.
         node: String,
-        /// The obstacle, with the remedy.
+        /// The reason, with the remedy.
         why: String,
     },
     /// No such pool.
-    #[error("there is no pool {0}; `pollux pool list` shows those there are")]
+    #[error("there is no pool {0}; see `pollux pool list`")]
     NoSuchPool(String),
     /// No such volume.
-    #[error("there is no volume {0}; `pollux volume list` shows those there are")]
+    #[error("there is no volume {0}; see `pollux volume list`")]
     NoSuchVolume(String),
     /// The volume has no such replica.
-    #[error("volume {volume} has no {replica}; `pollux volume show {volume}` shows those it has")]
+    #[error("volume {volume} has no {replica}; `pollux volume show {volume}` lists its replicas")]
     NoSuchReplica {
         /// The volume.
         volume: String,
@@ -154,12 +154,12 @@ pub enum Refusal {
     PoolInUse {
         /// The pool, as `NODE:POOL`.
         pool: String,
-        /// The obstacle, with the remedy.
+        /// The reason, with the remedy.
         why: String,
     },
     /// The volume is at another generation: its writer may have changed.
     #[error(
-        "volume {volume} has generation {current}, not {expected}: it was changed in the meantime; look again and repeat this"
+        "volume {volume} has generation {current}, not {expected}: it was changed in the meantime; check it and try again"
     )]
     VolumeGeneration {
         /// The volume.
@@ -171,8 +171,8 @@ pub enum Refusal {
     },
     /// The volume's set is at another version.
     #[error(
-        "the replicas of volume {volume} are at version {current}, not {expected}: they were changed in the meantime; look \
-         again and repeat this"
+        "the replicas of volume {volume} are at version {current}, not {expected}: they were changed in the meantime; \
+         check them and try again"
     )]
     VolumeVersion {
         /// The volume.
@@ -197,13 +197,13 @@ pub enum Refusal {
     Volume {
         /// The volume.
         volume: String,
-        /// The obstacle, with the remedy.
+        /// The reason, with the remedy.
         why: String,
     },
     /// The daemon is too old for the cluster's level.
     #[error(
-        "the pollux on node {node} is too old for this cluster (it knows level {level}, and all others {cluster}): install the \
-         version that the others run"
+        "pollux on node {node} is too old for this cluster (it supports level {level}, the cluster is at {cluster}): \
+         install the version that the others run"
     )]
     TooOld {
         /// The node.
@@ -215,7 +215,8 @@ pub enum Refusal {
     },
     /// Some nodes would not understand this entry yet.
     #[error(
-        "not before all nodes are upgraded: it needs level {needed}, and the cluster is at {cluster}; see `pollux node list`"
+        "not available until all nodes are upgraded: it needs level {needed}, and the cluster is at {cluster}; see \
+         `pollux node list`"
     )]
     NotYet {
         /// The level that the entry needs.
@@ -223,7 +224,7 @@ pub enum Refusal {
         /// The cluster's level.
         cluster: u32,
     },
-    /// A fault on purpose is not permitted, or not now.
+    /// Fault injection is not permitted, or not now.
     #[error(transparent)]
     Fault(#[from] FaultRefusal),
     /// The settings of this VM differ from those that a conditional change expects.
@@ -241,7 +242,7 @@ pub enum TokenRefusal {
     #[error("this cluster does not know it, or it expired long ago")]
     Unknown,
     /// Issued for a node with another name.
-    #[error("it was made for {made_for}, not for {asked}")]
+    #[error("it was issued for {made_for}, not for {asked}")]
     OtherName {
         /// The name in the token.
         made_for: String,
@@ -263,7 +264,7 @@ impl Refusal {
     /// The current generation and phase of the VM that the proposal was about. Every refusal of a change of ownership
     /// has them, which saves the proposer a second query.
     #[must_use]
-    pub fn standing(&self) -> Option<(Generation, &Phase)> {
+    pub fn vm_state(&self) -> Option<(Generation, &Phase)> {
         match self {
             Self::Generation { current, phase, .. }
             | Self::NotYours { current, phase, .. }
@@ -298,11 +299,11 @@ impl Refusal {
     }
 
     pub(crate) fn invalid(what: &str, why: impl AsRef<str>) -> Self {
-        Self::Invalid { what: what.to_string(), why: plain(why.as_ref()) }
+        Self::Invalid { what: what.to_string(), why: sanitize(why.as_ref()) }
     }
 
     pub(crate) fn in_use(node: &str, why: impl AsRef<str>) -> Self {
-        Self::NodeInUse { node: node.to_string(), why: plain(why.as_ref()) }
+        Self::NodeInUse { node: node.to_string(), why: sanitize(why.as_ref()) }
     }
 
     pub(crate) fn full(what: &str, limit: usize) -> Self {
@@ -313,8 +314,8 @@ impl Refusal {
         Self::Generation { vm: vm.spec.name.clone(), expected, current: vm.generation, phase: vm.phase.clone() }
     }
 
-    pub(crate) fn not_yours(vm: &Vm, by: NodeId, why: impl AsRef<str>) -> Self {
-        let why = plain(why.as_ref());
+    pub(crate) fn not_owner(vm: &Vm, by: NodeId, why: impl AsRef<str>) -> Self {
+        let why = sanitize(why.as_ref());
         Self::NotYours { vm: vm.spec.name.clone(), by, why, current: vm.generation, phase: vm.phase.clone() }
     }
 
@@ -324,15 +325,15 @@ impl Refusal {
     }
 
     pub(crate) fn wrong_phase(vm: &Vm, why: impl AsRef<str>) -> Self {
-        let why = plain(why.as_ref());
+        let why = sanitize(why.as_ref());
         Self::WrongPhase { vm: vm.spec.name.clone(), why, current: vm.generation, phase: vm.phase.clone() }
     }
 
     pub(crate) fn volume(volume: &Volume, why: impl AsRef<str>) -> Self {
-        Self::Volume { volume: volume.name.clone(), why: plain(why.as_ref()) }
+        Self::Volume { volume: volume.name.clone(), why: sanitize(why.as_ref()) }
     }
 
     pub(crate) fn not_the_writer(volume: &Volume, by: NodeId, why: impl AsRef<str>) -> Self {
-        Self::NotTheWriter { volume: volume.name.clone(), by, why: plain(why.as_ref()) }
+        Self::NotTheWriter { volume: volume.name.clone(), by, why: sanitize(why.as_ref()) }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes text from outside fit to store and display.
+//! Sanitizes and formats text for storage and display.
 
 use alloc::{
     format,
@@ -8,12 +8,12 @@ use alloc::{
 use crate::limits::TEXT_MAX;
 
 /// Names that a list spells out before it counts the rest.
-const NAMED_MAX: usize = 3;
+const LISTED_MAX: usize = 3;
 
 /// At most [`TEXT_MAX`] bytes of `text`, on one line and without control characters: text from peers is shown on
 /// terminals.
 #[must_use]
-pub fn plain(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     clip(text, TEXT_MAX)
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
         next = names.next();
         match (said, &next) {
             (0, _) => text.push_str(name),
-            (NAMED_MAX, _) => {
+            (LISTED_MAX, _) => {
                 let more = 1 + usize::from(next.is_some()) + names.count();
                 return text + " and " + &more.to_string() + " more";
             }
@@ -64,18 +64,18 @@ mod tests {
     use super::{clip, list, size};
 
     #[test]
-    fn a_letter_is_never_cut_in_half() {
+    fn clip_respects_char_boundaries() {
         assert_eq!(clip("naïve", 3), "na");
         assert_eq!(clip("naïve", 4), "naï");
     }
 
     #[test]
-    fn an_escape_sequence_loses_its_escape() {
+    fn control_characters_become_spaces() {
         assert_eq!(clip("\u{1b}[2Jgone\n", 40), " [2Jgone ");
     }
 
     #[test]
-    fn sizes_are_said_in_whole_units() {
+    fn sizes_use_whole_units() {
         let said =
             [(10 << 30, "10 GiB"), (1536 << 20, "1536 MiB"), (4096, "4 KiB"), (1 << 40, "1 TiB"), (513, "513 bytes")];
         said.into_iter().for_each(|(bytes, text)| assert_eq!(size(bytes), text));

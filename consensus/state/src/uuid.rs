@@ -1,7 +1,7 @@
-//! The UUID by which a guest knows its machine, from the firmware's description of the hardware (SMBIOS).
+//! The SMBIOS UUID by which a guest identifies its machine.
 //!
-//! The log records it, although it could be derived from the ids of the cluster and the VM: a recovered cluster has
-//! another id. A guest reads it anew at each reboot, so all nodes that may run the VM have to give it the same.
+//! It is stored instead of derived from the cluster and VM IDs, because a recovered cluster has another ID. A guest
+//! rereads it at each reboot, so all nodes that may run the VM must present the same one.
 
 use core::fmt;
 
@@ -9,16 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::OpId;
 
-/// See the module's text. Stays the same for the life of a VM.
+/// A VM's SMBIOS UUID. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MachineUuid([u8; 16]);
 
 impl MachineUuid {
-    /// The UUID of the machine that the proposal `id` defines: as random as that, and marked as such (RFC 9562,
-    /// version 4).
+    /// Derives a random UUID (RFC 9562, version 4) from the proposal's random `id`.
     #[must_use]
-    pub fn of(id: OpId) -> Self {
+    pub fn from_proposal(id: OpId) -> Self {
         let mut bytes = id.0;
         bytes[6] = bytes[6] & 0x0f | 0x40;
         bytes[8] = bytes[8] & 0x3f | 0x80;
@@ -54,8 +53,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_written_as_usual_and_never_looks_like_amazons() {
-        let uuid = |byte| MachineUuid::of(OpId([byte; 16])).to_string();
+    fn uuid_is_canonical_and_never_looks_like_ec2() {
+        let uuid = |byte| MachineUuid::from_proposal(OpId([byte; 16])).to_string();
         assert_eq!(uuid(0x00), "00000000-0000-4000-8000-000000000000");
         assert_eq!(uuid(0xff), "7fffff7f-ffff-4fff-bfff-ffffffffffff");
     }

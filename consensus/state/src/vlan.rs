@@ -1,4 +1,4 @@
-//! The VLANs of a network card (IEEE 802.1Q).
+//! The VLANs of a NIC (IEEE 802.1Q).
 
 use alloc::{boxed::Box, string::String, vec::Vec};
 use core::{fmt, ops::RangeInclusive, str::FromStr};
@@ -26,7 +26,7 @@ pub enum VlanError {
     EmptyRange(u16, u16),
 }
 
-/// The VLANs whose frames a card's guest sends and receives with their tags. As text: `10-30,40`.
+/// The VLANs whose frames the guest sends and receives tagged on a NIC. As text: `10-30,40`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trunk(Box<[(u16, u16)]>);
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trunk_is_read_in_any_order_and_written_in_one() {
+    fn trunk_ranges_are_sorted_and_merged() {
         let read = |text: &str| text.parse::<Trunk>().map(|trunk| trunk.to_string());
         assert_eq!(read("40,10-30,20-25,31").as_deref(), Ok("10-31,40"));
         assert_eq!(read("1-4094").as_deref(), Ok("1-4094"));

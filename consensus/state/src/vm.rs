@@ -1,4 +1,4 @@
-//! VMs, and the right to run each.
+//! VMs: specification, protection and ownership.
 
 use alloc::{boxed::Box, collections::BTreeSet, string::String, vec::Vec};
 use core::fmt;
@@ -7,24 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     UnixMs,
-    detector::DOWN_AFTER_MS,
-    exposure::Exposure,
+    failure_detector::DOWN_AFTER_MS,
+    hotplug_ports::HotplugPorts,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
-    ports::Ports,
+    unprotected_time::UnprotectedTime,
     uuid::MachineUuid,
     vlan::Trunk,
 };
 
-/// The specification that the user asked for. While somebody runs the VM, only its name, `autostart` and `priority`
-/// change, and the devices that its owner plugs in or out; other changes wait in [`Vm::next`].
+/// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority` and hotplugged
+/// devices change; other changes wait in [`Vm::next`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// Unique in the cluster: 1 to 40 of `a-z 0-9 -`, starting with a letter.
     pub name: String,
     /// Guest RAM in MiB, 32 to 1,048,576.
     pub memory_mib: u64,
-    /// Virtual processors, 1 to 64.
+    /// vCPUs, 1 to 64.
     pub vcpus: u32,
     /// Absolute path of the kernel image, the same on every node that is to run the VM. Empty: the firmware boots from
     /// the first of `disks`.
@@ -33,25 +33,25 @@ pub struct VmSpec {
     pub initrd: String,
     /// Kernel command line.
     pub append: String,
-    /// Network cards, at most 8.
+    /// NICs, at most 8.
     pub nics: Vec<Nic>,
     /// QEMU machine type with its version, such as `pc-q35-7.2`.
     pub machine: String,
     /// QEMU CPU model from the cluster's baseline.
     pub cpu: String,
-    /// Start the VM again after its node's daemon ended while the VM ran.
+    /// Start the VM again if its node's daemon exited while it ran.
     pub autostart: bool,
-    /// Its volumes, at most 8, in the order in which the guest sees them. Some of them may be discs, or hold the
-    /// firmware's variables or the state of its TPM; the guest does not see those as disks.
+    /// Its volumes, at most 8, in the order in which the guest sees them. Some may be ISOs, or hold firmware variables
+    /// or TPM state; the guest does not see those as disks.
     pub disks: Vec<Disk>,
     /// It has a channel for QEMU's guest agent. VMs created before there were such channels have none, since adding one
     /// would change their hardware.
     #[serde(default)]
     pub guest_agent: bool,
-    /// Its disks and network cards come and go while it runs. `None`: they are on the root bus, as for all VMs created
-    /// before there were ports; changing that changes the names of network cards in the guest.
+    /// Hotplug ports for its disks and NICs. `None`: they are on the root bus, as for all VMs created before there were
+    /// ports; changing that renames the NICs in the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ports: Option<Box<Ports>>,
+    pub ports: Option<Box<HotplugPorts>>,
     /// The UUID of its machine, from its first start on. `None` for VMs that run since before there were UUIDs: they get
     /// theirs at their next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,10 +59,10 @@ pub struct VmSpec {
     /// Reaction to a guest that hangs. The VM has watchdog devices for that from its next start on.
     #[serde(default, skip_serializing_if = "Watchdog::is_none")]
     pub watchdog: Watchdog,
-    /// Its rank among VMs where there is no room for all.
+    /// Its priority when there is not enough capacity for all VMs.
     #[serde(default, skip_serializing_if = "Priority::is_normal")]
     pub priority: Priority,
-    /// It has a screen, a pointer, and [`DISC_DRIVES`](crate::limits::DISC_DRIVES) drives for discs.
+    /// It has a screen, a pointer, and [`CDROM_DRIVES`](crate::limits::CDROM_DRIVES) CD-ROM drives.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub screen: bool,
     /// Its UEFI firmware starts only signed loaders.
@@ -73,11 +73,11 @@ pub struct VmSpec {
     pub windows: bool,
 }
 
-/// The reaction to a guest that stopped to reset its watchdog.
+/// The action when a guest's watchdog expires.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Watchdog {
-    /// None by the cluster.
+    /// The cluster takes no action.
     #[default]
     None,
     /// The VM restarts.
@@ -92,13 +92,13 @@ impl Watchdog {
     }
 }
 
-/// The rank of a VM. The first in order gets its place first.
+/// The priority of a VM. Higher ones are placed first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Priority {
     /// Before all others.
     High,
-    /// The rank of VMs about which nobody said anything.
+    /// The default.
     #[default]
     Normal,
     /// After all others.
@@ -113,15 +113,15 @@ impl Priority {
     }
 }
 
-/// A device that comes or goes while a VM runs.
+/// A hotpluggable device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Device {
     /// A volume, as a disk.
     Disk(VolumeId),
-    /// A network card. To unplug one, its address counts.
+    /// A NIC. For unplugging, it is identified by its MAC address.
     Nic(Nic),
-    /// A volume, as the disc in this drive.
+    /// A volume, as the ISO in this CD-ROM drive.
     Disc(VolumeId, u8),
 }
 
@@ -139,7 +139,7 @@ impl Device {
 /// A user's changes to an existing VM. A field that is `None` stays as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Change {
+pub struct VmSpecChange {
     /// As [`VmSpec::name`].
     pub name: Option<String>,
     /// As [`VmSpec::autostart`].
@@ -168,7 +168,7 @@ pub struct Change {
     /// As [`VmSpec::watchdog`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<Watchdog>,
-    /// As [`VmSpec::priority`]. Takes effect at once.
+    /// As [`VmSpec::priority`]. Takes effect immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<Priority>,
     /// As [`VmSpec::screen`].
@@ -182,7 +182,7 @@ pub struct Change {
     pub windows: Option<bool>,
     /// New affinity rules.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub placement: Option<Box<Placement>>,
+    pub placement: Option<Box<AffinityRules>>,
     /// New protection mode. Changing the mode resets the lockstep limits to their defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,
@@ -196,7 +196,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSettings {
     spec: VmSpec,
-    placement: Placement,
+    placement: AffinityRules,
     protection: Protection,
 }
 
@@ -208,7 +208,7 @@ impl From<&Vm> for VmSettings {
     }
 }
 
-/// A volume that a VM has.
+/// A volume attached to a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
     /// The volume. No other VM has it.
@@ -225,7 +225,7 @@ pub enum DiskRole {
     Data,
     /// The variables of its UEFI firmware. A VM without such a volume boots by a BIOS or from a kernel.
     Firmware,
-    /// The disc in this drive, from 0. The guest only reads it.
+    /// The read-only ISO in this CD-ROM drive, counted from 0.
     Disc(u8),
     /// The state of its TPM. A VM without such a volume has no TPM.
     Tpm,
@@ -250,9 +250,9 @@ impl Disk {
         Self { volume, role: DiskRole::Tpm }
     }
 
-    /// A volume as the disc in a drive.
+    /// A volume as the ISO in a CD-ROM drive.
     #[must_use]
-    pub const fn disc(volume: VolumeId, drive: u8) -> Self {
+    pub const fn iso(volume: VolumeId, drive: u8) -> Self {
         Self { volume, role: DiskRole::Disc(drive) }
     }
 }
@@ -260,8 +260,8 @@ impl Disk {
 impl VmSpec {
     /// This specification with the changes applied.
     #[must_use]
-    pub fn with(&self, change: Change) -> Self {
-        let Change {
+    pub fn with_change(&self, change: VmSpecChange) -> Self {
+        let VmSpecChange {
             name,
             autostart,
             disks,
@@ -314,7 +314,7 @@ impl VmSpec {
             secure_boot: secure_boot.unwrap_or(self.secure_boot),
             windows: windows.unwrap_or(self.windows),
         };
-        with.seated()
+        with.assign_ports()
     }
 
     /// The disks that the guest sees, in its order. Without a kernel the firmware boots from the first.
@@ -322,8 +322,8 @@ impl VmSpec {
         self.disks.iter().filter(|disk| disk.role == DiskRole::Data)
     }
 
-    /// Its discs, each with its drive.
-    pub fn discs(&self) -> impl Iterator<Item = (VolumeId, u8)> {
+    /// Its ISOs, each with its drive.
+    pub fn isos(&self) -> impl Iterator<Item = (VolumeId, u8)> {
         self.disks.iter().filter_map(|disk| match disk.role {
             DiskRole::Disc(drive) => Some((disk.volume, drive)),
             DiskRole::Data | DiskRole::Firmware | DiskRole::Tpm => None,
@@ -343,7 +343,7 @@ impl VmSpec {
     }
 }
 
-/// One virtio network card.
+/// One virtio NIC.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     /// Stays the same for the life of the VM.
@@ -362,7 +362,7 @@ pub struct Nic {
 }
 
 impl Nic {
-    /// A card that leaves its VLAN to the bridge.
+    /// A NIC that leaves its VLAN to the bridge.
     #[must_use]
     pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
         Self { mac, bridge, mtu, vlan: None, trunk: Trunk::default() }
@@ -374,10 +374,10 @@ impl Nic {
         self.vlan.is_some() || !self.trunk.is_empty()
     }
 
-    /// The MTU that the card reports to the guest. `None` for Ethernet's default: reporting it would change the guest's
-    /// hardware, and a bridge with a smaller MTU has always been the guest's own concern.
+    /// The MTU that the NIC advertises to the guest. `None` for Ethernet's default: advertising it would change the
+    /// guest's hardware, and a bridge with a smaller MTU has always been the guest's own concern.
     #[must_use]
-    pub fn told_mtu(&self) -> Option<u32> {
+    pub fn advertised_mtu(&self) -> Option<u32> {
         (self.mtu != NIC_MTU_DEFAULT).then_some(self.mtu)
     }
 }
@@ -385,7 +385,7 @@ impl Nic {
 /// The state that the user wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Desired {
+pub enum DesiredState {
     /// The VM should run, on its `home`.
     Running,
     /// The VM should not run.
@@ -397,13 +397,13 @@ pub enum Desired {
 
 /// A user's limits for lockstep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct LockstepPolicy {
     /// Longest delay of output by the secondary, in milliseconds. `None`: long enough for the guest to keep most of its
     /// speed.
     #[serde(default)]
     pub max_latency_ms: Option<u32>,
-    /// The VM leaves lockstep and continues alone if it is held back for more than this part of its time because it
-    /// writes or sends more than the link carries; in percent. `None`: it stays in lockstep.
+    /// The VM leaves lockstep and continues alone if it is throttled for more than this percentage of its time because
+    /// it writes or sends more than the link carries. `None`: it stays in lockstep.
     #[serde(default)]
     pub max_held_back_percent: Option<u8>,
     /// The preferred secondary. `None`: any node.
@@ -424,9 +424,9 @@ pub enum Protection {
     Restart,
 }
 
-/// A user's wishes for the place of a VM. The default leaves the choice open.
+/// The affinity rules of a VM. The default allows any node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
+pub struct AffinityRules {
     /// Only on one of these nodes.
     #[serde(default)]
     pub nodes: BTreeSet<NodeId>,
@@ -443,7 +443,7 @@ pub struct Placement {
 
 /// The secondary of a VM in lockstep.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pair {
+pub struct LockstepPair {
     /// The proposal that began the pair.
     pub op: OpId,
     /// The incarnation that holds the copy, or is still making it.
@@ -454,23 +454,23 @@ pub struct Pair {
     pub since: UnixMs,
 }
 
-/// A node that is to take the place of the owner or of the secondary, while the pair goes on protecting the VM.
+/// A node that will replace the owner or the secondary, while the pair keeps protecting the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Successor {
-    /// The move, or the proposal that asked for another secondary.
+    /// The migration, or the proposal that requested another secondary.
     pub op: OpId,
-    /// The place that it takes.
-    pub of: Part,
-    /// The incarnation that had this place when it began.
+    /// The role that it assumes.
+    pub of: PairRole,
+    /// The incarnation that had this role at the start.
     pub from: Owner,
-    /// The incarnation that takes it. For the owner's place that may be the secondary: the two change places then.
+    /// The incarnation that assumes it. For the owner's role that may be the secondary: the two then swap roles.
     pub to: Owner,
 }
 
-/// A place in a pair.
+/// A role in a lockstep pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Part {
+pub enum PairRole {
     /// It runs the guest.
     Owner,
     /// It holds the copy.
@@ -478,13 +478,13 @@ pub enum Part {
 }
 
 impl Successor {
-    /// The owner and the secondary, once it has taken its place beside these two.
+    /// The owner and the secondary after this succession.
     #[must_use]
-    pub fn regroups(&self, owner: Owner, secondary: Owner) -> (Owner, Owner) {
+    pub fn resulting_pair(&self, owner: Owner, secondary: Owner) -> (Owner, Owner) {
         match self.of {
-            Part::Owner if self.to == secondary => (secondary, owner),
-            Part::Owner => (self.to, secondary),
-            Part::Secondary => (owner, self.to),
+            PairRole::Owner if self.to == secondary => (secondary, owner),
+            PairRole::Owner => (self.to, secondary),
+            PairRole::Secondary => (owner, self.to),
         }
     }
 }
@@ -492,7 +492,7 @@ impl Successor {
 /// A takeover, until the VM's owner has committed to a lease. The previous owner keeps its paused copy of the guest that
 /// long: the new one may be lost before the guest runs there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Taken {
+pub struct PendingTakeover {
     /// The pair whose secondary took the VM over.
     pub op: OpId,
     /// The previous owner.
@@ -502,7 +502,7 @@ pub struct Taken {
     pub in_vain: bool,
 }
 
-/// The right to run a VM. The crate's documentation has the state diagram.
+/// The ownership state of a VM. The crate's documentation has the state diagram.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
@@ -549,9 +549,9 @@ impl Phase {
         }
     }
 
-    /// The move in progress, if any: operation, source, target.
+    /// The migration in progress, if any: operation, source, target.
     #[must_use]
-    pub fn moving(&self) -> Option<(OpId, Owner, Owner)> {
+    pub fn migration(&self) -> Option<(OpId, Owner, Owner)> {
         match self {
             Self::Moving { op, from, to } | Self::Arriving { op, from, to } => Some((*op, *from, *to)),
             Self::Stopped { .. } | Self::Running { .. } => None,
@@ -569,9 +569,9 @@ pub enum StopCause {
     GuestPowerOff,
     /// A user asked for it.
     Operator,
-    /// Its node's daemon or the whole host ended, and QEMU with it.
+    /// Its node's daemon or the whole host went down, and QEMU with it.
     DaemonEnded,
-    /// QEMU ended without a request, for this reason.
+    /// QEMU exited unexpectedly, for this reason.
     QemuEnded(String),
     /// QEMU could not be started, for this reason.
     StartFailed(String),
@@ -583,9 +583,9 @@ impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stopped { cause } => write!(f, "stopped: {cause}"),
-            Self::Running { owner } => write!(f, "running in {owner}"),
-            Self::Moving { from, to, .. } => write!(f, "moving from {from} to {to}"),
-            Self::Arriving { from, to, .. } => write!(f, "arriving in {to} from {from}"),
+            Self::Running { owner } => write!(f, "running on {owner}"),
+            Self::Moving { from, to, .. } => write!(f, "migrating from {from} to {to}"),
+            Self::Arriving { from, to, .. } => write!(f, "arriving on {to} from {from}"),
         }
     }
 }
@@ -594,11 +594,11 @@ impl fmt::Display for StopCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::New => f.write_str("it never ran"),
-            Self::GuestPowerOff => f.write_str("the guest switched itself off"),
+            Self::GuestPowerOff => f.write_str("the guest powered itself off"),
             Self::Operator => f.write_str("a user asked for it"),
-            Self::DaemonEnded => f.write_str("its node's daemon ended"),
-            Self::QemuEnded(seen) => write!(f, "QEMU ended unasked: {seen}"),
-            Self::StartFailed(seen) => write!(f, "it could not be started: {seen}"),
+            Self::DaemonEnded => f.write_str("its node's daemon exited"),
+            Self::QemuEnded(detail) => write!(f, "QEMU exited unexpectedly: {detail}"),
+            Self::StartFailed(detail) => write!(f, "it could not be started: {detail}"),
             Self::HostLost(who) => write!(f, "its host was lost: {who}"),
         }
     }
@@ -612,117 +612,118 @@ pub struct Vm {
     /// The current specification.
     pub spec: VmSpec,
     /// The state that the user wants.
-    pub desired: Desired,
-    /// The node on which it is to be started; follows completed moves.
+    pub desired: DesiredState,
+    /// The node on which it starts; follows completed migrations.
     pub home: NodeId,
-    /// The fencing number.
+    /// The fencing token.
     pub generation: Generation,
-    /// The right to run it.
+    /// Its ownership state.
     pub phase: Phase,
-    /// Number of failed starts in a row, which determines its node's delay before the next one.
+    /// Number of consecutive failed starts, which determines the backoff before the next one.
     /// [`StopCause::StartFailed`] counts, and so does [`StopCause::QemuEnded`] within [`crate::limits::STEADY_RUN_MS`].
-    /// A user's start, a steady run, an orderly stop and a completed move reset it to 0. A claim alone proves nothing
-    /// and leaves it.
+    /// A user's start, a steady run, an orderly stop and a completed migration reset it to 0. A claim alone proves
+    /// nothing and leaves it.
     pub failed_starts: u32,
     /// The time at which `phase` last changed.
     pub since: UnixMs,
     /// The time of its creation.
     pub created: UnixMs,
-    /// The failure that the user wants it to survive.
+    /// The requested protection mode.
     #[serde(default)]
     pub protection: Protection,
     /// Limits to lockstep.
     #[serde(default)]
-    pub terms: Terms,
+    pub terms: LockstepPolicy,
     /// The pair whose secondary has to go without a successor: the owner ends it.
     #[serde(default)]
     pub unwanted_pair: Option<OpId>,
-    /// The last time at which a user asked for protection: asking again makes the leader retry at once.
+    /// The last time at which a user requested protection: a new request makes the leader retry immediately.
     #[serde(default)]
     pub protection_asked: UnixMs,
-    /// Its pair, if it has one. Only while it runs and does not move.
+    /// Its pair, if it has one. Only in [`Phase::Running`].
     #[serde(default)]
-    pub pair: Option<Pair>,
+    pub pair: Option<LockstepPair>,
     /// Its owner has committed to stopping the guest without a lease, and so has every later owner: once the lease has
     /// expired, the VM may be started elsewhere (safety rule 6).
     #[serde(default)]
     pub leased: bool,
-    /// The user's wishes for its place.
+    /// Its affinity rules.
     #[serde(default)]
-    pub placement: Placement,
+    pub placement: AffinityRules,
     /// The specification for after this run. Only while it has an owner.
     #[serde(default)]
     pub next: Option<Box<VmSpec>>,
     /// A user wants it to reboot: this run ends and the next begins. Only while it has an owner.
     #[serde(default)]
-    pub reboot: Option<Reboot>,
-    /// The takeover that is not over yet. Only while it runs; no pair and no move begins meanwhile.
+    pub reboot: Option<PendingReboot>,
+    /// The takeover in progress. Only while it runs; no pair or migration starts meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken: Option<Taken>,
+    pub taken: Option<PendingTakeover>,
     /// The node that is to become its owner or its secondary. Only while a secondary protects it; a new owner stays here until it
     /// has said that the guest runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<Successor>,
     /// The time for which it lacked its protection.
-    #[serde(default, skip_serializing_if = "Exposure::is_none")]
-    pub exposure: Exposure,
+    #[serde(default, skip_serializing_if = "UnprotectedTime::is_none")]
+    pub exposure: UnprotectedTime,
 }
 
 /// A requested reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reboot {
+pub struct PendingReboot {
     /// Pull the plug instead of pressing the power button.
     pub force: bool,
 }
 
 impl Vm {
-    /// True if the move `op` has switched over: the target owns the VM and has not reported yet that it runs.
+    /// True if the migration `op` has switched over: the target owns the VM and has not reported yet that it runs.
     #[must_use]
     pub fn has_switched_over(&self, op: OpId) -> bool {
-        matches!(self.shown_phase(), Phase::Arriving { op: arriving, .. } if arriving == op)
+        matches!(self.display_phase(), Phase::Arriving { op: arriving, .. } if arriving == op)
     }
 
-    /// The phase as people know it. A VM that moves in lockstep keeps [`Phase::Running`], with all of its rules.
+    /// The phase shown to users. Internally, a VM that migrates in lockstep keeps [`Phase::Running`], with all of its
+    /// rules.
     #[must_use]
-    pub fn shown_phase(&self) -> Phase {
+    pub fn display_phase(&self) -> Phase {
         match self.successor {
-            Some(Successor { op, of: Part::Owner, from, to }) if self.phase.owner() == Some(to) => {
+            Some(Successor { op, of: PairRole::Owner, from, to }) if self.phase.owner() == Some(to) => {
                 Phase::Arriving { op, from, to }
             }
-            Some(Successor { op, of: Part::Owner, from, to }) => Phase::Moving { op, from, to },
-            Some(Successor { of: Part::Secondary, .. }) | None => self.phase.clone(),
+            Some(Successor { op, of: PairRole::Owner, from, to }) => Phase::Moving { op, from, to },
+            Some(Successor { of: PairRole::Secondary, .. }) | None => self.phase.clone(),
         }
     }
 
-    /// The successor that has yet to take its place.
+    /// The successor that has not assumed its role yet.
     #[must_use]
-    pub fn waiting_successor(&self) -> Option<Successor> {
+    pub fn pending_successor(&self) -> Option<Successor> {
         self.successor.filter(|successor| self.phase.owner() != Some(successor.to))
     }
 
     /// True if `node` holds a copy of its guest, or is making one, as the secondary or as a successor.
     #[must_use]
     pub fn has_copy_on(&self, node: NodeId) -> bool {
-        let beside = self.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
-        beside || self.waiting_successor().is_some_and(|successor| successor.to.node == node)
+        let is_secondary = self.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+        is_secondary || self.pending_successor().is_some_and(|successor| successor.to.node == node)
     }
 
     /// The owner, and the secondary that may take over. The generation rises by one exactly when this changes.
     #[must_use]
-    pub fn rights(&self) -> (Option<Owner>, Option<Owner>) {
-        let heir = self.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
-        (self.phase.owner(), heir)
+    pub fn owner_and_secondary(&self) -> (Option<Owner>, Option<Owner>) {
+        let secondary = self.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
+        (self.phase.owner(), secondary)
     }
 
-    /// Hands over the right to run the VM, which ends its pair. The caller also raises the generations of its volumes.
+    /// Sets the VM's phase, which ends its pair. The caller also raises the generations of its volumes.
     pub(crate) fn enter(&mut self, phase: Phase, at: UnixMs) -> Generation {
         self.since = at;
-        self.change(phase, None)
+        self.transition(phase, None)
     }
 
     /// True if a secondary holds a complete copy and may take over.
     #[must_use]
-    pub fn has_heir(&self) -> bool {
+    pub fn has_synced_secondary(&self) -> bool {
         self.pair.as_ref().is_some_and(|pair| pair.protects)
     }
 
@@ -730,10 +731,10 @@ impl Vm {
     /// its owner has not committed to a lease yet.
     #[must_use]
     pub fn is_at_risk(&self) -> bool {
-        let runs = self.phase.owner().is_some() && self.desired == Desired::Running;
+        let runs = self.phase.owner().is_some() && self.desired == DesiredState::Running;
         let survives = match self.protection {
             Protection::None => true,
-            Protection::Lockstep => self.has_heir(),
+            Protection::Lockstep => self.has_synced_secondary(),
             Protection::Restart => self.leased,
         };
         runs && !survives
@@ -741,8 +742,8 @@ impl Vm {
 
     /// The state that its owner has to bring about now.
     #[must_use]
-    pub fn wanted(&self) -> Desired {
-        self.reboot.map_or(self.desired, |Reboot { force }| Desired::Stopped { force })
+    pub fn effective_desired(&self) -> DesiredState {
+        self.reboot.map_or(self.desired, |PendingReboot { force }| DesiredState::Stopped { force })
     }
 
     /// Ends this run: changes that waited for that take effect.
@@ -757,40 +758,40 @@ impl Vm {
     /// afterwards. False while a secondary could take over: losing the leader must not stop such a VM.
     #[must_use]
     pub fn needs_lease(&self) -> bool {
-        self.protection != Protection::None && !self.has_heir()
+        self.protection != Protection::None && !self.has_synced_secondary()
     }
 
-    /// Silence of its owner's host, in milliseconds, after which it is to be started elsewhere.
+    /// How long its owner's host may be unresponsive before it is started elsewhere, in milliseconds.
     #[must_use]
     pub fn lost_after_ms(&self) -> u64 {
         if self.taken.is_some() { TAKEOVER_MS_MAX } else { DOWN_AFTER_MS }
     }
 
-    /// True if it is started again after its node's daemon ended while it ran.
+    /// True if it is started again after its node's daemon exited while it ran.
     #[must_use]
-    pub fn comes_back(&self) -> bool {
+    pub fn restarts_with_daemon(&self) -> bool {
         self.spec.autostart || self.protection != Protection::None
     }
 
     /// Sets, changes or removes its pair.
-    pub(crate) fn pair_up(&mut self, pair: Option<Pair>) -> Generation {
-        self.change(self.phase.clone(), pair)
+    pub(crate) fn set_pair(&mut self, pair: Option<LockstepPair>) -> Generation {
+        self.transition(self.phase.clone(), pair)
     }
 
     /// Gives it another owner and keeps it protected. The caller also raises the generations of its volumes.
-    pub(crate) fn pass_to(&mut self, owner: Owner, pair: Pair, at: UnixMs) -> Generation {
+    pub(crate) fn transfer_to(&mut self, owner: Owner, pair: LockstepPair, at: UnixMs) -> Generation {
         let successor = self.successor;
-        let generation = self.change(Phase::Running { owner }, Some(pair));
+        let generation = self.transition(Phase::Running { owner }, Some(pair));
         (self.successor, self.home, self.since, self.failed_starts) = (successor, owner.node, at, 0);
         generation
     }
 
-    /// The only place that writes `phase`, `pair` and `generation`. A change of owner ends a takeover, and any change of rights a
-    /// succession that has not happened.
-    fn change(&mut self, phase: Phase, pair: Option<Pair>) -> Generation {
-        let (before, waits) = (self.rights(), self.waiting_successor().is_some());
+    /// The only code that writes `phase`, `pair` and `generation`. A change of owner ends a takeover, and a change of
+    /// owner or secondary ends a pending succession.
+    fn transition(&mut self, phase: Phase, pair: Option<LockstepPair>) -> Generation {
+        let (before, waits) = (self.owner_and_secondary(), self.pending_successor().is_some());
         (self.phase, self.pair) = (phase, pair);
-        if self.phase.owner() != before.0 || (waits && self.rights() != before) {
+        if self.phase.owner() != before.0 || (waits && self.owner_and_secondary() != before) {
             self.successor = None;
         }
         if self.phase.owner() != before.0 {
@@ -800,7 +801,7 @@ impl Vm {
         if self.phase.owner().is_none() {
             self.end_run();
         }
-        if self.rights() != before {
+        if self.owner_and_secondary() != before {
             self.generation = self.generation.next();
         }
         self.generation

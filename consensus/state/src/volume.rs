@@ -1,11 +1,11 @@
-//! Pools, volumes and their replicas: the in-sync set, and the right to write (safety rules 1, 4, 12, 14 and 15).
+//! Pools, volumes and their replicas: the in-sync set and the writer (safety rules 1, 4, 12, 14 and 15).
 //!
-//! A volume has a fencing number of its own (docs/adr/0016). At each of its generations at most one incarnation of one
-//! daemon may write to it ([`ClusterState::writer`]): the owner of the VM that uses it, or, while that VM is stopped or
-//! there is none, a node that works on the volume (a [`Hold`]). The writer's reports about the in-sync set are compared
-//! with the generation and the set's version.
+//! A volume has its own fencing token (docs/adr/0016). At each generation at most one daemon incarnation may write to
+//! it ([`ClusterState::writer`]): the owner of its VM or, while that is stopped or there is none, a node that works on
+//! the volume (a [`VolumeHold`]). The writer's reports about the in-sync set are checked against the generation and the
+//! set's version.
 //!
-//! Moving a replica to another pool (an operation, [`VolumeMove`]):
+//! Migrating a replica to another pool (an operation, [`StorageMigration`]):
 //!
 //! ```text
 //!   BeginVolumeMove        JoinSet            Compared{equal}          EndVolumeMove
@@ -56,41 +56,40 @@ pub struct Volume {
     /// Size of the guest's disk in bytes: see [`crate::limits::VOLUME_BYTES`]. It only grows. Replicas have
     /// [`Volume::stored_bytes`].
     pub size: u64,
-    /// The fencing number of the right to write: rises by one whenever `user`, `holder` or the owner of the VM that
-    /// uses it changes.
+    /// The writer's fencing token: rises by one whenever `user`, `holder` or the owner of its VM changes.
     pub generation: Generation,
     /// The VM that uses it.
     pub user: Option<VmId>,
     /// The node that works on it while no VM runs with it.
-    pub holder: Option<Hold>,
+    pub holder: Option<VolumeHold>,
     /// Its replicas by id, those outside the in-sync set included.
     pub replicas: BTreeMap<ReplicaId, Replica>,
     /// The in-sync set: the replicas that hold every acknowledged write. Never empty.
     pub set: BTreeSet<ReplicaId>,
     /// The version of the set and the replicas: rises with each entry about them.
     pub version: u64,
-    /// The replica of the set whose content counts after all of them were off at once.
+    /// The in-sync replica whose content wins after all of them were down at once.
     pub authority: ReplicaId,
     /// The time of its creation.
     pub created: UnixMs,
-    /// The move in progress, if any.
-    pub moving: Option<VolumeMove>,
+    /// The storage migration in progress, if any.
+    pub moving: Option<StorageMigration>,
     /// An import into it was begun and never finished: its content is incomplete.
     pub incomplete: bool,
-    /// Present if it holds another volume's content at one moment. Nobody writes to it.
+    /// Present if it is a read-only snapshot of another volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,
     /// The serial number that a user has set: see [`Volume::serial`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// The last time that it returned to an epoch together with other volumes.
+    /// Its last rollback to an epoch, together with other volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rewind: Option<Rewind>,
+    pub rewind: Option<EpochRewind>,
 }
 
-/// The decision to return a replica to the last epoch of its VM (safety rule 13).
+/// The decision to roll a replica back to the last epoch of its VM (safety rule 13).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rewind {
+pub struct EpochRewind {
     /// The replica.
     pub replica: ReplicaId,
     /// The generation of its undo journal. Other journals are discarded.
@@ -99,18 +98,18 @@ pub struct Rewind {
     pub ahead: BTreeSet<ReplicaId>,
 }
 
-/// A moment of a volume, kept as a volume of its own. In each pool the two share what has not changed since.
+/// A point-in-time copy of a volume, stored as a separate volume. In each pool the two share unchanged data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The volume.
     pub of: VolumeId,
     /// Its name, unique among the snapshots of that volume.
     pub label: String,
-    /// False until every replica in its set is known to have been made while nobody wrote to the volume.
+    /// False until every replica in its set is known to have been created while writes were paused.
     pub whole: bool,
-    /// The volume's generation at that moment. Whoever writes under a later one did not stand still.
+    /// The volume's generation at that time. A writer at a later one did not pause for the snapshot.
     pub generation: Generation,
-    /// The time, by the clock of who took it. All volumes of one VM that belong together have the same.
+    /// The time, by its creator's clock. Snapshots of one VM's volumes that belong together share it.
     pub moment: UnixMs,
 }
 
@@ -119,7 +118,7 @@ pub struct Snapshot {
 pub struct Replica {
     /// The pool.
     pub pool: PoolId,
-    /// Its node has made it. If such a replica is not found, it is lost. It is never made again under the same id, or
+    /// Its node has created it. If such a replica is missing, it is lost. It is never recreated under the same ID, or
     /// an empty replica would pass for one that holds acknowledged writes.
     pub made: bool,
     /// The reason why it cannot be used, from its node's last report.
@@ -134,11 +133,11 @@ pub struct Replica {
 
 /// A node's right to work on a volume while no VM runs with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct VolumeHold {
     /// The incarnation that holds it.
     pub owner: Owner,
     /// The purpose.
-    pub purpose: Purpose,
+    pub purpose: HoldPurpose,
     /// The time at which that began.
     pub since: UnixMs,
 }
@@ -146,7 +145,7 @@ pub struct Hold {
 /// The purpose of a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum HoldPurpose {
     /// The volume is filled from a file: until that is done no VM may use it.
     Import,
     /// The volume is read into a file.
@@ -159,10 +158,10 @@ pub enum Purpose {
     Snapshot,
 }
 
-impl Purpose {
+impl HoldPurpose {
     /// True if the work can be interrupted and resumed later, so that it blocks nobody.
     #[must_use]
-    pub fn yields(self) -> bool {
+    pub fn is_preemptible(self) -> bool {
         match self {
             Self::Copy | Self::Verify => true,
             Self::Import | Self::Export | Self::Snapshot => false,
@@ -171,63 +170,63 @@ impl Purpose {
 
     /// The activity, for messages: `n1 is importing it`.
     #[must_use]
-    pub fn doing(self) -> &'static str {
+    pub fn activity(self) -> &'static str {
         match self {
             Self::Import => "importing it",
             Self::Export => "exporting it",
-            Self::Copy => "bringing a replica of it up to date",
+            Self::Copy => "resyncing one of its replicas",
             Self::Verify => "verifying it",
             Self::Snapshot => "taking a snapshot of it",
         }
     }
 }
 
-/// The move of a replica to another pool.
+/// The migration of a replica to another pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeMove {
+pub struct StorageMigration {
     /// The operation.
     pub op: OpId,
     /// The old replica.
     pub from: ReplicaId,
-    /// The new replica. The operation created it, and removes it if the move fails.
+    /// The new replica. The operation created it, and removes it on failure.
     pub to: ReplicaId,
     /// Present once the digests matched; `to` has been in the set ever since.
-    pub kept: Option<Kept>,
+    pub kept: Option<VerifiedCopy>,
 }
 
-/// Both replicas of a move are complete; only the user's wish keeps the old one.
+/// Both replicas of a storage migration are complete; the old one remains only for the retention time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct VerifiedCopy {
     /// The time at which the digests matched.
     pub since: UnixMs,
     /// The measurements of the copy.
     pub report: CopyReport,
 }
 
-/// The progress of a volume's move.
+/// The progress of a storage migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum StorageMigrationStage {
     /// The new replica is not in sync yet.
     Copying,
     /// The new replica is in the set; its digest is being compared with another's.
     Comparing,
     /// The digests matched. The old replica is kept in case the user changes their mind.
-    Kept {
+    VerifiedCopy {
         /// The time at which they matched.
         since: UnixMs,
     },
 }
 
 impl Replica {
-    /// An empty one that its node has not made yet.
+    /// An empty replica that its node has not created yet.
     #[must_use]
-    pub fn to_be_made(pool: PoolId) -> Self {
+    pub fn pending(pool: PoolId) -> Self {
         Self { pool, made: false, failed: None, copies: None, filling: false }
     }
 
-    /// True if its node has made it and reported no failure.
+    /// True if its node has created it and reported no failure.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.made && self.failed.is_none()
     }
 }
@@ -251,19 +250,19 @@ impl Volume {
         self.size.next_multiple_of(VOLUME_BLOCK_BYTES)
     }
 
-    /// The progress of its move, if it moves.
+    /// The progress of its storage migration, if any.
     #[must_use]
-    pub fn stage(&self) -> Option<Stage> {
+    pub fn migration_stage(&self) -> Option<StorageMigrationStage> {
         let moving = self.moving.as_ref()?;
         Some(match moving.kept {
-            Some(kept) => Stage::Kept { since: kept.since },
-            None if self.set.contains(&moving.to) => Stage::Comparing,
-            None => Stage::Copying,
+            Some(kept) => StorageMigrationStage::VerifiedCopy { since: kept.since },
+            None if self.set.contains(&moving.to) => StorageMigrationStage::Comparing,
+            None => StorageMigrationStage::Copying,
         })
     }
 
-    /// Replicas of the set that are not made yet. Nobody writes to the volume before they are.
-    pub fn unmade(&self) -> impl Iterator<Item = (ReplicaId, &Replica)> {
+    /// Replicas of the set that are not created yet. Nobody writes to the volume before they are.
+    pub fn pending_replicas(&self) -> impl Iterator<Item = (ReplicaId, &Replica)> {
         let of_set = self.replicas.iter().filter(|(id, _)| self.set.contains(id));
         of_set.filter(|(_, replica)| !replica.made).map(|(id, replica)| (*id, replica))
     }
@@ -273,13 +272,13 @@ impl Volume {
         self.replicas.get(&replica).is_some_and(|replica| pools.contains(&replica.pool))
     }
 
-    /// True if the volume can do without the replicas that are `gone`: one is left in the set, and a sound one if one
-    /// of them was sound.
+    /// True if the volume can do without the replicas that are `gone`: one is left in the set, and a healthy one if any
+    /// of them was healthy.
     #[must_use]
     pub fn can_spare(&self, gone: impl Fn(ReplicaId) -> bool) -> bool {
-        let sound = |id: &&ReplicaId| self.replicas.get(*id).is_some_and(Replica::is_sound);
+        let healthy = |id: &&ReplicaId| self.replicas.get(*id).is_some_and(Replica::is_healthy);
         let (lost, left): (BTreeSet<&ReplicaId>, BTreeSet<&ReplicaId>) = self.set.iter().partition(|id| gone(**id));
-        !left.is_empty() && (left.iter().any(sound) || !lost.iter().any(sound))
+        !left.is_empty() && (left.iter().any(healthy) || !lost.iter().any(healthy))
     }
 
     /// The only place that changes the set. It raises the version, so proposals that name an earlier one are refused.
@@ -299,15 +298,14 @@ impl Volume {
         self.version
     }
 
-    /// Forgets the replicas that are `gone`, in the set and outside. Their nodes delete replicas that the state no
-    /// longer has.
-    pub(crate) fn forget(&mut self, gone: impl Fn(ReplicaId) -> bool) -> u64 {
+    /// Removes the replicas that are `gone`, in the set or not. Their nodes then delete the data.
+    pub(crate) fn remove_replicas(&mut self, gone: impl Fn(ReplicaId) -> bool) -> u64 {
         self.replicas.retain(|id, _| !gone(*id));
         self.change_set(|set| set.retain(|id| !gone(*id)))
     }
 
-    /// Hands over the right to write, which ends a hold. The only place that raises the generation.
-    pub(crate) fn pass_on(&mut self) -> Generation {
+    /// Fences the current writer, which ends any hold. The only code that raises the generation.
+    pub(crate) fn bump_generation(&mut self) -> Generation {
         self.generation = self.generation.next();
         self.holder = None;
         self.generation
@@ -316,48 +314,48 @@ impl Volume {
 
 impl ClusterState {
     /// The incarnation that may write to `volume` and report about its set: the owner of the VM that uses it, or else
-    /// the holder. It may have ended ([`ClusterState::lives`]).
+    /// the holder. It may have ended ([`ClusterState::is_current`]).
     #[must_use]
     pub fn writer(&self, volume: &Volume) -> Option<Owner> {
         let user = volume.user.and_then(|vm| self.vms.get(&vm));
         user.and_then(|vm| vm.phase.owner()).or(volume.holder.map(|hold| hold.owner))
     }
 
-    /// The reason why nobody can write to a volume yet, for people; `None`: all replicas of its set are made, or there
-    /// is no such volume.
+    /// The reason why a volume cannot be written yet; `None`: all replicas of its set are created, or there is no such
+    /// volume.
     #[must_use]
-    pub fn why_not_ready(&self, volume: VolumeId) -> Option<String> {
+    pub fn not_ready_reason(&self, volume: VolumeId) -> Option<String> {
         let volume = self.volumes.get(&volume)?;
-        let (_, replica) = volume.unmade().next()?;
-        let (name, place) = (&volume.name, self.place_of(replica.pool));
+        let (_, replica) = volume.pending_replicas().next()?;
+        let (name, location) = (&volume.name, self.pool_location(replica.pool));
         Some(match &replica.failed {
             Some(reason) => alloc::format!(
-                "the replica of its volume {name} in {place} could not be made: {reason}; it will be once that is mended, or \
-                 remove that replica: `pollux volume show {name}`"
+                "the replica of its volume {name} in {location} could not be created: {reason}; fix that and it will \
+                 be retried, or remove that replica: `pollux volume show {name}`"
             ),
             None => alloc::format!(
-                "the replica of its volume {name} in {place} does not exist yet; `pollux volume show {name}` shows the progress"
+                "the replica of its volume {name} in {location} does not exist yet; `pollux volume show {name}` shows the progress"
             ),
         })
     }
 
-    /// Volumes that `op` moves, as its own subject or along with a VM.
-    pub fn moved_by(&self, op: OpId) -> impl Iterator<Item = &Volume> {
+    /// Volumes that `op` migrates, alone or with a VM.
+    pub fn migrating_volumes(&self, op: OpId) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(move |it| it.moving.is_some_and(|moving| moving.op == op))
     }
 
     /// A pool as users write it: `NODE:POOL`.
     #[must_use]
-    pub fn place_of(&self, pool: PoolId) -> String {
+    pub fn pool_location(&self, pool: PoolId) -> String {
         let Some(pool) = self.pools.get(&pool) else { return alloc::format!("{pool}") };
         let node = self.node_name(pool.node);
         alloc::format!("{node}:{}", pool.name)
     }
 
-    /// The place of a replica of `volume`, as users write it.
+    /// The location of a replica of `volume`, as `NODE:POOL`.
     #[must_use]
-    pub fn place_of_replica(&self, volume: &Volume, replica: ReplicaId) -> String {
-        volume.replicas.get(&replica).map_or_else(|| alloc::format!("{replica}"), |it| self.place_of(it.pool))
+    pub fn replica_location(&self, volume: &Volume, replica: ReplicaId) -> String {
+        volume.replicas.get(&replica).map_or_else(|| alloc::format!("{replica}"), |it| self.pool_location(it.pool))
     }
 
     /// The node that has a replica of `volume`.

@@ -1,49 +1,49 @@
-//! The clock of the cores: milliseconds since the daemon started, including the time for which the host was suspended.
-//! Answers of the log from before a suspension thus age by it (safety rules 3 and 5).
+//! The VM cores' clock: milliseconds since the daemon started, including time spent in host suspend, so that Raft
+//! responses age across a suspend (safety rules 3 and 5).
 
 use std::time::Duration;
 
 use pollux_vm::Millis;
 use tokio::time::Instant;
 
-use crate::suspend::suspended;
+use crate::host_suspend::suspended;
 
-/// The clock of the cores. See the module's text.
+/// Time since the daemon started, including host suspend.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct UptimeClock {
     started: Instant,
     suspended: Duration,
     /// Reads the total time for which the host was suspended since it booted.
-    reading: fn() -> Duration,
+    read_suspended: fn() -> Duration,
 }
 
-impl Clock {
+impl UptimeClock {
     /// A clock that begins now.
     #[must_use]
     pub fn start() -> Self {
-        Self::start_by(suspended)
+        Self::start_with(suspended)
     }
 
-    /// A clock that reads the time of suspensions by another function.
+    /// A clock with a custom source of suspend time.
     #[must_use]
-    pub fn start_by(reading: fn() -> Duration) -> Self {
-        Self { started: Instant::now(), suspended: reading(), reading }
+    pub fn start_with(read_suspended: fn() -> Duration) -> Self {
+        Self { started: Instant::now(), suspended: read_suspended(), read_suspended }
     }
 
     /// The current time.
     #[must_use]
     pub fn now(&self) -> Millis {
-        pollux_replication::millis(self.started.elapsed() + self.missed())
+        pollux_replication::millis(self.started.elapsed() + self.time_suspended())
     }
 
     /// The time of tokio's clock, which stops while the host is suspended, at which this clock will show `at`.
     #[must_use]
     pub fn timer(&self, at: Millis) -> Instant {
-        self.started + Duration::from_millis(at).saturating_sub(self.missed())
+        self.started + Duration::from_millis(at).saturating_sub(self.time_suspended())
     }
 
-    fn missed(&self) -> Duration {
-        (self.reading)().saturating_sub(self.suspended)
+    fn time_suspended(&self) -> Duration {
+        (self.read_suspended)().saturating_sub(self.suspended)
     }
 }
 

@@ -1,14 +1,13 @@
-//! The cores' clock on a host that is suspended, and what a core makes of it. Time is tokio's own, which stands still where the
-//! host does.
+//! Tests the clock and the core across a host suspend. They use tokio's time, which stops during a suspend.
 
 use std::cell::Cell;
 
 use pollux_state::{
     Outcome,
     id::{Generation, Incarnation, NodeId, Owner, VmId},
-    vm::{Desired, Phase, Protection, StopCause},
+    vm::{DesiredState, Phase, Protection, StopCause},
 };
-use pollux_vm::{Effect, Effects, Event, Limits, Remains, View, VmCore, view::Seen};
+use pollux_vm::{Effects, InheritedState, VmCore, VmEffect, VmEvent, VmTimeouts, VmView, view::VmRecord};
 use tokio::time::advance;
 
 use super::*;
@@ -20,7 +19,7 @@ thread_local! {
 }
 
 /// This test's host.
-fn told() -> Duration {
+fn fake_suspend_time() -> Duration {
     SUSPENDED.get()
 }
 
@@ -29,8 +28,8 @@ fn suspend(time: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_in_which_the_host_was_suspended_passes() {
-    let clock = Clock::start_by(told);
+async fn clock_includes_host_suspend_time() {
+    let clock = UptimeClock::start_with(fake_suspend_time);
     assert_eq!(clock.now(), 0, "whatever was before the daemon");
     advance(MINUTE).await;
     assert_eq!(clock.now(), 60_000);
@@ -41,8 +40,8 @@ async fn the_time_in_which_the_host_was_suspended_passes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timer_fires_at_its_time_though_it_stood_still_for_a_while() {
-    let clock = Clock::start_by(told);
+async fn timer_fires_on_time_after_suspend() {
+    let clock = UptimeClock::start_with(fake_suspend_time);
     let begun = Instant::now();
     assert_eq!(clock.timer(90_000), begun + Duration::from_secs(90));
 
@@ -56,65 +55,66 @@ async fn a_timer_fires_at_its_time_though_it_stood_still_for_a_while() {
     assert!(clock.timer(90_000) <= Instant::now(), "what is over is due");
 }
 
-/// A guest was granted to a daemon, whose host was suspended for a minute before the guest could be let run. By `clock`, what
-/// the core then wants done.
-async fn granted_before_a_suspension(clock: Clock) -> Effects {
+/// The core's effects, given `clock`, when the host is suspended for a minute between gaining ownership and resuming
+/// the guest.
+async fn granted_before_a_suspension(clock: UptimeClock) -> Effects {
     let (me, vm) = (Owner { node: NodeId(1), incarnation: Incarnation(3) }, VmId(7));
-    let mut core = VmCore::new(me, vm, Limits::default(), Remains::default());
-    let seen = Seen {
+    let mut core = VmCore::new(me, vm, VmTimeouts::default(), InheritedState::default());
+    let seen = VmRecord {
         ready: true,
         generation: Generation(4),
         phase: Phase::Stopped { cause: StopCause::Operator },
-        desired: Desired::Running,
+        desired: DesiredState::Running,
         home: me.node,
         autostart: true,
         failed_starts: 0,
         cancel: false,
-        wishes: None,
+        migration_options: None,
         protection: Protection::None,
         pair: None,
         successor: None,
         unwanted_pair: None,
-        departs: false,
+        migration_pending: false,
         leases: true,
-        leases_in_moves: true,
+        leases_in_migrations: true,
         leased: false,
-        gives_way: false,
-        taken: None,
+        yields_to_priority: false,
+        takeover: None,
         may_resign: true,
-        owners_daemon: None,
+        owner_incarnation: None,
     };
-    let asked = core.on(clock.now(), Event::Decided(View { index: 100, vm: Some(seen) }));
-    let ticket =
-        asked.iter().find_map(|effect| if let Effect::Propose { ticket, .. } = effect { Some(*ticket) } else { None });
-    let answer = Event::Answered {
+    let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmView { index: 100, vm: Some(seen) }));
+    let ticket = asked
+        .iter()
+        .find_map(|effect| if let VmEffect::Propose { ticket, .. } = effect { Some(*ticket) } else { None });
+    let answer = VmEvent::ProposalApplied {
         ticket: ticket.expect("it claims its guest"),
         index: 101,
         outcome: Outcome::Owned(Generation(5)),
     };
     let launched = core.on(clock.now(), answer);
-    assert!(launched.iter().any(|effect| matches!(effect, Effect::Launch { .. })), "{launched:?}");
+    assert!(launched.iter().any(|effect| matches!(effect, VmEffect::Launch { .. })), "{launched:?}");
     advance(Duration::from_secs(1)).await;
 
     suspend(MINUTE);
 
-    core.on(clock.now(), Event::MachineReady)
+    core.on(clock.now(), VmEvent::MachineReady)
 }
 
-fn lets_it_run(effects: &Effects) -> bool {
-    effects.iter().any(|effect| matches!(effect, Effect::Resume { .. }))
+fn resumes_guest(effects: &Effects) -> bool {
+    effects.iter().any(|effect| matches!(effect, VmEffect::Resume { .. }))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_daemon_whose_host_was_suspended_asks_again_before_it_lets_a_guest_run() {
-    let effects = granted_before_a_suspension(Clock::start_by(told)).await;
-    assert!(!lets_it_run(&effects), "{effects:?}");
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Confirm { .. })), "{effects:?}");
+async fn ownership_is_reconfirmed_after_host_suspend() {
+    let effects = granted_before_a_suspension(UptimeClock::start_with(fake_suspend_time)).await;
+    assert!(!resumes_guest(&effects), "{effects:?}");
+    assert!(effects.iter().any(|effect| matches!(effect, VmEffect::Confirm { .. })), "{effects:?}");
 }
 
-/// Negative control: the same by a clock that stands still with its host.
+/// Negative control: a clock that stops during suspend.
 #[tokio::test(start_paused = true)]
-async fn by_a_clock_that_stands_still_it_lets_the_guest_run() {
-    let effects = granted_before_a_suspension(Clock::start_by(|| Duration::ZERO)).await;
-    assert!(lets_it_run(&effects), "the control itself is broken: {effects:?}");
+async fn guest_resumes_if_clock_ignores_suspend() {
+    let effects = granted_before_a_suspension(UptimeClock::start_with(|| Duration::ZERO)).await;
+    assert!(resumes_guest(&effects), "the control itself is broken: {effects:?}");
 }

@@ -1,16 +1,16 @@
-//! The actor's interface for its guest's console. Users come and go without affecting the actor.
+//! Access to a guest's console. Clients attach and detach without affecting the actor.
 //!
-//! Each attached console has a [`ConsolePort`]. It sees what the actor publishes, and ends when the actor does; it
-//! holds nothing that the actor needs.
+//! Each attached console has a [`ConsoleHandle`]. It sees what the actor publishes and ends with the actor; it holds
+//! nothing that the actor needs.
 
 use std::sync::Arc;
 
 use pollux_replication::ConsoleLog;
-use pollux_vm::Activity;
+use pollux_vm::VmActivity;
 use tokio::sync::watch;
 
 use super::{
-    actor::{Handle, Status},
+    actor::{ActorHandle, ActorStatus},
     host::Guest,
 };
 
@@ -18,24 +18,24 @@ use super::{
 pub const CONSOLES_MAX: u64 = 16;
 
 /// The console of one VM on this node.
-pub struct ConsolePort {
-    handle: Handle,
+pub struct ConsoleHandle {
+    handle: ActorHandle,
 }
 
 /// Counts an attached console for as long as it exists.
-pub struct Attached {
+pub struct AttachGuard {
     count: Arc<watch::Sender<u64>>,
 }
 
 /// Waits for changes of the console.
-pub struct Changes {
+pub struct ConsoleWatch {
     guest: watch::Receiver<Option<Arc<dyn Guest>>>,
-    status: watch::Receiver<Status>,
+    status: watch::Receiver<ActorStatus>,
     written: Option<watch::Receiver<u64>>,
 }
 
-impl ConsolePort {
-    pub(super) fn new(handle: Handle) -> Self {
+impl ConsoleHandle {
+    pub(super) fn new(handle: ActorHandle) -> Self {
         Self { handle }
     }
 
@@ -51,35 +51,40 @@ impl ConsolePort {
         self.handle.guest.borrow().clone()
     }
 
-    /// The guest, if its machine here has the picture that a user expects: not that of a standby.
+    /// The guest, if its local machine shows the real screen, which a standby does not.
     #[must_use]
-    pub fn shown_guest(&self) -> Option<Arc<dyn Guest>> {
-        let doing = self.handle.status.borrow().doing;
-        let has_run =
-            [Activity::Running, Activity::Fenced, Activity::OutputHeld, Activity::WaitingForLease, Activity::Suspended];
-        self.guest().filter(|_| has_run.contains(&doing))
+    pub fn visible_guest(&self) -> Option<Arc<dyn Guest>> {
+        let activity = self.handle.status.borrow().activity;
+        let has_run = [
+            VmActivity::Running,
+            VmActivity::Fenced,
+            VmActivity::OutputHeld,
+            VmActivity::WaitingForLease,
+            VmActivity::Suspended,
+        ];
+        self.guest().filter(|_| has_run.contains(&activity))
     }
 
     /// Counts one more attached console; `None` if the limit is reached.
     #[must_use]
-    pub fn attach(&self) -> Option<Attached> {
+    pub fn attach(&self) -> Option<AttachGuard> {
         Self::admit(self.handle.attached.clone())
     }
 
     /// The same for a viewer of its screen.
     #[must_use]
-    pub fn attach_viewer(&self) -> Option<Attached> {
+    pub fn attach_viewer(&self) -> Option<AttachGuard> {
         Self::admit(self.handle.viewers.clone())
     }
 
-    fn admit(count: Arc<watch::Sender<u64>>) -> Option<Attached> {
+    fn admit(count: Arc<watch::Sender<u64>>) -> Option<AttachGuard> {
         let admitted = count.send_if_modified(|count| {
             let admitted = *count < CONSOLES_MAX;
             *count += u64::from(admitted);
             admitted
         });
-        // A refused one must not be made at all: dropping it would free a place.
-        admitted.then(|| Attached { count })
+        // Create no guard on refusal: dropping it would free a slot.
+        admitted.then(|| AttachGuard { count })
     }
 
     /// The number of attached consoles.
@@ -88,29 +93,29 @@ impl ConsolePort {
         self.handle.attached.subscribe()
     }
 
-    /// A way to wait for changes.
+    /// Subscribes to changes.
     #[must_use]
-    pub fn changes(&self) -> Changes {
-        Changes { guest: self.handle.guest.clone(), status: self.handle.status.clone(), written: None }
+    pub fn changes(&self) -> ConsoleWatch {
+        ConsoleWatch { guest: self.handle.guest.clone(), status: self.handle.status.clone(), written: None }
     }
 }
 
-impl Drop for Attached {
+impl Drop for AttachGuard {
     fn drop(&mut self) {
         self.count.send_modify(|count| *count = count.saturating_sub(1));
     }
 }
 
-impl Changes {
+impl ConsoleWatch {
     /// Marks everything up to now as seen.
-    pub fn mark(&mut self) {
+    pub fn mark_seen(&mut self) {
         self.status.mark_unchanged();
-        let written = self.guest.borrow_and_update().as_ref().map(|guest| guest.written());
+        let written = self.guest.borrow_and_update().as_ref().map(|guest| guest.console_position());
         self.written = written;
     }
 
     /// Waits until its machine is replaced, or it is paused or resumed. `false`: the actor has ended.
-    pub async fn of_machine(&mut self) -> bool {
+    pub async fn machine_changed(&mut self) -> bool {
         self.written = None;
         self.changed().await
     }

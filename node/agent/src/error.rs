@@ -10,29 +10,29 @@ use tokio::task::JoinError;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum VmError {
-    #[error("it does not run here any more")]
+    #[error("it is no longer running on this node")]
     Gone,
-    #[error("it does not run here now")]
+    #[error("it is not running on this node")]
     NotRunning,
-    #[error("it does not run here now; try again in a moment")]
+    #[error("it is not running on this node; try again in a moment")]
     NotReady,
-    #[error("it has no process here any more")]
+    #[error("it no longer has a process on this node")]
     NoProcess,
     #[error("no secondary has a complete copy now")]
     NoSecondary,
-    #[error("the connection to it is gone")]
+    #[error("the connection to it was lost")]
     ConnectionLost,
-    #[error("that takes more than {} s", .0.as_secs())]
+    #[error("timed out after {} s", .0.as_secs())]
     Timeout(Duration),
-    #[error("its second node could not follow: {0}")]
+    #[error("its secondary could not apply the change: {0}")]
     Secondary(#[source] Box<VmError>),
-    #[error("it waits for its disks: {0}")]
+    #[error("it is waiting for its disks: {0}")]
     DisksStalled(String),
     #[error("another snapshot of it is being taken; try again in a moment")]
     SnapshotInProgress,
     #[error("the daemon is stopping")]
     ShuttingDown,
-    #[error("cannot read the log: {0}")]
+    #[error("cannot read the cluster state: {0}")]
     Log(#[source] BoxError),
     #[error(transparent)]
     Guest(#[from] GuestError),

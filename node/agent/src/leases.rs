@@ -1,9 +1,9 @@
-//! The leases of this node's guests: a guest that is restarted elsewhere when this host falls silent acts only while
-//! the leader answers (safety rules 6 and 7). The leader judges them in `consensus/raft/src/leases.rs`.
+//! Lease renewal: a guest that would be restarted elsewhere if this host became unresponsive runs only while the leader
+//! responds (safety rules 6 and 7). The leader's side is in `consensus/raft/src/leases.rs`.
 //!
-//! A single task renews all of them with one question, however many guests the node has. The kernel measures the time:
-//! it is told of the question before that is sent, and lets frames pass for a while after the answer. An
-//! [actor](super::actor) pauses its guest when the lease has expired.
+//! One task renews all leases in a single request. The kernel keeps the time: it timestamps the request before it is
+//! sent, and passes frames for a while after the response. An [actor](super::actor) pauses its guest when the lease
+//! expires.
 
 use std::{
     collections::HashMap,
@@ -11,93 +11,92 @@ use std::{
     time::Duration,
 };
 
-use pollux_hooks::protections::{self, Protection};
+use pollux_hooks::safeguards::{self, Safeguard};
 use pollux_state::{
     id::{Generation, VmId},
-    limits::{ANSWER_MS, FENCE_MS},
+    limits::{CONFIRMATION_AGE_MS, FENCE_MS},
 };
-use pollux_vm::Ticket;
+use pollux_vm::RequestTicket;
 use pollux_wire::fault::BoxError;
 use tokio::time::{Instant, sleep};
 
-use super::{host::Guest, log::Log};
+use super::{host::Guest, replicated_log::ReplicatedLog};
 
-/// Interval between two questions, in milliseconds, also after a failed one.
+/// Renewal interval and retry delay, in milliseconds.
 const RENEW_MS: u64 = 500;
-const AGAIN_MS: u64 = 100;
-// Several questions may fail before a guest has to be paused.
+const RETRY_MS: u64 = 100;
+// Several renewals may fail before a guest has to be paused.
 const _: () = assert!(4 * RENEW_MS <= FENCE_MS);
 // The leader and the kernel use the same time.
-const _: () = assert!(pollux_net::ANSWER.as_millis() == ANSWER_MS as u128);
-/// The first number of these questions, kept apart from those of the cores, which begin at 1, and of guests that leave
-/// lockstep.
-const QUESTIONS: u64 = 1 << 29;
+const _: () = assert!(pollux_net::RESPONSE_MAX_AGE.as_millis() == CONFIRMATION_AGE_MS as u128);
+/// First ticket of renewals, distinct from those of the cores, which start at 1, and of guests leaving lockstep.
+const FIRST_TICKET: u64 = 1 << 29;
 
 /// The guests of a node that need a lease.
 #[derive(Default)]
-pub struct Leases(Mutex<HashMap<VmId, Held>>);
+pub struct GuestLeases(Mutex<HashMap<VmId, HeldLease>>);
 
-struct Held {
+struct HeldLease {
     generation: Generation,
     guest: Weak<dyn Guest>,
     /// The time until which the kernel lets its frames pass.
     until: Instant,
 }
 
-impl Leases {
+impl GuestLeases {
     /// Registers a guest whose lease has to be renewed. The actor calls this repeatedly; `false` means that the lease
     /// has expired.
     pub(crate) fn register(&self, vm: VmId, generation: Generation, guest: &Arc<dyn Guest>) -> bool {
         let now = Instant::now();
-        let mut all = self.all();
-        let begun = || Held {
+        let mut all = self.lock();
+        let new_lease = || HeldLease {
             generation,
             guest: Arc::downgrade(guest),
             // Counted from the answer by which it was just resumed.
             until: now + Duration::from_millis(FENCE_MS),
         };
-        let held = all.entry(vm).or_insert_with(begun);
+        let held = all.entry(vm).or_insert_with(new_lease);
         held.generation = generation;
         held.until > now
     }
 
     /// The guest no longer runs here, or needs no lease.
-    pub(crate) fn forget(&self, vm: VmId) {
-        self.all().remove(&vm);
+    pub(crate) fn unregister(&self, vm: VmId) {
+        self.lock().remove(&vm);
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<VmId, Held>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<VmId, HeldLease>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Renews the leases for as long as the daemon lives.
-    pub(crate) async fn run(&self, log: &dyn Log) {
-        for question in (QUESTIONS..).map(Ticket) {
-            let renewed = self.renew(log, question).await;
+    pub(crate) async fn run(&self, log: &dyn ReplicatedLog) {
+        for ticket in (FIRST_TICKET..).map(RequestTicket) {
+            let renewed = self.renew(log, ticket).await;
             if let Err(why) = &renewed {
-                tracing::debug!(%why, "the leases of this node's guests were not renewed; asking again");
+                tracing::debug!(%why, "cannot renew the leases of this node's guests; retrying");
             }
-            sleep(Duration::from_millis(if renewed.is_ok() { RENEW_MS } else { AGAIN_MS })).await;
+            sleep(Duration::from_millis(if renewed.is_ok() { RENEW_MS } else { RETRY_MS })).await;
         }
     }
 
-    async fn renew(&self, log: &dyn Log, question: Ticket) -> Result<(), BoxError> {
-        let of = |(vm, held): (&VmId, &Held)| Some((*vm, held.generation, held.guest.upgrade()?));
-        let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.all().iter().filter_map(of).collect();
+    async fn renew(&self, log: &dyn ReplicatedLog, ticket: RequestTicket) -> Result<(), BoxError> {
+        let of = |(vm, held): (&VmId, &HeldLease)| Some((*vm, held.generation, held.guest.upgrade()?));
+        let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.lock().iter().filter_map(of).collect();
         if guests.is_empty() {
             return Ok(());
         }
-        guests.iter().for_each(|(.., guest)| guest.note(question));
-        let asked = guests.iter().map(|(vm, generation, _)| (*vm, *generation)).collect();
-        let granted = if protections::is_off(Protection::Leases) {
+        guests.iter().for_each(|(.., guest)| guest.stamp_request(ticket));
+        let requested = guests.iter().map(|(vm, generation, _)| (*vm, *generation)).collect();
+        let granted = if safeguards::is_off(Safeguard::Leases) {
             guests.iter().map(|(vm, ..)| *vm).collect()
         } else {
-            log.lease(asked, Duration::from_millis(ANSWER_MS)).await?
+            log.renew_leases(requested, Duration::from_millis(CONFIRMATION_AGE_MS)).await?
         };
         for (vm, _, guest) in guests.iter().filter(|(vm, ..)| granted.contains(vm)) {
             let until = Instant::now() + Duration::from_millis(FENCE_MS);
-            if guest.unlock(question) {
-                self.all().entry(*vm).and_modify(|held| held.until = until);
+            if guest.unlock_fence(ticket) {
+                self.lock().entry(*vm).and_modify(|held| held.until = until);
             }
         }
         Ok(())

@@ -1,105 +1,106 @@
-//! This node's part in running VMs: one actor per VM that concerns it, and their shared state.
+//! Runs this node's VMs: one actor per VM that involves the node, and their shared state.
 //!
-//! The daemon starts [`Vms`] once its incarnation is committed and a linearizable read has confirmed the state (safety
-//! rules 1 and 3). It watches the applied state, keeps an actor for every VM that concerns this node, and passes the
-//! streams of moves to them. When it shuts down, every machine of this node ends.
+//! The daemon starts [`VmRegistry`] once its incarnation is committed and a linearizable read has confirmed the state
+//! (safety rules 1 and 3). It watches the applied state, keeps an actor for every VM that involves this node, and
+//! routes migration streams to them. Shutting it down stops every machine on this node.
 //!
-//! **In:** the applied state, and streams of other nodes. **Out:** proposals, streams, and guests that run.
+//! **In:** the applied state, and streams from other nodes. **Out:** proposals, streams, and running guests.
 //!
-//! It must never depend on the daemon, the log's store or the pools: they come as [`Log`] and [`host::Disks`].
+//! It must never depend on the daemon, the log store or the pools: they are injected as [`ReplicatedLog`] and
+//! [`host::VolumeProvider`].
 
 mod actor;
 mod clock;
 mod console;
 mod error;
-mod fitness;
 pub mod host;
+mod host_check;
+mod host_suspend;
+mod hotplug;
 mod leases;
-pub mod log;
-mod marks;
-mod naming;
+mod live_changes;
 mod outage;
+mod pause_timer;
 pub mod platform;
-mod plugs;
 pub mod qemu;
 mod registry;
-mod stillness;
-mod stopwatch;
-mod suspend;
-mod wall;
+pub mod replicated_log;
+mod run_markers;
+mod spans;
+mod wall_clock;
 mod witness;
 mod worker;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use pollux_link::Endpoint;
-use pollux_replication::{Budget, Services};
+use pollux_replication::{BandwidthBudget, ReplicationServices};
 use pollux_state::id::{OpId, Owner};
-use pollux_vm::Limits;
+use pollux_vm::VmTimeouts;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-pub use actor::Status;
-pub use clock::Clock;
-pub use console::{Attached, CONSOLES_MAX, Changes, ConsolePort};
+pub use actor::ActorStatus;
+pub use clock::UptimeClock;
+pub use console::{AttachGuard, CONSOLES_MAX, ConsoleHandle, ConsoleWatch};
 pub use error::VmError;
-pub use fitness::{FIRMWARE, MTU, NETWORK, Reach, TPM, VLAN, firewall};
-pub use leases::Leases;
-pub use log::Log;
-pub use marks::Marks;
-pub use plugs::Plugging;
-pub use pollux_qemu::Screen;
-pub use registry::Vms;
-pub use stillness::Still;
-pub use wall::{WallClock, host_ms};
-pub use witness::NoMachines;
+pub use host_check::{FIRMWARE, MTU, NETWORK, NetworkReachability, TPM, VLAN, check_firewall};
+pub use hotplug::HotplugGuard;
+pub use leases::GuestLeases;
+pub use live_changes::QuiesceGuard;
+pub use pollux_qemu::VncConnection;
+pub use registry::VmRegistry;
+pub use replicated_log::ReplicatedLog;
+pub use run_markers::RunMarkers;
+pub use wall_clock::{WallClock, host_ms};
+pub use witness::WitnessPlatform;
 
-/// Maximum time for a daemon that ends to pause a guest and to save all that the next one needs, in milliseconds. A request
-/// to a disk may take 30 s (safety rule 16), and QEMU waits for those under way. However long it takes, the guest is safe: it
-/// does not run, and whoever gets the right to run it raises its generation.
-pub const LEAVE_MS: u64 = 35_000;
-/// Maximum time for which a daemon that ends waits for the log to decide what only this incarnation can report, and for
-/// takeovers under way, in milliseconds.
-pub const DECIDE_MS: u64 = 5_000;
+/// Timeout for an exiting daemon to pause a guest and save everything its next incarnation needs, in milliseconds. A
+/// disk request may take 30 s (safety rule 16), and QEMU waits for those in flight. The guest is safe however long it
+/// takes: it is paused, and any new owner raises its generation.
+pub const KEEP_GUEST_TIMEOUT_MS: u64 = 35_000;
+/// How long an exiting daemon waits for pending takeovers, and for the commit of what only this incarnation can report,
+/// in milliseconds.
+pub const DECISION_TIMEOUT_MS: u64 = 5_000;
 
 /// The state that all actors of a node share.
-pub struct Shared {
+pub struct AgentContext {
     /// This incarnation of the node's daemon.
     pub me: Owner,
-    /// Makes machines.
-    pub host: Arc<dyn host::Host>,
+    /// Creates machines.
+    pub host: Arc<dyn host::VmHost>,
     /// The log.
-    pub log: Arc<dyn Log>,
+    pub log: Arc<dyn ReplicatedLog>,
     /// Connections to other nodes.
     pub endpoint: Endpoint,
     /// The rate limit for all bulk traffic of this node.
-    pub bulk: Arc<Budget>,
-    /// Marks of standbys that have certainly not acted.
-    pub marks: Marks,
+    pub bulk: Arc<BandwidthBudget>,
+    /// Markers that prove a standby never ran.
+    pub markers: RunMarkers,
     /// The time limits of the cores.
-    pub limits: Limits,
+    pub limits: VmTimeouts,
     /// Tracks the tasks of all actors.
     pub tasks: TaskTracker,
     /// The clock of the cores.
-    pub clock: Clock,
-    /// The time of day, for the log and for people.
+    pub clock: UptimeClock,
+    /// Wall-clock time, for log entries and display.
     pub wall: WallClock,
     /// Changes whenever the API's view of the VMs changes.
     pub changes: watch::Sender<u64>,
-    /// Makes new ids.
-    pub minter: Minter,
-    /// Leases of guests that act only while the leader answers.
-    pub leases: Leases,
-    /// Cancelled when this daemon ends once its guests have.
+    /// Generates IDs.
+    pub ids: IdGenerator,
+    /// Leases of guests that may only run while the leader responds.
+    pub leases: GuestLeases,
+    /// Cancelled when the daemon is to exit after its guests have stopped.
     pub closing: CancellationToken,
-    /// Cancelled when this daemon ends and its next incarnation continues with its guests.
+    /// Cancelled when the daemon is to exit and keep its guests for the next incarnation.
     pub keeping: CancellationToken,
 }
 
-impl Shared {
-    fn changed(&self) {
+impl AgentContext {
+    fn notify_changed(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -109,9 +110,9 @@ impl Shared {
     }
 
     /// The services for sessions.
-    fn services(&self) -> Services {
+    fn services(&self) -> ReplicationServices {
         let clock = self.clock;
-        Services {
+        ReplicationServices {
             endpoint: self.endpoint.clone(),
             bulk: self.bulk.clone(),
             tasks: self.tasks.clone(),
@@ -119,15 +120,15 @@ impl Shared {
         }
     }
 
-    fn mint(&self) -> OpId {
-        self.minter.mint()
+    fn next_id(&self) -> OpId {
+        self.ids.next_id()
     }
 }
 
-/// Makes ids. The simulator provides a seed, the operating system otherwise.
-pub struct Minter(Mutex<StdRng>);
+/// Generates IDs. Seeded by the simulator, or else by the operating system.
+pub struct IdGenerator(Mutex<StdRng>);
 
-impl Minter {
+impl IdGenerator {
     /// Unpredictable ids.
     #[must_use]
     pub fn random() -> Self {
@@ -141,7 +142,7 @@ impl Minter {
     }
 
     /// A new id.
-    pub fn mint(&self) -> OpId {
+    pub fn next_id(&self) -> OpId {
         let mut bytes = [0; 16];
         self.0.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(&mut bytes);
         OpId(bytes)

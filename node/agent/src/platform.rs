@@ -1,70 +1,69 @@
-//! The daemon's interface to the machines of its host, besides making them ([`Host`]). The product's machines are QEMU's
-//! ([`super::qemu`]), a witness has none ([`super::NoMachines`]), and tests of whole daemons have others.
+//! The daemon's interface to its host's machines, apart from creating them ([`VmHost`]). Production uses QEMU
+//! ([`super::qemu`]), a witness has none ([`super::WitnessPlatform`]), and daemon tests use fakes.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use pollux_api::Obstacle;
-use pollux_net::Counters;
+use pollux_net::FrameCounters;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
-    node::Facts,
+    node::HostInfo,
     vm::VmSpec,
 };
 
-use super::host::{Disks, Host};
+use super::host::{VmHost, VolumeProvider};
 
 /// The machines of one host, for one incarnation of its daemon.
 #[async_trait]
-pub trait Platform: Host {
-    /// Adds what machines can do here to the facts about this node.
-    async fn examine(&self, facts: Facts) -> Facts;
+pub trait VmPlatform: VmHost {
+    /// Adds the hypervisor's capabilities to this node's host info.
+    async fn probe_host(&self, info: HostInfo) -> HostInfo;
 
-    /// The obstacles to running a VM with this specification here now.
-    async fn obstacles(&self, spec: &VmSpec) -> Vec<Obstacle>;
+    /// What currently prevents a VM with this specification from running here.
+    async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle>;
 
     /// Lets guests have disks from here on.
-    fn use_disks(&self, disks: Arc<dyn Disks>);
+    fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>);
 
-    /// Lets guests be left to the next incarnation of this daemon, and takes over those that an earlier one left.
-    async fn leave_guests_in(&self, place: LeftGuests) -> std::io::Result<()>;
+    /// Enables keeping guests for the next incarnation, and adopts those that an earlier one kept.
+    async fn enable_kept_guests(&self, config: KeptGuestConfig) -> std::io::Result<()>;
 
-    /// True if guests can be left to the next incarnation of this daemon.
-    fn can_leave_guests(&self) -> bool;
+    /// True if guests can be kept for the next incarnation.
+    fn can_keep_guests(&self) -> bool;
 
-    /// True if the memory of a guest of `vm` or of its copy is here, and would be that of its next standby (safety rule 26).
-    fn has_remnant(&self, _vm: VmId) -> bool {
+    /// True if this node has retained memory of `vm` that its next standby would reuse (safety rule 26).
+    fn has_retained_memory(&self, _vm: VmId) -> bool {
         false
     }
 
-    /// Frees the remnants that are old, or not `wanted`.
-    fn sweep_remnants(&self, _wanted: &dyn Fn(VmId) -> bool) {}
+    /// Frees retained memory that is old or not `wanted`.
+    fn sweep_retained_memory(&self, _wanted: &dyn Fn(VmId) -> bool) {}
 
-    /// No daemon follows this one: frees all remnants.
-    async fn end_remnants(&self) {}
+    /// Frees all retained memory, because no daemon follows this one.
+    async fn free_retained_memory(&self) {}
 
     /// The number of guests on this node, standbys included.
-    fn machines(&self) -> usize;
+    fn machine_count(&self) -> usize;
 
     /// Counts of all frames of guests on this node since the daemon started.
-    async fn frames(&self) -> Counters;
+    async fn frame_counters(&self) -> FrameCounters;
 
     /// Call this when every machine has ended.
     fn close(&self);
 }
 
-/// The place where paused guests wait for the next incarnation of a daemon, and the conditions under which it may continue
-/// with those that an earlier one left.
-pub struct LeftGuests {
-    /// The directory with what is known of them.
+/// Where kept guests wait for the next incarnation, and the conditions for resuming them.
+pub struct KeptGuestConfig {
+    /// The directory with their metadata.
     pub dir: PathBuf,
     /// The current boot of this host.
     pub boot: String,
     /// Time for which they wait.
     pub wait: Duration,
-    /// The generation at which this incarnation may continue with a VM that was left at the given one
-    /// ([`pollux_vm::view::Seen::left_at`]). `None`: the guest is discarded.
-    pub left_at: Box<dyn Fn(VmId, Generation) -> Option<Generation> + Send>,
+    /// The generation at which this incarnation may resume a VM kept at the given one
+    /// ([`pollux_vm::view::VmRecord::kept_generation`]). `None` discards the guest.
+    pub resume_generation: Box<dyn Fn(VmId, Generation) -> Option<Generation> + Send>,
     /// The current generation of a volume. That of a VM rises with its pair, too.
-    pub written: Box<dyn Fn(VolumeId) -> Option<Generation> + Send>,
+    pub volume_generation: Box<dyn Fn(VolumeId) -> Option<Generation> + Send>,
 }

@@ -1,23 +1,23 @@
-//! Guests in QEMU: the memory, machine and network cards of one VM, for its actor's worker.
+//! QEMU guests: the memory, machine and NICs of one VM, for its actor's worker.
 //!
-//! [`QemuHost`] belongs to the daemon. `launch` makes a [`QemuGuest`], and `end` ends it; the worker owns it, and
-//! sessions of moves borrow it. Its parts do not know each other; only this module coordinates them.
+//! [`QemuHost`] belongs to the daemon and launches each [`QemuGuest`]. The worker owns and destroys the guest;
+//! migration sessions borrow it. Its parts do not know each other; only this module coordinates them.
 
-mod cards;
-mod clock;
+mod agent_monitor;
+mod clock_drift;
+mod device_init;
+mod dirty_tracking;
 mod drives;
-mod firmwares;
+mod firmware;
 mod guest;
-mod inside;
 mod kept_guests;
+mod nics;
 mod platform;
-mod remnants;
-mod run;
-mod setups;
+mod retained_memory;
+mod run_control;
 pub(crate) mod tpm;
-mod tracking;
-mod trial;
-mod users;
+mod trial_load;
+mod uid_range;
 mod video;
 
 use std::{
@@ -31,83 +31,83 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_cgroup::{Group, GroupError, Groups};
+use pollux_cgroup::{Cgroup, CgroupError, NodeCgroups};
 use pollux_memory::GuestMemory;
-use pollux_net::Counters;
+use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, Boot, GuestAgent, Launch, Machine, NicFd, Role, Spawner, TrackingWish, VirtioOptions,
-    known_virtio_options, kvm_usable,
+    Accelerator, BootSource, GuestAgent, MachineConfig, MachineRole, NicFd, QemuMachine, QemuSpawner, TrackingMode,
+    VirtioOptions, known_virtio_options, kvm_usable,
 };
 use pollux_replication::GuestError;
 use pollux_state::id::VmId;
-use pollux_wire::fault::in_words;
+use pollux_wire::fault::error_chain;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 
-use cards::{NicPort, end_ports};
-use drives::{Drives, Sockets};
-use firmwares::Firmwares;
+use drives::{DriveSockets, GuestDrives};
+use firmware::UefiImages;
 use guest::QemuGuest;
 use kept_guests::KeptGuests;
-use remnants::Remnants;
+use nics::{NicPort, stop_ports};
+use retained_memory::RetainedMemoryStore;
 
 use super::{
-    fitness::{self, Answers},
-    host::{Disks, Guest, Host, Left, Order, Origin},
+    host::{Guest, GuestOrigin, KeptGuestInfo, LaunchRequest, VmHost, VolumeProvider},
+    host_check::{self, ProbeCache},
 };
 
-pub use firmwares::FirmwareError;
-pub use users::Users;
+pub use firmware::FirmwareError;
+pub use uid_range::UidRange;
 
-/// Makes guests in QEMU.
+/// Creates QEMU guests.
 pub struct QemuHost {
-    maker: Arc<Maker>,
-    pub(super) answers: Answers,
+    factory: Arc<MachineFactory>,
+    pub(super) probe_cache: ProbeCache,
 }
 
-/// The parts of this node that are needed for machines.
-struct Maker {
-    spawner: Spawner,
+/// The node-wide resources needed to create machines.
+struct MachineFactory {
+    spawner: QemuSpawner,
     binary: PathBuf,
     accelerator: Accelerator,
     /// See [`VirtioOptions::without_ioeventfd`].
     without_ioeventfd: bool,
-    users: Users,
-    groups: Result<Groups, GroupError>,
-    uefi: Firmwares,
+    users: UidRange,
+    cgroups: Result<NodeCgroups, CgroupError>,
+    uefi: UefiImages,
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
     tasks: TaskTracker,
     /// Number of trials so far.
     trials: AtomicU64,
     /// Set once this node may use volumes.
-    disks: OnceLock<Arc<dyn Disks>>,
+    disks: OnceLock<Arc<dyn VolumeProvider>>,
     /// The guests that are kept for the next incarnation of the daemon.
     kept_guests: OnceLock<KeptGuests>,
-    remnants: OnceLock<Remnants>,
-    census: Census,
+    retained: OnceLock<RetainedMemoryStore>,
+    roster: GuestRoster,
 }
 
-/// The current guests, and the frames of former ones.
+/// The current guests, and the frame counters of former ones.
 #[derive(Default)]
-struct Census {
+struct GuestRoster {
     guests: StdMutex<Vec<Weak<QemuGuest>>>,
-    /// Locked while a guest's network cards end, so that every frame is counted exactly once.
-    /// Lock order: this, then the `ports` of a guest's cards.
-    gone: Mutex<Counters>,
+    /// Held while a guest's NICs are destroyed, so that every frame is counted exactly once.
+    /// Lock order: this, then the `ports` of a guest's NICs.
+    retired_counters: Mutex<FrameCounters>,
 }
 
-impl Census {
-    fn living(&self) -> Vec<Arc<QemuGuest>> {
+impl GuestRoster {
+    fn live_guests(&self) -> Vec<Arc<QemuGuest>> {
         let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
         guests.retain(|guest| guest.strong_count() > 0);
         let known = guests.clone();
         // The filter may drop the last reference to a guest, which frees its memory.
         drop(guests);
-        known.iter().filter_map(Weak::upgrade).filter(|guest| !guest.over.is_cancelled()).collect()
+        known.iter().filter_map(Weak::upgrade).filter(|guest| !guest.stopped.is_cancelled()).collect()
     }
 
-    fn born(&self, guest: &Arc<QemuGuest>) {
+    fn register(&self, guest: &Arc<QemuGuest>) {
         self.guests.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(guest));
     }
 }
@@ -123,186 +123,193 @@ impl QemuHost {
     pub fn start(
         binary: PathBuf,
         firmware: &Path,
-        users: Users,
+        users: UidRange,
         group: &str,
         ioeventfd: Option<bool>,
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
-        let groups = Groups::open(group);
-        let maker = Maker {
-            spawner: Spawner::start()?,
+        let cgroups = NodeCgroups::open(group);
+        let factory = MachineFactory {
+            spawner: QemuSpawner::start()?,
             binary,
             accelerator,
             without_ioeventfd: !ioeventfd.unwrap_or(accelerator == Accelerator::Kvm),
             users,
-            groups,
-            uefi: Firmwares::read(firmware),
+            cgroups,
+            uefi: UefiImages::read(firmware),
             virtio: Mutex::default(),
             tasks: TaskTracker::new(),
             trials: AtomicU64::new(0),
             disks: OnceLock::new(),
             kept_guests: OnceLock::new(),
-            remnants: OnceLock::new(),
-            census: Census::default(),
+            retained: OnceLock::new(),
+            roster: GuestRoster::default(),
         };
-        Ok(Self { maker: Arc::new(maker), answers: Answers::default() })
+        Ok(Self { factory: Arc::new(factory), probe_cache: ProbeCache::default() })
     }
 
     /// Memory that is in use, and would be freed for a VM, in MiB.
-    pub(super) fn spare_mib(&self) -> u64 {
-        self.maker.remnants.get().map_or(0, Remnants::spare_bytes) >> 20
+    pub(super) fn reclaimable_mib(&self) -> u64 {
+        self.factory.retained.get().map_or(0, RetainedMemoryStore::reclaimable_bytes) >> 20
     }
 }
 
 #[async_trait]
-impl Host for QemuHost {
-    async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        let maker = &self.maker;
-        if order.from != Origin::Left {
-            maker.forget(order.vm).await?;
+impl VmHost for QemuHost {
+    async fn launch(&self, request: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+        let factory = &self.factory;
+        if request.from != GuestOrigin::Kept {
+            factory.forget(request.vm).await?;
         }
-        let remnant = (order.from == Origin::Remnant).then(|| maker.take_remnant(&order)).flatten();
-        let has_memory = remnant.is_some() || order.from == Origin::Left;
-        if let Some(remnants) = maker.remnants.get()
+        let reused =
+            (request.from == GuestOrigin::RetainedMemory).then(|| factory.take_retained_memory(&request)).flatten();
+        let has_memory = reused.is_some() || request.from == GuestOrigin::Kept;
+        if let Some(retained) = factory.retained.get()
             && !has_memory
-            && fitness::memory(&order.spec, 0).is_some()
+            && host_check::memory_blocker(&request.spec, 0).is_some()
         {
-            // The host needs the room.
-            remnants.sweep(|_| false);
+            // The host needs the memory.
+            retained.sweep(|_| false);
         }
-        if let Some(memory) = remnant {
-            return maker.launch(order, memory, None).await;
+        if let Some(memory) = reused {
+            return factory.launch(request, memory, None).await;
         }
-        maker.forget_remnant(order.vm);
-        let order = Order { from: if order.from == Origin::Remnant { Origin::Standby } else { order.from }, ..order };
-        let (memory, left) = maker.memory(&order).await?;
-        maker.launch(order, memory, left).await
+        factory.discard_retained_memory(request.vm);
+        let request = LaunchRequest {
+            from: if request.from == GuestOrigin::RetainedMemory { GuestOrigin::Standby } else { request.from },
+            ..request
+        };
+        let (memory, kept_state) = factory.prepare_memory(&request).await?;
+        factory.launch(request, memory, kept_state).await
     }
 
-    fn left(&self, vm: VmId) -> Option<Left> {
-        self.maker.kept_guests.get()?.left(vm)
+    fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
+        self.factory.kept_guests.get()?.info(vm)
     }
 
-    async fn forget(&self, vm: VmId) {
-        if let Err(error) = self.maker.forget(vm).await {
-            tracing::error!(%vm, %error, "cannot remove the guest that an earlier daemon left; nobody will continue with it");
+    async fn discard_kept_guest(&self, vm: VmId) {
+        if let Err(error) = self.factory.forget(vm).await {
+            tracing::error!(%vm, %error, "cannot remove a guest kept by an earlier daemon; it will not be resumed");
         }
     }
 }
 
-/// The device state of a guest that was left, and the time since which it stands still.
-type LeftState = (Bytes, Option<Duration>);
+/// A kept guest's device state, and when it was paused.
+type KeptDeviceState = (Bytes, Option<Duration>);
 
-impl Maker {
-    /// Makes a machine with this memory, and loads the state that was `left` with it.
+impl MachineFactory {
+    /// Creates a machine on this memory, and loads the kept device state, if any.
     async fn launch(
         self: &Arc<Self>,
-        order: Order,
+        request: LaunchRequest,
         memory: Arc<GuestMemory>,
-        left: Option<LeftState>,
+        kept_state: Option<KeptDeviceState>,
     ) -> Result<Arc<dyn Guest>, GuestError> {
         let mut ports = Vec::new();
-        let release = || self.remnants.get().map(|remnants| remnants.release(order.vm));
-        let group = self.group("vm", &order).await.inspect_err(|_| _ = release())?;
-        let made = async {
-            let (drives, sockets) = Drives::make(&order, self.disks.get().cloned(), &self.uefi).await?;
-            match self.machine(&order, &memory, &mut ports, sockets, group.as_deref()).await {
+        let release = || self.retained.get().map(|retained| retained.release(request.vm));
+        let group = self.create_cgroup("vm", &request).await.inspect_err(|_| _ = release())?;
+        let created = async {
+            let (drives, sockets) = GuestDrives::create(&request, self.disks.get().cloned(), &self.uefi).await?;
+            match self.create_machine(&request, &memory, &mut ports, sockets, group.as_deref()).await {
                 Ok(machine) => Ok((machine, drives)),
                 Err(error) => {
-                    drives.end().await;
+                    drives.shutdown().await;
                     Err(error)
                 }
             }
         };
-        let (machine, drives) = match made.await {
-            Ok(made) => made,
+        let (machine, drives) = match created.await {
+            Ok(created) => created,
             Err(error) => {
-                end_ports(&mut ports).await;
-                end_group(group).await;
+                stop_ports(&mut ports).await;
+                destroy_cgroup(group).await;
                 release();
                 return Err(error);
             }
         };
-        let guest = QemuGuest::new(self.clone(), &order, machine, memory, group, ports, drives);
-        if let Some((state, since)) = left {
+        let guest = QemuGuest::new(self.clone(), &request, machine, memory, group, ports, drives);
+        if let Some((state, since)) = kept_state {
             if let Some(since) = since {
-                guest.stands_since(clock::moment(since));
+                guest.set_paused_since(clock_drift::instant_at(since));
             }
             let loaded = guest.load(state).await;
-            // Forget the state that was left before its guest runs, and before its memory is freed.
-            let forgotten = self.forget(order.vm).await;
-            guest.left.store(forgotten.is_err(), Ordering::Release);
+            // Discard the kept state before its guest runs, and before its memory is freed.
+            let forgotten = self.forget(request.vm).await;
+            guest.memory_handed_off.store(forgotten.is_err(), Ordering::Release);
             if let Err(error) = loaded.and(forgotten) {
-                guest.end().await;
+                guest.destroy().await;
                 return Err(error);
             }
         }
-        self.census.born(&guest);
-        let over = guest.over.clone();
-        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().tend()));
-        self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().report(order.events)));
+        self.roster.register(&guest);
+        let over = guest.stopped.clone();
+        self.tasks.spawn(over.clone().run_until_cancelled_owned(guest.clone().monitor_agent()));
+        self.tasks.spawn(over.run_until_cancelled_owned(guest.clone().forward_events(request.events)));
         Ok(guest)
     }
 
-    /// The memory of a machine: new, or left by an earlier incarnation of this daemon with the matching device state.
-    async fn memory(&self, order: &Order) -> Result<(Arc<GuestMemory>, Option<LeftState>), GuestError> {
-        if order.from != Origin::Left {
-            let memory =
-                GuestMemory::create(&order.spec.name, video::file_bytes(&order.spec)).map_err(failed("its memory"))?;
+    /// A machine's memory: new, or kept by an earlier incarnation with the matching device state.
+    async fn prepare_memory(
+        &self,
+        request: &LaunchRequest,
+    ) -> Result<(Arc<GuestMemory>, Option<KeptDeviceState>), GuestError> {
+        if request.from != GuestOrigin::Kept {
+            let memory = GuestMemory::create(&request.spec.name, video::memory_file_bytes(&request.spec))
+                .map_err(error_context("its memory"))?;
             return Ok((Arc::new(memory), None));
         }
         let kept = self.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
-        let (memory, state, since) = kept.take(order).await?;
+        let (memory, state, since) = kept.take(request).await?;
         Ok((Arc::new(memory), Some((state, since))))
     }
 
-    /// Discards the state that was left of a VM, so that no later incarnation continues with it.
+    /// Discards a VM's kept state, so that no later incarnation resumes it.
     async fn forget(&self, vm: VmId) -> Result<(), GuestError> {
         let Some(kept) = self.kept_guests.get().cloned() else { return Ok(()) };
-        blocking(move || kept.forget(vm)).await
+        blocking(move || kept.discard(vm)).await
     }
 
-    /// The remnant of a VM, for this machine.
-    fn take_remnant(&self, order: &Order) -> Option<Arc<GuestMemory>> {
-        self.remnants.get()?.take(order.vm, video::file_bytes(&order.spec))
+    /// Takes the VM's retained memory for this machine.
+    fn take_retained_memory(&self, request: &LaunchRequest) -> Option<Arc<GuestMemory>> {
+        self.retained.get()?.take(request.vm, video::memory_file_bytes(&request.spec))
     }
 
-    fn forget_remnant(&self, vm: VmId) {
-        self.remnants.get().into_iter().for_each(|remnants| remnants.forget(vm));
+    fn discard_retained_memory(&self, vm: VmId) {
+        self.retained.get().into_iter().for_each(|retained| retained.remove(vm));
     }
 
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).
-    async fn group(&self, purpose: &str, order: &Order) -> Result<Option<Arc<Group>>, GuestError> {
-        let Ok(groups) = &self.groups else { return Ok(None) };
-        let (name, vcpus) = (format!("{purpose}-{}", order.vm.0), order.spec.vcpus);
-        let (groups, memory_bytes) = (groups.clone(), video::file_bytes(&order.spec));
-        blocking(move || groups.make(&name, vcpus, memory_bytes).map_err(failed("its control group")))
+    async fn create_cgroup(&self, purpose: &str, request: &LaunchRequest) -> Result<Option<Arc<Cgroup>>, GuestError> {
+        let Ok(groups) = &self.cgroups else { return Ok(None) };
+        let (name, vcpus) = (format!("{purpose}-{}", request.vm.0), request.spec.vcpus);
+        let (groups, memory_bytes) = (groups.clone(), video::memory_file_bytes(&request.spec));
+        blocking(move || groups.create(&name, vcpus, memory_bytes).map_err(error_context("its control group")))
             .await
             .map(|group| Some(Arc::new(group)))
     }
 
-    /// Makes the machine itself. Its `ports` are returned even on failure, for the caller to end.
-    async fn machine(
+    /// Creates the machine itself. `ports` is filled even on failure, for the caller to stop.
+    async fn create_machine(
         &self,
-        order: &Order,
+        request: &LaunchRequest,
         memory: &Arc<GuestMemory>,
         ports: &mut Vec<NicPort>,
-        sockets: Sockets,
-        group: Option<&Group>,
-    ) -> Result<(Machine, Option<GuestAgent>), GuestError> {
-        let spec = &order.spec;
+        sockets: DriveSockets,
+        group: Option<&Cgroup>,
+    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestError> {
+        let spec = &request.spec;
         let mut nics = Vec::new();
-        for nic in spec.nic_places() {
-            let (port, card) = self.card(order.vm, order.generation, nic, order.offloads).await?;
+        for nic in spec.nic_slots() {
+            let (port, nic_fd) = self.create_nic(request.vm, request.generation, nic, request.offloads).await?;
             ports.push(port);
-            nics.push(card);
+            nics.push(nic_fd);
         }
-        let role = if order.from == Origin::Nothing { Role::Fresh } else { Role::Incoming };
-        let (machine, agent) = self.start(order, memory, role, nics, sockets, group).await?;
-        if order.from == Origin::Standby {
+        let role = if request.from == GuestOrigin::Boot { MachineRole::Fresh } else { MachineRole::Incoming };
+        let (machine, agent) = self.start(request, memory, role, nics, sockets, group).await?;
+        if request.from == GuestOrigin::Standby {
             // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others empty, and
             // this does not rely on it.
-            if let Err(error) = empty(memory).await {
+            if let Err(error) = zero_memory(memory).await {
                 machine.kill();
                 machine.child().exited().await;
                 return Err(error);
@@ -311,33 +318,34 @@ impl Maker {
         Ok((machine, agent))
     }
 
-    /// Starts a QEMU with these ends of its network cards and disks.
+    /// Starts QEMU with its ends of the NICs and disks.
     async fn start(
         &self,
-        order: &Order,
+        request: &LaunchRequest,
         memory: &GuestMemory,
-        role: Role,
+        role: MachineRole,
         nics: Vec<NicFd>,
-        sockets: Sockets,
-        group: Option<&Group>,
-    ) -> Result<(Machine, Option<GuestAgent>), GuestError> {
-        let spec = &order.spec;
+        sockets: DriveSockets,
+        group: Option<&Cgroup>,
+    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestError> {
+        let spec = &request.spec;
         let boot = if spec.kernel.is_empty() {
-            Boot::Disk
+            BootSource::Disk
         } else {
-            Boot::Kernel {
+            BootSource::Kernel {
                 kernel: PathBuf::from(&spec.kernel),
                 initrd: (!spec.initrd.is_empty()).then(|| PathBuf::from(&spec.initrd)),
                 append: spec.append.clone(),
             }
         };
-        let channel = spec.guest_agent.then(GuestAgent::channel).transpose().map_err(failed("its agent's channel"))?;
-        let (agent, qemus) = channel.unzip();
+        let channel =
+            spec.guest_agent.then(GuestAgent::channel).transpose().map_err(error_context("its agent's channel"))?;
+        let (agent, qemu_end) = channel.unzip();
         let tpm = match sockets.tpm {
-            Some(volume) => Some(self.tpm(order, volume, group).await?),
+            Some(volume) => Some(self.start_tpm(request, volume, group).await?),
             None => None,
         };
-        let launch = Launch {
+        let launch = MachineConfig {
             name: spec.name.clone(),
             binary: self.binary.clone(),
             accelerator: self.accelerator,
@@ -345,7 +353,7 @@ impl Maker {
             cpu: spec.cpu.clone(),
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_mib << 20,
-            memory: memory.fd().try_clone_to_owned().map_err(failed("its memory"))?,
+            memory: memory.fd().try_clone_to_owned().map_err(error_context("its memory"))?,
             boot,
             ports: spec.ports.is_some(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
@@ -354,22 +362,23 @@ impl Maker {
             nics,
             disks: sockets.disks,
             screen: spec.screen,
-            discs: sockets.discs,
-            agent: qemus,
+            cdroms: sockets.cdroms,
+            agent: qemu_end,
             firmware: sockets.firmware,
             tpm,
             windows: spec.windows,
             role,
-            identity: self.users.of(order.vm),
-            cgroup: group.map(Group::procs),
-            tracking: TrackingWish::Optional,
+            identity: self.users.for_vm(request.vm),
+            cgroup: group.map(Cgroup::procs),
+            tracking: TrackingMode::Optional,
         };
-        let machine = Machine::start(&self.spawner, launch).await.map_err(|error| GuestError(in_words(&error)))?;
+        let machine =
+            QemuMachine::start(&self.spawner, launch).await.map_err(|error| GuestError(error_chain(&error)))?;
         Ok((machine, agent))
     }
 }
 
-impl Maker {
+impl MachineFactory {
     /// The options for virtio devices that this host's QEMU knows. Each build is asked once.
     async fn virtio_options(&self) -> VirtioOptions {
         let changed = tokio::fs::metadata(&self.binary).await.and_then(|file| file.modified()).ok();
@@ -380,7 +389,7 @@ impl Maker {
         match known_virtio_options(&self.binary).await {
             Ok(options) => known.insert((changed, options)).1,
             Err(error) => {
-                tracing::warn!(%error, "cannot ask QEMU which options it knows; saving guests takes longer without them");
+                tracing::warn!(%error, "cannot probe QEMU's virtio options; saving guests takes longer without them");
                 VirtioOptions::default()
             }
         }
@@ -388,9 +397,9 @@ impl Maker {
 }
 
 /// Turns all of a guest's memory into holes, which read as zeros and take no space.
-async fn empty(memory: &Arc<GuestMemory>) -> Result<(), GuestError> {
+async fn zero_memory(memory: &Arc<GuestMemory>) -> Result<(), GuestError> {
     let memory = memory.clone();
-    blocking(move || memory.zero_range(0..memory.pages()).map_err(failed("its memory"))).await
+    blocking(move || memory.zero_range(0..memory.pages()).map_err(error_context("its memory"))).await
 }
 
 /// Runs work whose duration depends on the size of the memory on a thread for blocking work.
@@ -400,14 +409,14 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestError(error.to_string())))
 }
 
-/// Ends every process that a machine left in its control group.
-async fn end_group(group: Option<Arc<Group>>) {
+/// Kills every process left in a machine's control group.
+async fn destroy_cgroup(group: Option<Arc<Cgroup>>) {
     let Some(group) = group else { return };
-    if let Err(error) = blocking(move || group.end().map_err(failed("its control group"))).await {
-        tracing::error!(%error, "processes of an ended guest are left; they are killed again before the next start");
+    if let Err(error) = blocking(move || group.destroy().map_err(error_context("its control group"))).await {
+        tracing::error!(%error, "processes of a stopped guest remain; they will be killed again before the next start");
     }
 }
 
-fn failed<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> GuestError {
-    move |error| GuestError(format!("{what}: {}", in_words(&error)))
+fn error_context<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> GuestError {
+    move |error| GuestError(format!("{what}: {}", error_chain(&error)))
 }

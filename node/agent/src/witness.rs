@@ -1,58 +1,58 @@
-//! The machines of a witness: none. It needs no QEMU, no bridges, no control groups and no rights for them.
+//! The platform of a witness, which runs no VMs and so needs no QEMU, bridges, control groups or privileges for them.
 
 use std::{io, sync::Arc};
 
 use async_trait::async_trait;
 use pollux_api::Obstacle;
-use pollux_net::Counters;
+use pollux_net::FrameCounters;
 use pollux_replication::GuestError;
-use pollux_state::{node::Facts, vm::VmSpec};
+use pollux_state::{node::HostInfo, vm::VmSpec};
 
 use super::{
-    host::{Disks, Guest, Host, Order},
-    platform::{LeftGuests, Platform},
+    host::{Guest, LaunchRequest, VmHost, VolumeProvider},
+    platform::{KeptGuestConfig, VmPlatform},
 };
 
-/// The answer to whoever wants a VM there.
-const NONE: &str = "it is a witness: it votes, and runs no VMs";
+/// The reason given for rejecting a VM.
+const NO_VMS: &str = "it is a witness: it votes, and runs no VMs";
 
 /// The host of a witness.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NoMachines;
+pub struct WitnessPlatform;
 
 #[async_trait]
-impl Host for NoMachines {
-    async fn launch(&self, _: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        Err(GuestError(NONE.to_owned()))
+impl VmHost for WitnessPlatform {
+    async fn launch(&self, _: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+        Err(GuestError(NO_VMS.to_owned()))
     }
 }
 
 #[async_trait]
-impl Platform for NoMachines {
-    async fn examine(&self, facts: Facts) -> Facts {
-        facts
+impl VmPlatform for WitnessPlatform {
+    async fn probe_host(&self, info: HostInfo) -> HostInfo {
+        info
     }
 
-    async fn obstacles(&self, _: &VmSpec) -> Vec<Obstacle> {
-        vec![Obstacle::new("witness", NONE)]
+    async fn blockers(&self, _: &VmSpec) -> Vec<Obstacle> {
+        vec![Obstacle::new("witness", NO_VMS)]
     }
 
-    fn use_disks(&self, _: Arc<dyn Disks>) {}
+    fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}
 
-    async fn leave_guests_in(&self, _: LeftGuests) -> io::Result<()> {
+    async fn enable_kept_guests(&self, _: KeptGuestConfig) -> io::Result<()> {
         Ok(())
     }
 
-    fn can_leave_guests(&self) -> bool {
+    fn can_keep_guests(&self) -> bool {
         false
     }
 
-    fn machines(&self) -> usize {
+    fn machine_count(&self) -> usize {
         0
     }
 
-    async fn frames(&self) -> Counters {
-        Counters::default()
+    async fn frame_counters(&self) -> FrameCounters {
+        FrameCounters::default()
     }
 
     fn close(&self) {}

@@ -1,23 +1,23 @@
-//! Users, who reach the API from afar.
+//! Users and remote API access.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The TCP port at which each node serves users, unless it is told otherwise.
+/// Default TCP port of the HTTPS API.
 pub const WEB_PORT: u16 = 7443;
-/// The beginning of the name of an [uploaded file](UploadView), which stands wherever a request takes the path of an image.
+/// Name prefix of an [uploaded file](UploadView). Such a name is valid wherever a request takes an image path.
 pub const UPLOAD_PREFIX: &str = "upload:/";
 
-/// The rights of a user. Each role has those of the ones before it.
+/// A user's role. Each role includes the permissions of the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {
     /// Reads everything but consoles, screens and their logs.
     Viewer,
-    /// Also uses those; creates, changes, starts, stops, moves and protects VMs; takes snapshots.
+    /// Also uses those; creates, changes, starts, stops, migrates and protects VMs; takes snapshots.
     Operator,
-    /// Also deletes and rolls back; manages users, nodes and pools; names files of a host; overrides.
+    /// Also deletes and rolls back; manages users, nodes and pools; uses host paths and overrides.
     Admin,
 }
 
@@ -34,11 +34,11 @@ impl fmt::Display for UserRole {
 /// A person or a program with a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct UserView {
-    /// Their name.
+    /// User name.
     pub name: String,
-    /// Their rights.
+    /// Role.
     pub role: UserRole,
-    /// Time at which they got their key.
+    /// Time at which the key was issued.
     pub key_since: u64,
 }
 
@@ -48,15 +48,15 @@ pub struct UserView {
 pub struct AddUser {
     /// Unique: 1 to 40 of `a-z 0-9 -`, starting with a letter.
     pub name: String,
-    /// Their rights.
+    /// Role.
     pub role: UserRole,
 }
 
-/// Give a user other rights.
+/// Change a user's role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetUser {
-    /// Their rights.
+    /// New role.
     pub role: UserRole,
 }
 
@@ -75,31 +75,31 @@ impl fmt::Debug for KeyView {
     }
 }
 
-/// The ways into the cluster from afar.
+/// Remote access to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AccessView {
-    /// The user who asks; `null`: somebody at a daemon's socket.
+    /// The calling user; `null` on the daemon's Unix socket.
     pub caller: Option<UserView>,
-    /// Certificate of the authority that signs those of the nodes, as PEM; `null`: there has been no user yet.
+    /// PEM certificate of the CA that signs the nodes' HTTPS certificates; `null` until the first user is added.
     pub certificate: Option<String>,
     /// Its SHA-256, as browsers show it.
     pub fingerprint: Option<String>,
-    /// The port of each node that runs VMs.
+    /// The HTTPS endpoint of each host.
     pub ports: Vec<PortView>,
 }
 
-/// The port of one node for users.
+/// A node's HTTPS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PortView {
     /// The node.
     pub node: String,
     /// Its address, if it is open.
     pub url: Option<String>,
-    /// Reason why it is shut.
+    /// Reason why it is closed.
     pub shut: Option<String>,
 }
 
-/// Make room for a file on the answering node. Its content follows by `PUT /v1/uploads/{id}`.
+/// Reserve space for an upload on the responding node. Send the content with `PUT /v1/uploads/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BeginUpload {
@@ -109,7 +109,7 @@ pub struct BeginUpload {
     pub size_bytes: u64,
 }
 
-/// A file that a client sends to a node. It waits there for an import, for an hour at most.
+/// A file uploaded to a node. It is kept for import for up to an hour.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct UploadView {
     /// Its id.

@@ -1,25 +1,26 @@
-//! Changes of existing objects.
+//! Requests that modify existing objects.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{CreateNic, Firmware, PlaceVm, Priority, Protection, Watchdog};
 
-/// Change a VM. Fields that are left out stay as they are; an empty text removes the value.
+/// Change a VM. Omitted fields stay unchanged; an empty string clears the value.
 ///
-/// `name`, `autostart` and `priority` change at once. Volumes, firmware, Secure Boot and TPM only change while the VM is stopped. All other fields apply from its next start on.
+/// `name`, `autostart` and `priority` apply immediately. Volumes, firmware, Secure Boot and TPM can only change while
+/// the VM is stopped. All other fields apply at its next start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SetVm {
     /// New name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Start it again automatically after its node's daemon ended.
+    /// Start the VM automatically when its node's daemon restarts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autostart: Option<bool>,
     /// Guest memory in MiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_mib: Option<u64>,
-    /// Processors.
+    /// Number of vCPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u32>,
     /// QEMU CPU model, or a level of x86-64; empty: the highest level that all nodes support now.
@@ -37,10 +38,10 @@ pub struct SetVm {
     /// Kernel command line.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub append: Option<String>,
-    /// All network cards. A card without an address keeps the address of the current card at its position.
+    /// All NICs. A NIC without a MAC address keeps that of the current NIC at its position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nics: Option<Vec<CreateNic>>,
-    /// MTU of the network cards without one in `nics`.
+    /// MTU of the NICs that have none in `nics`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// All volumes, in the order of the guest's disks.
@@ -52,28 +53,28 @@ pub struct SetVm {
     /// Volume for the variables of UEFI firmware.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub firmware_vars: Option<String>,
-    /// Let volumes and network cards come and go while it runs. Changing this changes the names of network cards in the guest.
+    /// Enable hotplug of volumes and NICs. Changing this renames the network interfaces in the guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hotplug: Option<bool>,
-    /// Reaction to a guest that hangs. The guest must drive its watchdog.
+    /// Action when the guest hangs. The guest must use its watchdog.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub watchdog: Option<Watchdog>,
-    /// Rank among VMs that need a place on another node, or start on the same one.
+    /// Priority among VMs that need placement on another node, or start on the same one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<Priority>,
-    /// Give it a screen, a pointer, and two drives for discs.
+    /// Add a screen, a pointing device and two CD-ROM drives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub screen: Option<bool>,
-    /// Let UEFI firmware start only signed loaders. A change gives the VM a new volume for the variables, unless `firmware_vars` names one.
+    /// Enable UEFI Secure Boot. A change creates a new volume for the variables, unless `firmware_vars` names one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secure_boot: Option<bool>,
-    /// Give it a TPM 2.0. The volume of a TPM that is removed stays.
+    /// Add a TPM 2.0. Removing the TPM keeps its volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tpm: Option<bool>,
     /// Volume for the state of that TPM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tpm_state: Option<String>,
-    /// Give it a clock in local time and Hyper-V's interfaces. Changes nothing else.
+    /// Use a local-time clock and Hyper-V enlightenments. Changes nothing else.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub windows: Option<bool>,
     /// All affinity rules. They apply to the next start or migration.
@@ -109,16 +110,16 @@ pub struct RenameVolume {
     pub name: String,
 }
 
-/// Override: what was in sync of a volume is lost for good, and an older replica is to be all there is of it.
+/// Override: declare a volume's in-sync replicas permanently lost, and continue with a stale replica alone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptReplica {
     /// Its pool, as `NODE:POOL`.
     pub from: String,
-    /// The operator who says that the rest is lost.
+    /// The operator who declares the others lost.
     pub operator: String,
-    /// The generation that they saw.
+    /// Expected generation.
     pub generation: u64,
-    /// The version of the replicas that they saw.
+    /// Expected version of the replica set.
     pub version: u64,
 }

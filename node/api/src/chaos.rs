@@ -1,40 +1,40 @@
-//! Faults on purpose: the permission for them, the one in force, and requests to break a node.
+//! Fault injection: the permission, the active fault, and requests.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Problem;
 
-/// Kind of a fault on purpose.
+/// Kind of injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
-    /// The daemon is killed, and its VMs with it. It stays away until the end.
+    /// The daemon and its VMs are killed. It stays down until the fault ends.
     Kill,
     /// The process of one VM is killed.
     KillVm,
-    /// The daemon is stopped, and wakes up at the end. Its VMs run, and lose their network.
+    /// The daemon is suspended until the fault ends. Its VMs keep running, but lose their network.
     Pause,
     /// The daemon restarts as for an upgrade.
     Restart,
-    /// Nothing passes between the node and others.
+    /// The node is partitioned from its peers.
     Cut,
-    /// Messages of the node reach others later.
+    /// The node's outgoing messages are delayed.
     Slow,
-    /// Some of what passes between the node and others is lost.
+    /// Some packets between the node and its peers are dropped.
     Lose,
-    /// The node's pools, or its log, have no room.
+    /// The node's pools, or its log, run out of space.
     Full,
     /// Reads and writes of the node's pools, or writes of its log, fail.
     IoError,
     /// The node's pools, or its log, are slow.
     IoSlow,
-    /// The daemon's wall clock is wrong. The host's own stays as it is.
+    /// The daemon's wall clock is skewed. The host's clock is unaffected.
     Clock,
-    /// The kernel resets the host, as after a power cut. Everything on it ends, not only Pollux.
+    /// The kernel resets the host, as after a power cut. This stops everything on it, not only Pollux.
     Reset,
 }
 
-/// Direction of the traffic that a fault concerns.
+/// Direction of the affected traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FaultWay {
@@ -47,7 +47,7 @@ pub enum FaultWay {
     Out,
 }
 
-/// Storage that a fault concerns.
+/// Storage that a fault affects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FaultyStorage {
@@ -58,7 +58,7 @@ pub enum FaultyStorage {
     Log,
 }
 
-/// Permit faults on purpose. Refused while there is a permission.
+/// Allow fault injection. Rejected while a permission is active.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AllowFaults {
@@ -66,7 +66,7 @@ pub struct AllowFaults {
     pub for_s: u64,
     /// Name of the responsible user; recorded.
     pub operator: String,
-    /// Greatest number of faults.
+    /// Maximum number of faults.
     pub at_most: u32,
     /// Nodes that may have faults. Without nodes and labels: all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -79,7 +79,7 @@ pub struct AllowFaults {
     pub faults: Vec<FaultKind>,
 }
 
-/// Break a node on purpose. The fault ends by itself.
+/// Inject a fault into a node. The fault expires automatically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InjectFault {
@@ -88,13 +88,14 @@ pub struct InjectFault {
     pub node: Option<String>,
     /// Kind of the fault.
     pub fault: FaultKind,
-    /// For `kill-vm`: the name of the VM. On its second node the copy is killed.
+    /// For `kill-vm`: the name of the VM. On its secondary, the standby is killed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
-    /// Length in milliseconds: 1 s to 10 minutes. Ignored for `kill-vm`, `restart` and `reset`, which are over at once.
+    /// Duration in milliseconds: 1 s to 10 minutes. Ignored for `kill-vm`, `restart` and `reset`, which are
+    /// instantaneous.
     #[serde(default = "default_for_ms")]
     pub for_ms: u64,
-    /// For `cut`, `slow` and `lose`: the other nodes that it concerns; empty: all.
+    /// For `cut`, `slow` and `lose`: the affected peers; empty: all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<String>,
     /// For `cut` and `lose`: the direction.
@@ -109,11 +110,11 @@ pub struct InjectFault {
     /// For `full`, `io-error` and `io-slow`: the storage.
     #[serde(default)]
     pub storage: FaultyStorage,
-    /// For `clock`: the lead over the host's clock in milliseconds, up to a day; negative: it is behind.
+    /// For `clock`: the offset from the host's clock in milliseconds, up to a day; negative: behind.
     #[serde(default = "default_ahead_ms")]
     pub ahead_ms: i64,
-    /// Words that accept problems: the names of all VMs in a problem, or a word of one without VMs. With any other problem of the cluster,
-    /// and for any other VM that would be down, the request is refused.
+    /// Problems to accept: name all VMs of a problem or, if it has none, a word from its text. The request is rejected
+    /// if the cluster has any other problem, or any other VM would be down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accept: Vec<String>,
     /// For `kill` and `restart`: true if the caller starts the daemon again. Otherwise systemd has to.
@@ -122,30 +123,30 @@ pub struct InjectFault {
 }
 
 impl Problem {
-    /// Remedy of a problem that speaks against a fault on purpose. The user may also accept it.
+    /// Advice for a problem that blocks fault injection, including how to accept it.
     #[must_use]
-    pub fn todo_or_accept(&self) -> String {
+    pub fn advice_or_accept(&self) -> String {
         match self.subjects.vms.join(" --accept ").as_str() {
-            "" => format!("{}; or accept it by a word in it: `--accept WORD`", self.todo),
+            "" => format!("{}; or accept it with a word from its text: `--accept WORD`", self.todo),
             vms => format!("{}; or accept it: `--accept {vms}`", self.todo),
         }
     }
 }
 
 impl InjectFault {
-    /// A fault of a node, with everything else as it is if a request leaves it out.
+    /// A node fault with default parameters.
     #[must_use]
     pub fn new(node: impl Into<String>, fault: FaultKind, for_ms: u64) -> Self {
-        Self { node: Some(node.into()), for_ms, ..Self::bare(fault) }
+        Self { node: Some(node.into()), for_ms, ..Self::with_defaults(fault) }
     }
 
-    /// The same for the process of a VM, on the node that runs it.
+    /// Kills a VM's process on the node that runs it.
     #[must_use]
     pub fn kill_vm(vm: impl Into<String>) -> Self {
-        Self { vm: Some(vm.into()), ..Self::bare(FaultKind::KillVm) }
+        Self { vm: Some(vm.into()), ..Self::with_defaults(FaultKind::KillVm) }
     }
 
-    fn bare(fault: FaultKind) -> Self {
+    fn with_defaults(fault: FaultKind) -> Self {
         Self {
             node: None,
             fault,
@@ -179,56 +180,56 @@ fn default_ahead_ms() -> i64 {
     3_600_000
 }
 
-/// Effects of a fault on purpose if it began now, and the reasons against it.
+/// Predicted effects of injecting a fault now, and what blocks it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct FaultForecast {
     /// Name of the node.
     pub node: String,
     /// Kind of the fault.
     pub fault: FaultKind,
-    /// VMs that it concerns, by name.
+    /// Affected VMs, by name.
     pub vms: Vec<VmForecast>,
-    /// Problems for which it would be refused: all that the request does not accept.
+    /// Problems that block the fault: all that the request does not accept.
     pub problems: Vec<Problem>,
-    /// The reason why it could not take hold on this node. It cannot be accepted.
+    /// Reason why the fault cannot be injected on this node. It cannot be accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impossible: Option<Problem>,
 }
 
-/// Effect of a fault on purpose on a VM.
+/// Effect of an injected fault on a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VmForecast {
     /// Name of the VM.
     pub vm: String,
-    /// Its fate.
+    /// Expected outcome.
     pub fate: VmFate,
     /// Node on which it continues or restarts.
     pub to: Option<String>,
 }
 
 impl VmForecast {
-    /// Beginning of the problem of a VM that would be down.
+    /// Prefix of the problem text for a VM that would be down.
     #[must_use]
-    pub fn loss(&self) -> String {
+    pub fn outage_message(&self) -> String {
         format!("VM {} would be down", self.vm)
     }
 }
 
-/// Fate of a VM under a fault on purpose.
+/// Outcome of an injected fault for a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VmFate {
-    /// It continues on its second node.
+    /// It continues on its secondary.
     Continues,
     /// It restarts on another node.
     Restarts,
-    /// Clients miss it until the node is back.
+    /// It is unreachable until the node is back.
     Down,
-    /// It stays, and has no second node until it gets another one.
+    /// It keeps running, unprotected until it gets a new secondary.
     Unprotected,
 }
 
-/// End the fault on purpose, and withdraw the permission.
+/// End the injected fault and revoke the permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AbortFaults {
@@ -237,16 +238,16 @@ pub struct AbortFaults {
     pub operator: String,
 }
 
-/// Faults on purpose.
+/// Fault injection status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ChaosView {
     /// The permission; `null`: none is in force.
     pub permission: Option<PermissionView>,
-    /// The last fault, until its node has said that it is over; `null`: the next one may begin.
+    /// The last fault, until its node reports that it has ended; `null`: the next one may begin.
     pub fault: Option<FaultView>,
 }
 
-/// Permission for faults on purpose.
+/// Permission to inject faults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PermissionView {
     /// Name of the responsible user.
@@ -263,7 +264,7 @@ pub struct PermissionView {
     pub left: u32,
 }
 
-/// A fault on purpose.
+/// An injected fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct FaultView {
     /// Name of the node.
@@ -274,11 +275,11 @@ pub struct FaultView {
     pub vm: Option<String>,
     /// Time at which it began.
     pub since: u64,
-    /// Time at which it ends by itself, at the latest.
+    /// Latest time at which it expires.
     pub until: u64,
     /// Name of the responsible user.
     pub operator: String,
-    /// True if a user has ended it, and the node may not have heard of that.
+    /// True if a user aborted it; the node may not know yet.
     pub aborted: bool,
     /// State of the node, as a sentence without its name.
     pub text: String,

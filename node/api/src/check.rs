@@ -1,8 +1,8 @@
-//! Results of the check whether a host can be a node.
+//! Results of the host requirements check.
 
 use serde::{Deserialize, Serialize};
 
-/// One requirement or optional part of a node, and the state of this host.
+/// Result of checking one required or optional host feature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct CheckView {
     /// Subject of the check.

@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{failover::FailoversView, node::NodeView};
 
-/// State of the cluster, as the answering node sees it.
+/// Cluster state as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ClusterView {
     /// Id of the cluster.
     pub id: String,
     /// True if `problems` is empty.
     pub healthy: bool,
-    /// The answering node.
+    /// The responding node.
     pub answered_by: String,
     /// The leader.
     pub leader: Option<String>,
@@ -24,14 +24,15 @@ pub struct ClusterView {
     /// Number of further voters that the cluster can lose and still accept changes; `null` without a quorum.
     #[serde(default)]
     pub may_lose: Option<u64>,
-    /// Milliseconds since the answering node last had contact with a leader. Without a quorum, this is the age of the whole answer.
+    /// Milliseconds since the responding node last had contact with a leader. Without a quorum, this is the age of the
+    /// entire response.
     #[serde(default)]
     pub touched_ms: Option<u64>,
-    /// Protocol level of the cluster. It rises automatically once the last node is upgraded; from then on older versions cannot take
-    /// part.
+    /// Protocol level of the cluster. It rises automatically once the last node is upgraded; older versions can then no
+    /// longer join.
     #[serde(default)]
     pub level: u32,
-    /// Index of the last log entry that the answering node has applied.
+    /// Index of the last log entry that the responding node has applied.
     pub applied: u64,
     /// All nodes, by name.
     pub nodes: Vec<NodeView>,
@@ -44,7 +45,7 @@ pub struct ClusterView {
     /// Protected VMs that no other node could take if their host were lost now; `problems` says why.
     #[serde(default)]
     pub cannot_restart: Vec<String>,
-    /// Last failovers that worked.
+    /// Most recent successful failovers.
     #[serde(default)]
     pub failovers: FailoversView,
     /// Time without protection, summed over all existing VMs. Absent if there was none.

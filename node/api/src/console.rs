@@ -1,14 +1,14 @@
-//! Protocol of a console connection after its HTTP request was answered with `101 Switching Protocols`.
+//! The console protocol, used after `101 Switching Protocols`.
 //!
 //! ```text
-//!   client ----- what is typed, byte for byte; its end means that nobody is there any more -----> daemon
-//!   client <---- frames: length (4 bytes, big-endian), kind (1 byte), body --------------------- daemon
-//!                1  what the guest wrote: its place (8 bytes, big-endian) in all it ever wrote, then the bytes
-//!                2  [`News`] as JSON
+//!   client ----- raw input; EOF detaches ----------------------------------> daemon
+//!   client <---- frames: length (4 bytes, big-endian), kind (1 byte), body -- daemon
+//!                1  guest output: its offset (8 bytes, big-endian), then the bytes
+//!                2  an event as JSON
 //! ```
 //!
-//! Places go on across moves, as the log of a console does: a client that attaches again names the place where it was and
-//! misses nothing. What was typed and not [`News::Taken`] has not reached the guest, and is typed again after a move.
+//! Offsets continue across migrations, like the console log, so a client can reattach at its last offset and miss
+//! nothing. Input not acknowledged by [`News::Taken`] has not reached the guest, and is resent after a migration.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -22,11 +22,11 @@ pub const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 pub const FRAME_BYTES_MAX: usize = OUTPUT_BYTES_MAX + 64;
 
 const OUTPUT: u8 = 1;
-const NEWS: u8 = 2;
+const EVENT: u8 = 2;
 
 /// Position at which a client starts to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Start {
+pub enum ConsoleStart {
     /// This many bytes before the end of the output so far.
     Last(u64),
     /// At this position in the guest's whole output.
@@ -35,7 +35,7 @@ pub enum Start {
 
 /// A frame for the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Heard {
+pub enum ConsoleFrame {
     /// Output of the guest.
     Output {
         /// Position of the first byte.
@@ -43,14 +43,14 @@ pub enum Heard {
         /// The bytes.
         bytes: Bytes,
     },
-    /// News about the console.
-    News(News),
+    /// A console event.
+    Event(ConsoleEvent),
 }
 
-/// News about a console.
+/// A console event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "news")]
-pub enum News {
+pub enum ConsoleEvent {
     /// The first frame.
     Attached {
         /// The node that runs the guest, or its home.
@@ -63,12 +63,12 @@ pub enum News {
         /// Number of other users that are attached.
         others: u64,
     },
-    /// More of the typed bytes have reached the guest's machine.
+    /// More input has reached the guest's machine.
     Taken {
         /// Number of bytes.
         bytes: u64,
     },
-    /// Input waits, or is dropped.
+    /// Input is queued or dropped.
     Deaf {
         /// Reason.
         why: String,
@@ -87,14 +87,14 @@ pub enum News {
 
 /// A frame that does not decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the console's frame of {0} bytes means nothing to this version")]
+#[error("this version cannot decode a console frame of {0} bytes")]
 pub struct BadFrame(usize);
 
-impl Heard {
-    /// As a frame's contents. Output must not be longer than [`OUTPUT_BYTES_MAX`].
+impl ConsoleFrame {
+    /// Encodes the frame body. Output must not exceed [`OUTPUT_BYTES_MAX`].
     ///
     /// # Errors
-    /// The news do not encode.
+    /// The event cannot be serialized.
     pub fn encode(&self) -> Result<Bytes, serde_json::Error> {
         let mut frame = BytesMut::new();
         match self {
@@ -103,29 +103,29 @@ impl Heard {
                 frame.put_u64(*at);
                 frame.put_slice(bytes);
             }
-            Self::News(news) => {
-                frame.put_u8(NEWS);
-                frame.put_slice(&serde_json::to_vec(news)?);
+            Self::Event(event) => {
+                frame.put_u8(EVENT);
+                frame.put_slice(&serde_json::to_vec(event)?);
             }
         }
         Ok(frame.freeze())
     }
 
-    /// Out of a frame's contents.
+    /// Decodes a frame body.
     ///
     /// # Errors
-    /// The frame does not decode.
+    /// The frame is malformed.
     pub fn decode(frame: &[u8]) -> Result<Self, BadFrame> {
         let bad = BadFrame(frame.len());
         match frame.split_first() {
             Some((&OUTPUT, body)) => {
                 let (at, bytes) = body.split_first_chunk().ok_or(bad)?;
                 let at = u64::from_be_bytes(*at);
-                // Readers count on from there.
+                // Readers compute the next offset, which must not overflow.
                 at.checked_add(bytes.len() as u64).ok_or(bad)?;
                 Ok(Self::Output { at, bytes: Bytes::copy_from_slice(bytes) })
             }
-            Some((&NEWS, body)) => serde_json::from_slice(body).map(Self::News).map_err(|_| bad),
+            Some((&EVENT, body)) => serde_json::from_slice(body).map(Self::Event).map_err(|_| bad),
             Some(_) | None => Err(bad),
         }
     }
@@ -136,20 +136,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_read_as_they_were_written_and_nonsense_is_refused() {
-        let output = Heard::Output { at: 258, bytes: Bytes::from_static(b"login: \xff") };
+    fn frames_round_trip_and_garbage_is_rejected() {
+        let output = ConsoleFrame::Output { at: 258, bytes: Bytes::from_static(b"login: \xff") };
         assert_eq!(&output.encode().unwrap()[..11], b"\x01\0\0\0\0\0\0\x01\x02lo", "byte for byte as documented");
-        let over = Heard::News(News::Over { again: true, why: "it moved".into() });
+        let over = ConsoleFrame::Event(ConsoleEvent::Over { again: true, why: "it moved".into() });
         assert_eq!(&over.encode().unwrap()[..], b"\x02{\"news\":\"over\",\"again\":true,\"why\":\"it moved\"}");
-        for heard in [output, over, Heard::News(News::Taken { bytes: 7 })] {
-            assert_eq!(Heard::decode(&heard.encode().unwrap()), Ok(heard));
+        for frame in [output, over, ConsoleFrame::Event(ConsoleEvent::Taken { bytes: 7 })] {
+            assert_eq!(ConsoleFrame::decode(&frame.encode().unwrap()), Ok(frame));
         }
-        for nonsense in
+        for garbage in
             [&b""[..], b"\x01short", b"\x01\xff\xff\xff\xff\xff\xff\xff\xffx", b"\x02{}", b"\x03", b"\x02\xff"]
         {
-            assert_eq!(Heard::decode(nonsense), Err(BadFrame(nonsense.len())), "{nonsense:?}");
+            assert_eq!(ConsoleFrame::decode(garbage), Err(BadFrame(garbage.len())), "{garbage:?}");
         }
         let newer = [b"\x02".as_slice(), br#"{"news":"resized","columns":80}"#].concat();
-        assert_eq!(Heard::decode(&newer), Ok(Heard::News(News::Unknown)), "a newer daemon's word is no failure");
+        assert_eq!(
+            ConsoleFrame::decode(&newer),
+            Ok(ConsoleFrame::Event(ConsoleEvent::Unknown)),
+            "a newer daemon's event is not an error"
+        );
     }
 }

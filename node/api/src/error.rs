@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Subjects;
 
-/// A failed request; the JSON body of every answer that is not a success.
+/// A failed request; the JSON body of every error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -148,7 +148,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// The HTTP status it travels with.
+    /// The corresponding HTTP status.
     #[must_use]
     pub const fn status(self) -> u16 {
         match self {
@@ -163,7 +163,7 @@ impl ErrorKind {
         }
     }
 
-    /// The kind behind a status whose body was not ours.
+    /// Infers the kind from the status of a response without an API error body.
     #[must_use]
     pub const fn from_status(status: u16) -> Self {
         match status {
@@ -204,7 +204,7 @@ impl ApiError {
         Self::new(ErrorCode::Internal, message)
     }
 
-    /// The same with advice.
+    /// Sets the advice.
     #[must_use]
     pub fn todo(mut self, todo: impl Into<String>) -> Self {
         self.todo = todo.into();

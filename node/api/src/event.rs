@@ -17,7 +17,7 @@ pub struct EventView {
     pub operation: Option<String>,
     /// Description, in one sentence.
     pub text: String,
-    /// User who asked for it from afar.
+    /// Remote user who made the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
 }
@@ -25,7 +25,7 @@ pub struct EventView {
 /// Events after a given one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct EventsView {
-    /// Cursor for the next request: the number of the last event in this answer or an earlier one.
+    /// Cursor for the next request: the number of the last event in this response or an earlier one.
     pub cursor: u64,
     /// Number of events after the given one that the cluster does not keep any more.
     pub missed: u64,
@@ -34,8 +34,8 @@ pub struct EventsView {
 }
 
 impl EventsView {
-    /// Of the events that are kept, those after number `after`; all of them when nobody says where to go on. Events are
-    /// numbered without gaps, so what was dropped before the first of them is known although it is gone.
+    /// Selects the retained events after number `after`, or all of them. Numbers have no gaps, so the count of dropped
+    /// events is known.
     #[must_use]
     pub fn after(kept: impl Iterator<Item = EventView>, after: Option<u64>) -> Self {
         let events: Vec<EventView> = kept.filter(|event| after.is_none_or(|after| event.number > after)).collect();

@@ -1,11 +1,11 @@
-//! Failovers that worked.
+//! Successful failovers.
 
 use serde::{Deserialize, Serialize};
 
-/// Last failover of each kind after a host fell silent; `null`: there was none. A VM that its host handed over does not count.
+/// Last failover of each kind after a host became unresponsive; `null`: none. Planned handovers do not count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct FailoversView {
-    /// A VM in lockstep went on at its second node.
+    /// A lockstep VM continued on its secondary.
     #[serde(default)]
     pub lockstep: Option<FailoverView>,
     /// A VM was restarted on another node.
@@ -13,26 +13,26 @@ pub struct FailoversView {
     pub restart: Option<FailoverView>,
 }
 
-/// A failover. Its parts follow each other; each is a duration that one node measured.
+/// A failover. Its phases are consecutive, and each was timed by a single node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct FailoverView {
     /// Name of the VM at that time.
     pub vm: String,
-    /// The node that fell silent.
+    /// The node that became unresponsive.
     pub from: String,
-    /// The node that took its place.
+    /// The node that took over.
     pub to: String,
-    /// Time at which the VM was heard again.
+    /// Time at which the outage ended.
     pub at: u64,
-    /// Milliseconds for which the VM was out: the sum of the parts.
+    /// Outage in milliseconds: the sum of the phases.
     pub outage_ms: u32,
-    /// Silence of the host until another node acted on it, in milliseconds.
+    /// Milliseconds for which the host was unresponsive before another node reacted.
     pub noticed_ms: u32,
     /// Milliseconds from then until the cluster had decided.
     pub decided_ms: u32,
     /// Milliseconds from then until the guest ran, or began to boot.
     pub started_ms: u32,
-    /// Milliseconds from then until its first frame left; `null`: it has no network card, or had nothing to say.
+    /// Milliseconds from then until its first frame was sent; `null`: it has no NIC, or sent nothing.
     #[serde(default)]
     pub heard_ms: Option<u32>,
 }

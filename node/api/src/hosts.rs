@@ -1,12 +1,12 @@
-//! Placement of VMs: draining, placement rules, balance, and restarts after the loss of a host.
+//! VM placement: drains, affinity rules, balancing and HA restarts.
 
 use serde::{Deserialize, Serialize};
 
-/// Drain a node: its VMs move to other nodes, and it takes none until it is undrained.
+/// Drain a node: its VMs migrate to other nodes, and it accepts none until it is undrained.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainNode {
-    /// Reason, for people.
+    /// Human-readable reason.
     #[serde(default)]
     pub reason: String,
     /// Time limit in seconds; VMs that are still on the node then stay there.
@@ -29,7 +29,7 @@ pub struct DrainView {
     pub reason: String,
     /// End of the time limit; VMs that are still on the node then stay there.
     pub deadline: Option<u64>,
-    /// VMs that are still on the node, arriving there, or using it as their second node.
+    /// VMs that are still on the node, migrating to it, or using it as their secondary.
     pub left: Vec<String>,
 }
 
@@ -56,7 +56,7 @@ pub struct DrainStep {
     pub vm: String,
     /// Target node; `null`: none.
     pub to: Option<String>,
-    /// True if it moves while it runs.
+    /// True for a live migration.
     pub live: bool,
     /// Reason why it cannot leave.
     pub why_not: Option<String>,
@@ -70,30 +70,30 @@ pub struct LabelNode {
     pub labels: Vec<String>,
 }
 
-/// Control the automatic restart of VMs from silent hosts. Without any field, it is on.
+/// Configure the HA restart of VMs from unresponsive hosts. An empty request enables it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetHealing {
     /// Pause it for this many seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause_s: Option<u64>,
-    /// For this many seconds, also restart VMs while more than a third of the nodes are silent.
+    /// For this many seconds, restart VMs even if more than a third of the nodes are unresponsive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub despite_storm_s: Option<u64>,
 }
 
-/// State of the automatic restart of VMs from silent hosts.
+/// Status of the HA restart of VMs from unresponsive hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct HealingView {
     /// True if VMs restart on other nodes when a host dies now.
     pub active: bool,
     /// End of the pause.
     pub paused_until: Option<u64>,
-    /// End of the time in which the number of silent nodes does not matter.
+    /// Time until which the number of unresponsive nodes is ignored.
     pub despite_storm_until: Option<u64>,
 }
 
-/// Set the placement rules of a VM. An empty rule allows any node.
+/// Set the affinity rules of a VM. An empty rule allows any node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlaceVm {
@@ -115,19 +115,19 @@ pub struct PlaceVm {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Balance {
-    /// Number of moves to start; 0 only returns the plan.
+    /// Number of migrations to start; 0 only returns the plan.
     #[serde(default)]
     pub begin: u32,
 }
 
-/// Planned moves.
+/// Planned migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BalanceView {
-    /// The moves, in order.
+    /// The migrations, in order.
     pub moves: Vec<BalanceStep>,
 }
 
-/// One planned move.
+/// One planned migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BalanceStep {
     /// The VM.
@@ -136,8 +136,8 @@ pub struct BalanceStep {
     pub from: String,
     /// Target node.
     pub to: String,
-    /// Operation of the move, if it has started.
+    /// The migration's operation, if it has started.
     pub operation: Option<String>,
-    /// Reason why the move could not start.
+    /// Reason why the migration could not start.
     pub why_not: Option<String>,
 }

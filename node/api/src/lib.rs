@@ -1,22 +1,21 @@
-//! The types of the local API: requests to a daemon, its answers, and their encoding.
+//! Request and response types of the local API, and their encoding.
 //!
-//! Only the types and their reading: no sockets, no HTTP, nothing of a daemon, so that anything may link it. The daemon serves
-//! them, its client speaks them; `pollux-http` says how.
+//! This crate has no sockets, HTTP or daemon code, so anything may depend on it. `pollux-http` provides the transport.
 //!
-//! Times are milliseconds since 1970 by the clock of whoever wrote them; objects are named, not numbered. Paths carry a version
-//! (`/v1/...`). Fields are only ever added within a version of the API, and readers ignore those they do not know. Requests are
-//! strict: a field that the daemon does not know is an error rather than silently without effect. Only `DELETE` ignores parameters
-//! in its query that it does not know.
+//! Times are Unix milliseconds by the writer's clock; objects are identified by name. Paths carry a version
+//! (`/v1/...`). Within a version, fields are only added, and readers ignore unknown ones. Requests are strict: an
+//! unknown field is an error. Only `DELETE` ignores unknown query parameters.
 //!
-//! `node/http/src/verbs.rs` has the table of what can be asked, with the types of requests and answers; `GET /v1/openapi.json` has
-//! it for programs. A request that fails is answered with an [`ApiError`].
+//! `node/http/src/verbs.rs` lists the endpoints with their request and response types, as does `GET /v1/openapi.json`.
+//! A failed request returns an [`ApiError`].
 //!
-//! Reads of nodes, VMs, pools, volumes and operations return the current state, or fail with `unavailable` without a quorum. With
-//! `?stale=true` they return the last state that the answering node knew, and the header `pollux-age-ms` gives its age.
+//! Reads of nodes, VMs, pools, volumes and operations return the current state, or fail with `unavailable` without a
+//! quorum. With `?stale=true` they return the responding node's last known state, and the header `pollux-age-ms` gives
+//! its age.
 //!
-//! A VM, volume, operation, transfer or comparison can be waited for: with `?wait_ms=N` and the `ETag` of an earlier answer in
-//! `If-None-Match`, the answer comes when it differs from that one, or is `304 Not Modified` after N milliseconds. Level-triggered:
-//! whoever polls sees the newest value, and a lost answer costs nothing.
+//! A VM, volume, operation, transfer or verification can be long-polled: with `?wait_ms=N` and an earlier `ETag` in
+//! `If-None-Match`, the response arrives once it differs, or is `304 Not Modified` after N milliseconds. Polling is
+//! level-triggered, so a lost response is harmless.
 
 mod access;
 mod change;
@@ -26,12 +25,11 @@ mod cluster;
 pub mod console;
 mod create;
 mod definition;
-mod disc;
 mod error;
 mod event;
 mod failover;
-pub mod file;
 mod hosts;
+mod iso;
 mod migration;
 mod node;
 mod operation;
@@ -46,6 +44,7 @@ mod transfer;
 mod usage;
 mod verification;
 mod vm;
+pub mod vm_file;
 mod volume;
 
 pub use access::{
@@ -64,10 +63,6 @@ pub use create::{
     WINDOWS_VCPUS_DEFAULT, Watchdog,
 };
 pub use definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
-pub use disc::{
-    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
-    SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, disc_name,
-};
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
@@ -75,12 +70,16 @@ pub use hosts::{
     Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
     SetHealing,
 };
+pub use iso::{
+    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
+    SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+};
 pub use migration::{
     BLACKOUT_MS_DEFAULT, DiskMoveView, ForecastView, MigrateVm, Obstacle, Preflight, PreflightView, Storage, TargetView,
 };
-pub use node::{Health, LogState, Lost, NodeRole, NodeView, Refused, RemoveNode, RemovedView};
+pub use node::{Health, LogState, Lost, NodeRole, NodeView, RejectionCounts, RemoveNode, RemovedView};
 pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
-pub use placement::{LATELY_MAX, PlaceView, WhyView};
+pub use placement::{PlaceView, RECENT_EVENTS_MAX, WhyView};
 pub use pool::{AddPool, PoolState, PoolView};
 pub use problem::{Problem, ProblemCode, Subjects};
 pub use protection::{
@@ -101,9 +100,9 @@ pub use volume::{
 
 /// Largest request body in bytes.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
-/// Largest answer a client takes, in bytes.
-pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A request that has no answer after this many milliseconds gets one that says so.
+/// Largest response that a client accepts, in bytes.
+pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Request timeout in milliseconds.
 pub const REQUEST_MS_MAX: u64 = 15_000;
 /// Additional time for a request that clones volumes, in milliseconds. Cloning takes longer the more fragmented they are.
 pub const CLONE_MS_MAX: u64 = 9 * 60_000;
@@ -112,7 +111,7 @@ pub const WAIT_MS_MAX: u64 = 30_000;
 /// Consoles and screens that may be attached through one daemon at the same time.
 pub const CONSOLES_MAX: usize = 64;
 
-/// Header of the answer to a read with `?stale=true`: the age of its content in milliseconds, or [`AGE_UNKNOWN`].
+/// Response header of a read with `?stale=true`: the age of the data in milliseconds, or [`AGE_UNKNOWN`].
 pub const AGE_HEADER: &str = "pollux-age-ms";
 /// The answering node has had no contact with a leader since its daemon started.
 pub const AGE_UNKNOWN: &str = "unknown";

@@ -1,44 +1,44 @@
-//! Moves of VMs, and their dry run.
+//! VM migrations and their dry runs.
 
 use serde::{Deserialize, Serialize};
 
-/// Default limit of the blackout, in milliseconds.
+/// Default downtime limit in milliseconds.
 pub const BLACKOUT_MS_DEFAULT: u32 = 300;
 
-/// Treatment of a VM's volumes in a move.
+/// How a migration handles the VM's volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Storage {
     /// Volumes that are not in sync at the target are copied there first. The copy replaces the replica on the source, if there is one.
     #[default]
     Auto,
-    /// The same, but the move is refused if a replica would stay on the source.
+    /// The same, but the migration is rejected if a replica would stay on the source.
     With,
-    /// Nothing is copied. The move is refused unless all volumes are in sync at the target.
+    /// Nothing is copied. The migration is rejected unless all volumes are in sync at the target.
     ComputeOnly,
     /// Nothing is copied. The VM uses volumes without a replica at the target over the network.
     FromAfar,
 }
 
-/// Move a VM: live if it runs; if it is stopped, its home changes.
+/// Migrate a VM: live if it is running; if it is stopped, its home changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MigrateVm {
     /// Target node.
     pub to: String,
-    /// Limit of the blackout, in milliseconds.
+    /// Downtime limit in milliseconds.
     #[serde(default = "default_blackout_ms")]
     pub blackout_ms_max: u32,
     /// Bandwidth limit for the copy, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<u64>,
-    /// Slow the guest down if it writes memory faster than the copy can follow.
+    /// Throttle the guest if it dirties memory faster than it can be copied.
     #[serde(default)]
     pub allow_throttle: bool,
-    /// Pause the guest for the whole copy: a longer pause, but the move always converges.
+    /// Pause the guest for the entire copy: more downtime, but the migration always converges.
     #[serde(default)]
     pub warm: bool,
-    /// Treatment of its volumes.
+    /// How to handle its volumes.
     #[serde(default)]
     pub storage: Storage,
     /// Pool at the target for the copied volumes; by default the pool with the same name as on the source, or the
@@ -48,7 +48,7 @@ pub struct MigrateVm {
 }
 
 impl MigrateVm {
-    /// To a node, and the rest as it is by default.
+    /// A migration to `node` with default options.
     #[must_use]
     pub fn to(node: impl Into<String>) -> Self {
         Self {
@@ -63,26 +63,26 @@ impl MigrateVm {
     }
 }
 
-/// Dry run of a move.
+/// Dry run of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Preflight {
     /// Target node; without one, all nodes are checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Limit of the blackout, in milliseconds.
+    /// Downtime limit in milliseconds.
     #[serde(default = "default_blackout_ms")]
     pub blackout_ms_max: u32,
     /// Bandwidth limit for the copy, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<u64>,
-    /// Slow the guest down if it writes memory faster than the copy can follow.
+    /// Throttle the guest if it dirties memory faster than it can be copied.
     #[serde(default)]
     pub allow_throttle: bool,
-    /// Pause the guest for the whole copy: a longer pause, but the move always converges.
+    /// Pause the guest for the entire copy: more downtime, but the migration always converges.
     #[serde(default)]
     pub warm: bool,
-    /// Treatment of its volumes.
+    /// How to handle its volumes.
     #[serde(default)]
     pub storage: Storage,
     /// Pool at the target for the copied volumes; by default the pool with the same name as on the source, or the
@@ -111,23 +111,23 @@ pub struct PreflightView {
 pub struct TargetView {
     /// The node.
     pub node: String,
-    /// True if there are no obstacles.
+    /// True if there are no blockers.
     pub fits: bool,
-    /// Obstacles.
+    /// Blockers.
     pub obstacles: Vec<Obstacle>,
-    /// Remarks that do not prevent the move.
+    /// Warnings that do not block the migration.
     #[serde(default)]
     pub notes: Vec<Obstacle>,
     /// Expected cost; `null` if no target was requested, or the measurement failed.
     pub forecast: Option<ForecastView>,
     /// Reason for the missing forecast.
     pub no_forecast: Option<String>,
-    /// Its volumes, with the copies that the move needs.
+    /// Its volumes, with the copies that the migration needs.
     #[serde(default)]
     pub disks: Vec<DiskMoveView>,
 }
 
-/// A volume in a move of its VM.
+/// A volume of a migrating VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct DiskMoveView {
     /// Name of the volume.
@@ -140,7 +140,7 @@ pub struct DiskMoveView {
     pub copy_bytes: Option<u64>,
 }
 
-/// An obstacle that keeps a VM from a node.
+/// A blocker that prevents a VM from running on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Obstacle {
     /// Category: `cpu`, `qemu`, `machine`, `memory`, `network`, `mtu`, `files`, `tracking`, `peer`,
@@ -151,27 +151,27 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
-    /// Creates an obstacle.
+    /// Creates a blocker.
     #[must_use]
     pub fn new(about: &str, what: impl Into<String>) -> Self {
         Self { about: about.into(), what: what.into() }
     }
 }
 
-/// Expected cost of a move, from a sample of half a second.
+/// Estimated cost of a migration, from a half-second sample.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ForecastView {
-    /// True if the move converges within the limit of the blackout.
+    /// True if the migration converges within the downtime limit.
     pub converges: bool,
     /// Reason why it does not converge.
     pub why_not: Option<String>,
     /// Passes over memory, the last one (paused) included.
     pub rounds: u32,
-    /// Duration of the whole move, in milliseconds.
+    /// Total duration in milliseconds.
     pub total_ms: u64,
     /// Bytes on the wire.
     pub wire_bytes: u64,
-    /// Blackout, in milliseconds.
+    /// Downtime in milliseconds.
     pub blackout_ms: u64,
     /// Throttling of the guest, in percent.
     pub throttle_percent: u8,

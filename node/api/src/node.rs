@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::DrainView;
 
-/// A node's part in the consensus.
+/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
@@ -59,7 +59,7 @@ pub struct NodeView {
     pub address: String,
     /// Incarnation of its daemon: the number of its starts; 0: it never started.
     pub incarnation: u64,
-    /// Its part in the consensus.
+    /// Its Raft role.
     pub role: NodeRole,
     /// True if it is the leader.
     pub leader: bool,
@@ -76,7 +76,7 @@ pub struct NodeView {
     /// State of its log, as reported by the node.
     #[serde(default)]
     pub log: LogState,
-    /// Fault of its log; empty: none.
+    /// Error of its log; empty: none.
     #[serde(default)]
     pub log_trouble: String,
     /// `pollux` version.
@@ -99,30 +99,30 @@ pub struct NodeView {
     /// True if it could give guests a TPM when its daemon started.
     #[serde(default)]
     pub tpm: bool,
-    /// Logical processors.
+    /// Logical CPUs.
     pub processors: u32,
-    /// Bridges for the network cards of VMs.
+    /// Bridges available to VM NICs.
     pub bridges: Vec<String>,
     /// `uname -r`.
     pub kernel: String,
-    /// `ok`, or the reason why VMs cannot be moved away from this node.
+    /// `ok`, or the reason why VMs cannot migrate off this node.
     pub tracking: String,
-    /// Missing protections of the host for its guests, each with the remedy.
+    /// Guest protections that the host lacks, each with its remedy.
     #[serde(default)]
     pub lacks: Vec<String>,
-    /// Labels for placement rules.
+    /// Labels for affinity rules.
     #[serde(default)]
     pub labels: Vec<String>,
     /// Set while the node is drained: it takes no VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
-    /// Requests that its daemon has refused since its start; only in the answer for a single node, if it responds.
+    /// Requests that its daemon has rejected since it started; only included for a single node, if it responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<Refused>,
+    pub refused: Option<RejectionCounts>,
 }
 
 /// Number of refused connections, calls and joins by reason. `pollux_link::Counters` explains the reasons.
-pub type Refused = BTreeMap<String, u64>;
+pub type RejectionCounts = BTreeMap<String, u64>;
 
 /// Remove a node permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -135,7 +135,7 @@ pub struct RemoveNode {
     pub lost: Option<Lost>,
 }
 
-/// Statement of an operator about a lost host.
+/// An operator's declaration that a host is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Lost {
@@ -143,8 +143,8 @@ pub struct Lost {
     pub operator: String,
     /// VMs of the host that the operator saw, each with its generation. The request is refused if they have changed since.
     pub vms: BTreeMap<String, u64>,
-    /// Also continue without the data that only this host has: with older copies of its volumes, or, where there is none,
-    /// without those volumes and the VMs that boot from them.
+    /// Also abandon data that only this host has: continue with stale replicas of its volumes or, where there are none,
+    /// delete those volumes and the VMs that boot from them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub give_up_data: bool,
 }
@@ -158,7 +158,7 @@ pub struct RemovedView {
     pub id: u64,
     /// Released VMs: they have no owner and count as stopped.
     pub released: Vec<String>,
-    /// VMs that continue at the source of their move to the removed node.
+    /// VMs that were migrating to the removed node and resume on their source.
     pub taken_back: Vec<String>,
     /// New home of the stopped VMs of the removed node.
     pub heir: String,
@@ -167,7 +167,7 @@ pub struct RemovedView {
     /// Volumes that lost a replica with the node.
     #[serde(default)]
     pub poorer: Vec<String>,
-    /// Volumes that continue with an older copy, each with its place.
+    /// Volumes that continue with a stale replica, each with its location.
     #[serde(default)]
     pub older: Vec<String>,
     /// Volumes that were deleted, because only the node had them.
@@ -176,7 +176,8 @@ pub struct RemovedView {
     /// VMs that were deleted, because they boot from such a volume.
     #[serde(default)]
     pub deleted_vms: Vec<String>,
-    /// VMs whose firmware's variables were in such a volume: they have an empty one, and the firmware makes its variables anew.
+    /// VMs whose firmware variables were on such a volume. They get an empty one, and the firmware recreates the
+    /// variables.
     #[serde(default)]
     pub new_firmware: Vec<String>,
     /// VMs whose TPM's state was in such a volume: they have a new TPM, without the keys of the old one.

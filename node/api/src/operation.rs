@@ -1,4 +1,4 @@
-//! Long-running changes, with progress and cost.
+//! Long-running operations, with progress and statistics.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationKind {
-    /// Move of a VM to another node.
+    /// Migration of a VM to another node.
     Migrate,
-    /// Move of a volume's replica to another pool.
+    /// Storage migration of a replica to another pool.
     MoveVolume,
-    /// Drain of a node; each move of a VM is an operation of its own.
+    /// Drain of a node; each VM migration is a separate operation.
     Drain,
 }
 
@@ -26,30 +26,31 @@ pub enum OperationResult {
     Cancelled,
 }
 
-/// A long-running change.
+/// A long-running operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct OperationView {
-    /// 32 hexadecimal digits; any unambiguous beginning names it.
+    /// 32 hexadecimal digits; any unambiguous prefix identifies it.
     pub id: String,
     /// Kind of the operation.
     pub kind: OperationKind,
-    /// The VM; for a volume's move the volume, for a drain the node.
+    /// The VM; for a storage migration the volume, for a drain the node.
     pub vm: String,
-    /// Source node; for a volume's move, the source as `NODE:POOL`.
+    /// Source node; for a storage migration, the source as `NODE:POOL`.
     pub from: String,
     /// Target node, or target as `NODE:POOL`; empty if there are several.
     pub to: String,
-    /// Limit of the blackout, in milliseconds; 0: none.
+    /// Downtime limit in milliseconds; 0: none.
     pub blackout_ms_max: u32,
     /// Bandwidth limit for the copy, in bytes per second, if the user gave one.
     #[serde(default)]
     pub bandwidth: Option<u64>,
-    /// True if the guest may be slowed down.
+    /// True if the guest may be throttled.
     #[serde(default)]
     pub allow_throttle: bool,
-    /// Phase according to the log, available even if the nodes do not respond: `mirroring` until its volumes are at the target, `queued` until
-    /// its nodes have room for one more move, `moving` before the switchover was committed, `arriving` after it, `ended`. A volume's move: `copying`, `comparing`, `kept`
-    /// (it can still be undone), `ended`. A drain: `emptying`, `ended`.
+    /// Phase in the cluster state, available even if the nodes do not respond: `mirroring` until the volumes are at the
+    /// target, `queued` until both nodes have a free migration slot, `moving` until the switchover commits, then
+    /// `arriving`, `ended`. A storage migration: `copying`, `comparing`, `kept` (it can still be undone), `ended`. A
+    /// drain: `emptying`, `ended`.
     #[serde(default)]
     pub phase: String,
     /// True if a user has cancelled it.
@@ -62,11 +63,11 @@ pub struct OperationView {
     pub result: Option<OperationResult>,
     /// Reason for the failure.
     pub reason: Option<String>,
-    /// Cost of a move.
+    /// Statistics of a migration.
     pub report: Option<ReportView>,
     /// Progress reported by the source; `null` if it does not respond or has not started.
     pub progress: Option<ProgressView>,
-    /// Cost of a volume's move that has ended.
+    /// Statistics of a finished storage migration.
     #[serde(default)]
     pub copy: Option<CopyView>,
     /// For a drain, the VMs that are still on the node.
@@ -74,7 +75,7 @@ pub struct OperationView {
     pub left: Vec<String>,
 }
 
-/// Cost of the move of a volume's replica.
+/// Statistics of a storage migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct CopyView {
     /// Copied bytes, without holes, and including new writes during the copy.
@@ -85,7 +86,7 @@ pub struct CopyView {
     pub compare_ms: u64,
 }
 
-/// Progress of a move.
+/// Progress of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ProgressView {
     /// Current phase, in this order: `mirroring`, `comparing`, `preparing`, `copying`, `switching`, `arriving`. In the
@@ -103,7 +104,7 @@ pub struct ProgressView {
     pub dirty_pages_per_s: u64,
     /// Rate at which memory is sent, in MiB per second.
     pub mib_per_s: f64,
-    /// Expected blackout of a switchover now, in milliseconds.
+    /// Expected downtime of a switchover now, in milliseconds.
     pub predicted_blackout_ms: Option<u64>,
     /// Expected seconds until the end; `null`: unknown.
     pub eta_s: Option<u64>,
@@ -114,7 +115,7 @@ pub struct ProgressView {
     pub updated: u64,
 }
 
-/// Cost of a move.
+/// Statistics of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ReportView {
     /// Passes over memory, the last one (paused) included.
@@ -127,9 +128,9 @@ pub struct ReportView {
     pub zero_pages: u64,
     /// Time from the pause at the source to the resume at the target, in milliseconds.
     pub pause_ms: u32,
-    /// Duration of the whole move, in milliseconds.
+    /// Total duration in milliseconds.
     pub total_ms: u64,
-    /// Parts of the pause.
+    /// Breakdown of the pause.
     #[serde(default)]
     pub parts: PauseView,
     /// Strongest throttling of the guest, in percent.
@@ -141,7 +142,7 @@ pub struct ReportView {
     pub silence_ms: Option<u32>,
 }
 
-/// Parts of a pause, in microseconds. Some overlap: saving with sending the last pages, loading with committing.
+/// Breakdown of a pause, in microseconds. Saving overlaps with sending the last pages, and loading with committing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PauseView {
     /// Time until the guest was paused and all its frames had left.

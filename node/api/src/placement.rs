@@ -1,11 +1,11 @@
-//! Placement of a VM, with the reasons, and the alternatives.
+//! Explanation of a VM's placement, and the alternatives.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{EventView, Obstacle, OperationView, Problem, VmView};
 
-/// Number of recent events in the answer.
-pub const LATELY_MAX: usize = 5;
+/// Number of recent events in the response.
+pub const RECENT_EVENTS_MAX: usize = 5;
 
 /// Placement of a VM, with the reasons.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -14,9 +14,9 @@ pub struct WhyView {
     pub vm: VmView,
     /// Event that placed or stopped the VM; `null` if the cluster does not keep it any more.
     pub because: Option<EventView>,
-    /// Its last move that ended, successful or not.
+    /// Its last finished migration, successful or not.
     pub last_move: Option<OperationView>,
-    /// Reason why no move of it can start now, whatever the target; `null` if there is none, or the VM does not run.
+    /// Reason why it cannot migrate to any target now; `null` if there is none, or the VM is not running.
     pub held: Option<String>,
     /// Every node, by name.
     pub nodes: Vec<PlaceView>,
@@ -27,7 +27,7 @@ pub struct WhyView {
     pub lately: Vec<EventView>,
 }
 
-/// One node as a place for a VM.
+/// A candidate node for a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PlaceView {
     /// The node.
@@ -36,8 +36,8 @@ pub struct PlaceView {
     pub here: bool,
     /// True if the node is the home of the VM, where it starts.
     pub home: bool,
-    /// True if there are no obstacles.
+    /// True if there are no blockers.
     pub fits: bool,
-    /// Obstacles.
+    /// Blockers.
     pub obstacles: Vec<Obstacle>,
 }

@@ -34,9 +34,9 @@ pub struct PoolView {
     pub size_bytes: Option<u64>,
     /// Free space, in bytes.
     pub free_bytes: Option<u64>,
-    /// Space used by replicas, in bytes, without holes. What snapshots and clones share counts once.
+    /// Space used by replicas in bytes, excluding holes. Data shared by snapshots and clones counts once.
     pub used_bytes: Option<u64>,
-    /// Space that its replicas would use if they were full, in bytes.
+    /// Provisioned space in bytes: the full size of all its replicas.
     pub promised_bytes: u64,
     /// Number of its replicas.
     pub replicas: u64,
@@ -52,7 +52,7 @@ pub struct AddPool {
     pub name: String,
     /// Absolute path of the directory or device, without symbolic links: their targets could change.
     pub path: String,
-    /// Its node; by default the answering node.
+    /// Its node; by default the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }

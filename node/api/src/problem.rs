@@ -1,4 +1,4 @@
-//! Problems of a cluster: a text for people, and a reason code with subjects for programs.
+//! Cluster problems: a human-readable text, and a reason code with subjects for programs.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ pub struct Problem {
     /// Stable reason code.
     #[serde(default)]
     pub code: ProblemCode,
-    /// All objects that it is about, also if the description names only the first few.
+    /// All affected objects, even if the description names only the first few.
     #[serde(default)]
     pub subjects: Subjects,
     /// Description, with the affected object. Its wording may change.
@@ -67,13 +67,13 @@ pub enum ProblemCode {
     MemoryOvercommitted,
     /// A user has paused automatic restarts.
     HealingPaused,
-    /// So many nodes are silent that automatic restarts are suspended.
+    /// So many nodes are unresponsive that automatic restarts are suspended.
     FailureStorm,
     /// VMs could not restart elsewhere if their host failed.
     NoRestartTarget,
     /// A VM's host is down.
     VmHostDown,
-    /// Lockstep keeps a VM silent, now or repeatedly.
+    /// Lockstep stalls a VM, now or repeatedly.
     VmStalled,
     /// A VM does not start.
     VmStartFailed,
@@ -85,7 +85,7 @@ pub enum ProblemCode {
     VmDiskError,
     /// A VM's firmware variables or TPM state cannot be saved.
     VmStateNotSaved,
-    /// A NIC of a VM is cut off.
+    /// A VM's NIC is disconnected.
     VmNetworkLost,
     /// A VM's firmware found nothing to boot.
     VmNoBootDevice,

@@ -1,4 +1,4 @@
-//! Protection of a VM against the loss of its host, its cost, and its dry run.
+//! VM protection against host failure: modes, overhead and dry runs.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,13 +11,13 @@ pub enum Protection {
     /// None: when its host dies, the VM stays down until a user acts.
     #[default]
     None,
-    /// A second node has a live copy, current as of the VM's last output, and takes over.
+    /// A secondary has a live copy, current as of the VM's last output, and takes over.
     Lockstep,
-    /// Another node boots the VM afresh.
+    /// Another node reboots the VM.
     Restart,
 }
 
-/// The second node of a VM in lockstep.
+/// The secondary of a lockstep VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct SecondaryView {
     /// Name of the node.
@@ -26,13 +26,14 @@ pub struct SecondaryView {
     pub protects: bool,
     /// Time of the last change of `protects`.
     pub since: u64,
-    /// True if it is being replaced, because a user prefers another second node, or it is being drained, or a volume moves away from it.
+    /// True if it is being replaced: a user prefers another secondary, it is being drained, or a volume is migrating
+    /// off it.
     #[serde(default)]
     pub leaves: bool,
     /// The node that is getting a copy, to replace it. Until then this one protects the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<String>,
-    /// Current cost for the guest, as reported by its node.
+    /// Current overhead for the guest, as reported by its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost: Option<LockstepCost>,
     /// Progress of the comparison with the guest, if a user has requested one.
@@ -40,12 +41,12 @@ pub struct SecondaryView {
     pub comparison: Option<ComparisonView>,
 }
 
-/// Time for which VMs ran without the protection that their users wanted, as the cluster knew it.
+/// Time for which VMs ran without their configured protection, as far as the cluster knew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Unprotected {
     /// Since midnight in UTC, in milliseconds.
     pub today_ms: u64,
-    /// Altogether, in milliseconds.
+    /// In total, in milliseconds.
     pub total_ms: u64,
 }
 
@@ -60,7 +61,7 @@ pub struct ComparisonView {
     pub differed_bytes: u64,
 }
 
-/// Costs of lockstep for a guest, over the last ten seconds.
+/// Lockstep overhead for a guest, over the last ten seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct LockstepCost {
     /// Epochs in ten seconds; each pauses the guest for a moment.
@@ -81,10 +82,10 @@ pub struct LockstepCost {
     /// Share of the time in which it is paused because it writes or sends more than the link carries, in percent.
     #[serde(default)]
     pub held_back_percent: u32,
-    /// Output that waits for the second node, in bytes.
+    /// Output waiting for the secondary's acknowledgement, in bytes.
     #[serde(default)]
     pub held_bytes: u64,
-    /// Bytes sent to the second node for each epoch.
+    /// Bytes sent to the secondary per epoch.
     pub epoch_bytes: u64,
     /// Lag of its clock in milliseconds, unless the guest corrects it.
     pub clock_behind_ms: u64,
@@ -99,11 +100,12 @@ pub struct ProtectVm {
     /// In lockstep, limit for the delay of the VM's output, in milliseconds. Without it, the delay is chosen so that the VM keeps most of its speed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_latency_ms: Option<u32>,
-    /// In lockstep, limit in percent for the share of time in which the VM is paused because it writes or sends more than the link to its second
-    /// node carries. Above it, the protection is suspended, and resumes later. Without it, the VM stays in lockstep.
+    /// In lockstep, the maximum percentage of time for which the VM is paused because it writes or sends more than the
+    /// link to its secondary carries. Above it, protection is suspended and resumes later. Without it, the VM stays in
+    /// lockstep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_held_back_percent: Option<u8>,
-    /// In lockstep, the preferred second node. It replaces the current one.
+    /// In lockstep, the preferred secondary. It replaces the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_node: Option<String>,
 }
@@ -124,34 +126,34 @@ pub struct LockstepPreflight {
     pub vm: String,
     /// The node that runs it.
     pub node: Option<String>,
-    /// True if a second node is available now.
+    /// True if a secondary is available now.
     pub fits: bool,
-    /// Obstacles that apply to every node.
+    /// Blockers that apply to every node.
     pub obstacles: Vec<Obstacle>,
     /// Every other node, by name.
     pub nodes: Vec<BesideView>,
-    /// Expected cost with the first possible node; `null`: see `no_forecast`.
+    /// Expected overhead with the first eligible node; `null`: see `no_forecast`.
     pub forecast: Option<LockstepForecast>,
     /// Reason for a missing forecast.
     #[serde(default)]
     pub no_forecast: Option<String>,
 }
 
-/// One node as a second node.
+/// A candidate secondary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BesideView {
     /// The node.
     pub node: String,
-    /// True if there are no obstacles.
+    /// True if there are no blockers.
     pub fits: bool,
-    /// Obstacles.
+    /// Blockers.
     pub obstacles: Vec<Obstacle>,
 }
 
-/// Expected cost of lockstep under the guest's load during the sample.
+/// Expected lockstep overhead under the guest's load during the sample.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct LockstepForecast {
-    /// Second node of this forecast.
+    /// The secondary that this forecast assumes.
     pub node: String,
     /// Pause of the guest for each epoch, in microseconds.
     pub pause_us: u64,
@@ -159,7 +161,7 @@ pub struct LockstepForecast {
     pub delay_us: u64,
     /// Share of the time in which the guest would run, in percent.
     pub speed_percent: u32,
-    /// Traffic to the second node, in bytes per second.
+    /// Traffic to the secondary, in bytes per second.
     pub wire_bytes_per_s: u64,
     /// Duration of the first copy, in milliseconds.
     pub copy_ms: u64,

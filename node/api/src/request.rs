@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use crate::{ApiError, DeleteVolume, console::Start};
+use crate::{ApiError, DeleteVolume, console::ConsoleStart};
 
 /// Query parameters of a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -24,22 +24,22 @@ pub struct ReadQuery {
 /// The content of [`DeleteVolume`], in the query: many clients send no body with `DELETE`. Other parameters are ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct SeenGeneration {
+pub struct GenerationQuery {
     /// Generation that the user saw.
     pub generation: Option<u64>,
 }
 
-impl SeenGeneration {
-    /// The whole request. If it has a body, that alone counts.
+impl GenerationQuery {
+    /// Builds the request. A body takes precedence over the query.
     ///
     /// # Errors
-    /// Neither has the generation, or the one that counts is wrong.
+    /// Neither has the generation, or the one that is used is invalid.
     pub fn request(query: Result<Self, ApiError>, body: Map<String, Value>) -> Result<DeleteVolume, ApiError> {
         if !body.is_empty() {
-            return serde_json::from_value(Value::Object(body)).map_err(|error| wrong_body(&error));
+            return serde_json::from_value(Value::Object(body)).map_err(|error| invalid_body(&error));
         }
         query?.generation.map(|generation| DeleteVolume { generation }).ok_or_else(|| {
-            ApiError::invalid("the request lacks the generation that you saw of the volume")
+            ApiError::invalid("the request lacks the volume's expected generation")
                 .todo("read the volume, and add ?generation=N")
         })
     }
@@ -56,10 +56,10 @@ pub struct ConsoleQuery {
 }
 
 impl ConsoleQuery {
-    /// The position as a [`Start`].
+    /// The position as a [`ConsoleStart`].
     #[must_use]
-    pub fn start(&self) -> Start {
-        self.at.map_or(Start::Last(self.last), Start::At)
+    pub fn start(&self) -> ConsoleStart {
+        self.at.map_or(ConsoleStart::Last(self.last), ConsoleStart::At)
     }
 }
 
@@ -69,14 +69,14 @@ impl ConsoleQuery {
 /// The body does not match the type.
 pub fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { bytes };
-    serde_json::from_slice(text).map_err(|error| wrong_body(&error))
+    serde_json::from_slice(text).map_err(|error| invalid_body(&error))
 }
 
-fn wrong_body(error: &serde_json::Error) -> ApiError {
+fn invalid_body(error: &serde_json::Error) -> ApiError {
     ApiError::invalid(format!("the body of the request is invalid: {error}"))
 }
 
-/// A name as one segment of a path: whatever the user typed must not become another path or a query.
+/// Percent-encodes a name as one path segment, so that user input cannot become another path or a query.
 #[must_use]
 pub fn segment(name: &str) -> String {
     let mut text = String::with_capacity(name.len());
@@ -97,9 +97,9 @@ mod tests {
     use crate::{StopVm, TokenRequest};
 
     #[test]
-    fn a_generation_may_stand_in_the_query_or_in_the_body() {
+    fn generation_comes_from_query_or_body() {
         let request = |query: Option<u64>, json: &str| {
-            SeenGeneration::request(Ok(SeenGeneration { generation: query }), body(json.as_bytes()).unwrap())
+            GenerationQuery::request(Ok(GenerationQuery { generation: query }), body(json.as_bytes()).unwrap())
         };
         for (query, json) in [(Some(7), ""), (None, r#"{"generation":7}"#), (Some(8), r#"{"generation":7}"#)] {
             assert_eq!(request(query, json), Ok(DeleteVolume { generation: 7 }), "{json}");
@@ -108,9 +108,9 @@ mod tests {
         assert!(request(Some(7), r#"{"generatoin":7}"#).unwrap_err().message.contains("generatoin"));
 
         let wrong = || Err(ApiError::invalid("?generation=x"));
-        assert!(SeenGeneration::request(wrong(), Map::new()).is_err());
+        assert!(GenerationQuery::request(wrong(), Map::new()).is_err());
         let body = body(br#"{"generation":7}"#).unwrap();
-        assert_eq!(SeenGeneration::request(wrong(), body), Ok(DeleteVolume { generation: 7 }));
+        assert_eq!(GenerationQuery::request(wrong(), body), Ok(DeleteVolume { generation: 7 }));
     }
 
     #[test]

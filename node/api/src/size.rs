@@ -1,4 +1,4 @@
-//! Amounts of bytes as people write them.
+//! Parses human-readable sizes.
 
 /// A text that is not a valid amount of bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -14,13 +14,13 @@ pub enum SizeError {
     FractionalMib(String),
 }
 
-/// An amount of bytes: `512M`, `10g`, `1.5TiB`, `10GB`, `1,5 G`. Every unit is a power of 1024, and there is always one, for a bare number could be
-/// anything.
+/// Parses a size: `512M`, `10g`, `1.5TiB`, `10GB`, `1,5 G`. Units are powers of 1024, and required, since a bare number
+/// is ambiguous.
 ///
 /// # Errors
 /// The text is not a size.
 pub fn size(text: &str) -> Result<u64, SizeError> {
-    let wrong = || SizeError::InvalidSize(text.to_owned());
+    let invalid = || SizeError::InvalidSize(text.to_owned());
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.' && c != ',').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -29,18 +29,18 @@ pub fn size(text: &str) -> Result<u64, SizeError> {
         "m" | "mb" | "mib" | "mi" => 20,
         "g" | "gb" | "gib" | "gi" => 30,
         "t" | "tb" | "tib" | "ti" => 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let (whole, part) = match number.split_once(['.', ',']) {
-        // A thousand and a half, or one and a half?
-        Some((_, part)) if part.len() == 3 && number.contains(',') => return Err(wrong()),
+        // Ambiguous: thousands separator or decimal comma.
+        Some((_, part)) if part.len() == 3 && number.contains(',') => return Err(invalid()),
         Some(parts) => parts,
         None => (number, "0"),
     };
     let (whole, scale): (u64, u32) =
-        (whole.parse().map_err(|_| wrong())?, u32::try_from(part.len()).map_err(|_| wrong())?);
-    let part: u64 = part.parse().map_err(|_| wrong())?;
-    let scale = 10u64.checked_pow(scale).ok_or_else(wrong)?;
+        (whole.parse().map_err(|_| invalid())?, u32::try_from(part.len()).map_err(|_| invalid())?);
+    let part: u64 = part.parse().map_err(|_| invalid())?;
+    let scale = 10u64.checked_pow(scale).ok_or_else(invalid)?;
     let bytes =
         whole.checked_mul(1 << shift).and_then(|whole| whole.checked_add(part.checked_mul(1 << shift)? / scale));
     bytes.ok_or_else(|| SizeError::TooLarge(text.to_owned()))
@@ -55,8 +55,8 @@ pub fn memory_mib(text: &str) -> Result<u64, SizeError> {
     if let Ok(mib) = text.trim().parse::<u64>() {
         return mib.checked_mul(MIB).map(|_| mib).ok_or_else(|| SizeError::TooLarge(format!("{text} MiB")));
     }
-    let wrong = || SizeError::InvalidMemory(text.to_owned());
-    let bytes = size(text).map_err(|why| if matches!(why, SizeError::TooLarge(_)) { why } else { wrong() })?;
+    let invalid = || SizeError::InvalidMemory(text.to_owned());
+    let bytes = size(text).map_err(|why| if matches!(why, SizeError::TooLarge(_)) { why } else { invalid() })?;
     if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(SizeError::FractionalMib(text.to_owned())) }
 }
 
@@ -69,29 +69,30 @@ mod tests {
         let sizes = ["512M", "512MiB", "10G", "1.5T", "4K", "0.5 G"].map(size);
         let expected = [512 << 20, 512 << 20, 10 << 30, 3 << 39, 4 << 10, 1 << 29];
         assert_eq!(sizes, expected.map(Ok));
-        for wrong in ["10", "", "G", "-1G", "1.G.5", "ten G", ".", "99999999999T", "1.99999999999999999999G", "10Gbit"]
+        for invalid in
+            ["10", "", "G", "-1G", "1.G.5", "ten G", ".", "99999999999T", "1.99999999999999999999G", "10Gbit"]
         {
-            assert!(size(wrong).is_err(), "{wrong} was taken");
+            assert!(size(invalid).is_err(), "{invalid} was accepted");
         }
     }
 
     #[test]
-    fn a_size_is_taken_as_people_type_it() {
+    fn common_size_spellings_are_accepted() {
         for typed in ["10g", "10GB", "10gb", "10Gi", "10GiB", " 10 G "] {
             assert_eq!(size(typed), Ok(10 << 30), "{typed}");
         }
         assert_eq!(size("1,5G"), Ok(3 << 29));
-        assert!(matches!(size("1,500G"), Err(SizeError::InvalidSize(_))), "a thousand and a half, or one and a half?");
+        assert!(matches!(size("1,500G"), Err(SizeError::InvalidSize(_))), "the comma is ambiguous");
     }
 
     #[test]
     fn memory_takes_mib_or_a_unit() {
         let amounts = ["512", "512M", "512 MiB", "2G", "1TiB", "2gb", "1,5G"].map(memory_mib);
         assert_eq!(amounts, [Ok(512), Ok(512), Ok(512), Ok(2048), Ok(1 << 20), Ok(2048), Ok(1536)]);
-        for wrong in
+        for invalid in
             ["", "M", "-1", "1.3G", "512K", "7766777767776677", "99999999999999999999", "18446744073709551615T"]
         {
-            assert!(memory_mib(wrong).is_err(), "{wrong}");
+            assert!(memory_mib(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Snapshots: the volumes of a VM, or a volume without one, as they were at one moment.
+//! Point-in-time snapshots of a VM's volumes, or of an unattached volume.
 
 use serde::{Deserialize, Serialize};
 
-/// A snapshot, by its name and the VM or volume that it is of.
+/// Identifies a snapshot by its name and its VM or volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotRef {
@@ -16,7 +16,7 @@ pub struct SnapshotRef {
     pub name: String,
 }
 
-/// Make a new VM or volume of a snapshot.
+/// Create a VM or volume from a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloneSnapshot {
@@ -24,8 +24,8 @@ pub struct CloneSnapshot {
     pub of: SnapshotRef,
     /// Name of the new VM or volume.
     pub to: String,
-    /// Let cloud-init in the new VM carry out all instructions of the original, such as `packages` and `runcmd`. Otherwise it gets those that say who may
-    /// log in, and what the machine is like; all of them if the original was never started.
+    /// Give the new VM the original's entire cloud-init configuration, such as `packages` and `runcmd`. Otherwise it
+    /// gets only the login and system settings, unless the original was never started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_cloud_init: bool,
 }
@@ -41,13 +41,13 @@ pub struct SnapshotView {
     pub taken: u64,
     /// Its volumes.
     pub volumes: Vec<SnapshotVolume>,
-    /// False if taking it was never finished: delete it.
+    /// False if it was never completed: delete it.
     pub usable: bool,
-    /// True if the guest's agent had all file systems written out and frozen; false: the guest was only paused, and its disks are as after a
-    /// power failure. Known only to who takes the snapshot.
+    /// True if the guest agent flushed and froze all file systems; false: the guest was only paused, and its disks are
+    /// crash-consistent. Only returned when the snapshot is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frozen: Option<bool>,
-    /// Time for which the guest was paused, in milliseconds. Known only to who takes the snapshot.
+    /// Time for which the guest was paused, in milliseconds. Only returned when the snapshot is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause_ms: Option<u64>,
 }
@@ -55,7 +55,7 @@ pub struct SnapshotView {
 /// One volume's part of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct SnapshotVolume {
-    /// The volume that it is of.
+    /// The source volume.
     pub of: String,
     /// Its own name, for `volume show`, `volume export` and the like.
     pub name: String,
@@ -72,12 +72,12 @@ pub struct ClonedView {
     pub vm: Option<String>,
     /// The new volumes.
     pub volumes: Vec<String>,
-    /// True if cloud-init gives the new VM's guest a host name, SSH host keys and an address of its own at its first start. Otherwise it has those of the
-    /// original until somebody changes them in it.
+    /// True if cloud-init gives the new guest its own host name, SSH host keys and address at first boot. Otherwise it
+    /// keeps the original's until they are changed in the guest.
     #[serde(default)]
     pub own_identity: bool,
-    /// Fields of the original's instructions for cloud-init that the new VM does not get. `user-data` stands for instructions without fields, such as a
-    /// script.
+    /// Keys of the original's cloud-init configuration that the new VM does not get. `user-data` stands for a
+    /// configuration without keys, such as a script.
     #[serde(default)]
     pub left_out: Vec<String>,
 }

@@ -22,18 +22,18 @@ pub enum ImageFormat {
     Iso,
 }
 
-/// Import an image as a new volume. The file is on the answering node.
+/// Import an image as a new volume. The file is on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportVolume {
-    /// Absolute path of a regular file on the answering node, without symbolic links in it.
+    /// Absolute path of a regular file on the responding node, without symbolic links.
     pub path: String,
     /// Format of the file. By default it is detected from the content: one of these formats, a VHD of fixed size, a tar archive (such as an OVA)
     /// with one disk in it, or raw if it has a partition table, a boot sector or a file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ImageFormat>,
-    /// Absolute paths of files with changes since that image, as an export with `since` writes them, in their order. They are applied before
-    /// the volume can be used.
+    /// Absolute paths of incremental exports (see `since`) on top of that image, in order. They are applied before the
+    /// volume can be used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
     /// One replica in each of these pools (`NODE:POOL`), one to three.
@@ -46,26 +46,26 @@ pub struct ImportVolume {
     pub bytes_max: u64,
 }
 
-/// Create a VM from an image. The answering node imports the image, then creates the VM; it finishes this whether or not the client
-/// waits. If a step fails, everything that was made before it is deleted again.
+/// Create a VM from an image. The responding node imports the image and creates the VM, whether or not the client
+/// waits. If a step fails, everything created so far is deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportVm {
-    /// The VM. It boots from the image's volume; `volumes` are further ones, which exist.
+    /// The VM. It boots from the image's volume; `volumes` lists additional, existing ones.
     pub vm: CreateVm,
     /// The image. It becomes the VM's first volume, with the VM's name.
     pub image: VmImage,
-    /// A raw disk with the data for cloud-init: absolute path of a regular file on the answering node. It becomes the second volume,
-    /// `NAME-seed`. The file is not needed any more once this request is answered.
+    /// A raw cloud-init seed disk: absolute path of a regular file on the responding node. It becomes the second
+    /// volume, `NAME-seed`. The file is no longer needed once this request returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<String>,
 }
 
-/// Image for a new VM. The file is on the answering node.
+/// Image for a new VM. The file is on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmImage {
-    /// Absolute path of a regular file on the answering node, without symbolic links in it.
+    /// Absolute path of a regular file on the responding node, without symbolic links.
     pub path: String,
     /// Format of the file; by default detected from the content, as for an import.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -82,11 +82,11 @@ pub struct VmImage {
     pub bytes_max: u64,
 }
 
-/// Export a volume to a new file on the answering node.
+/// Export a volume to a new file on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExportVolume {
-    /// Absolute path of the new file on the answering node.
+    /// Absolute path of the new file on the responding node.
     pub path: String,
     /// Format of the file, raw or qcow2; by default qcow2 if its name ends in `.qcow2`, otherwise raw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,8 +124,8 @@ pub struct TransferView {
     pub vm: Option<String>,
     /// The file.
     pub path: String,
-    /// `preparing`, `copying`, `comparing`, `ended`; before the end of a new VM `creating`; with files of changes also `applying`, and
-    /// `comparing` again.
+    /// `preparing`, `copying`, `comparing`, `ended`. A new VM adds `creating` before the end; incremental files add
+    /// `applying` and another `comparing`.
     pub phase: String,
     /// Bytes read in this phase.
     pub read_bytes: u64,

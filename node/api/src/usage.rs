@@ -1,33 +1,33 @@
-//! The use that VMs and hosts make of processors, memory, disks and network.
+//! CPU, memory, disk and network usage of VMs and hosts.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The averages over a few seconds. The disks and the network of a host are those of its VMs, in sum.
+/// Averages over a few seconds. A host's disk and network figures are the sums over its VMs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Usage {
-    /// The end of those seconds by the host's clock, in milliseconds since 1970.
+    /// End of the interval by the host's clock, in milliseconds since 1970.
     pub at: u64,
-    /// Of all its processors. The work of a VM's QEMU counts, too, so this may be above 100.
+    /// Utilisation of all its CPUs. A VM's figure includes QEMU's overhead, so it may exceed 100.
     pub cpu_percent: f64,
-    /// Of a VM: the memory that its guest has ever written to. Of a host: all that is not available.
+    /// For a VM, the memory that its guest has ever written; for a host, all memory that is not available.
     pub memory_bytes: u64,
-    /// Read from disks.
+    /// Disk read rate.
     pub read_bytes_per_s: u64,
-    /// Written to them.
+    /// Disk write rate.
     pub written_bytes_per_s: u64,
-    /// Requests to them that were answered.
+    /// Completed disk requests per second.
     pub requests_per_s: f64,
-    /// The average time that one took, in microseconds; `null`: there was none.
+    /// Average disk latency in microseconds; `null`: there were no requests.
     pub wait_us: Option<u64>,
-    /// Received from the network.
+    /// Network receive rate.
     pub received_bytes_per_s: u64,
-    /// Sent to it.
+    /// Network transmit rate.
     pub sent_bytes_per_s: u64,
 }
 
-/// The latest figures. Hosts that do not answer, and VMs that do not run or have just come to their host, are left out.
+/// The latest figures. Omits unresponsive hosts, and VMs that are not running or have just arrived on their host.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct UsageView {
     /// Hosts, by name.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DiskView, Obstacle, PlaceVm, Priority, Protection, SecondaryView, SetVm, Watchdog};
 
-/// State that the user wants.
+/// Desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Desired {
@@ -22,9 +22,9 @@ pub enum Phase {
     Stopped,
     /// One node owns it; its QEMU may still be starting.
     Running,
-    /// The source of a move owns it, while the target receives a copy.
+    /// The migration source owns it while the target receives a copy.
     Moving,
-    /// The target of a move owns it, and has not reported yet that the guest runs.
+    /// The migration target owns it, but has not yet reported that the guest runs.
     Arriving,
 }
 
@@ -40,7 +40,7 @@ pub enum Runtime {
     Running,
     /// The guest runs, but its output is held back until its node has confirmed with the cluster that it still owns the VM.
     Fenced,
-    /// The guest is paused, by a disk error or for a moment of its move or of a restart of its node's daemon.
+    /// The guest is paused by a disk error, or briefly for a migration or a daemon restart.
     Paused,
     /// The guest is paused until its node has confirmed with the cluster that it still owns the VM.
     Waiting,
@@ -50,19 +50,19 @@ pub enum Runtime {
     Saving,
     /// The node receives or loads a copy.
     Receiving,
-    /// The guest is shutting down, or QEMU is being ended.
+    /// The guest is shutting down, or QEMU is being stopped.
     Stopping,
     /// The owning node does not respond.
     #[serde(other)]
     Unknown,
 }
 
-/// One network card.
+/// A NIC.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NicView {
-    /// Ethernet address; it never changes by itself.
+    /// MAC address; it never changes automatically.
     pub mac: String,
-    /// Bridge on every node to which the card is attached.
+    /// Bridge to which the NIC is attached on every node.
     pub bridge: String,
     /// MTU in bytes.
     pub mtu: u32,
@@ -81,13 +81,13 @@ pub struct VmView {
     pub id: u64,
     /// Its name.
     pub name: String,
-    /// State that the user wants.
+    /// Desired state.
     pub desired: Desired,
     /// Ownership of the VM.
     pub phase: Phase,
     /// Node that owns it.
     pub node: Option<String>,
-    /// Other end of the current move: the target while moving, the source while arriving.
+    /// Peer in the current migration: the target while `moving`, the source while `arriving`.
     pub peer: Option<String>,
     /// Node on which it starts.
     pub home: String,
@@ -98,18 +98,19 @@ pub struct VmView {
     /// Disk error that has paused the guest. The failed requests are kept, and repeated automatically.
     #[serde(default)]
     pub trouble: Option<String>,
-    /// Reason why the variables of its UEFI firmware, or the state of its TPM, cannot be saved, and are in the memory of its node only. The guest keeps running. They are
-    /// saved once the cause is repaired, and move with the VM, but a fresh boot before that loses them.
+    /// Reason why its UEFI variables or TPM state cannot be saved, and exist only in its node's memory. The guest keeps
+    /// running. They are saved once the cause is fixed, and migrate with the VM, but a cold boot before then loses
+    /// them.
     #[serde(default)]
     pub unsaved: Option<String>,
-    /// Disconnected network cards, each with its address and the reason. The guest keeps running; the cards are connected again
-    /// once the cause is repaired.
+    /// Disconnected NICs, each with its address and the reason. The guest keeps running; they reconnect once the cause
+    /// is fixed.
     #[serde(default)]
     pub cut_off: Option<String>,
     /// Its first 16 IP addresses, as reported by QEMU's guest agent; `null`: no agent responds.
     #[serde(default)]
     pub addresses: Option<Vec<String>>,
-    /// Time at which QEMU's guest agent stopped to respond, after it had: the guest may hang. `null`: it responds, or never did.
+    /// Time at which QEMU's guest agent stopped responding: the guest may be hung. `null`: it responds, or never did.
     #[serde(default)]
     pub agent_silent_since: Option<u64>,
     /// Number of its other addresses.
@@ -117,29 +118,29 @@ pub struct VmView {
     pub more_addresses: u64,
     /// Guest memory in MiB.
     pub memory_mib: u64,
-    /// Processors.
+    /// Number of vCPUs.
     pub vcpus: u32,
-    /// Network cards.
+    /// NICs.
     pub nics: Vec<NicView>,
     /// Volumes, in the order of the guest's disks.
     #[serde(default)]
     pub disks: Vec<DiskView>,
-    /// True if it has a screen, and drives for discs.
+    /// True if it has a screen and CD-ROM drives.
     #[serde(default)]
     pub screen: bool,
-    /// The discs in those drives.
+    /// The ISOs in those drives.
     #[serde(default)]
     pub discs: Vec<crate::DiscView>,
     /// Volume with the variables of its UEFI firmware; `null`: it boots by a BIOS or from a kernel.
     #[serde(default)]
     pub firmware: Option<String>,
-    /// True if that firmware starts only signed loaders.
+    /// True if Secure Boot is enabled.
     #[serde(default)]
     pub secure_boot: bool,
     /// Volume with the state of its TPM; `null`: it has no TPM.
     #[serde(default)]
     pub tpm: Option<String>,
-    /// True if it has a clock in local time, and Hyper-V's interfaces under KVM.
+    /// True if it has a local-time clock and, under KVM, Hyper-V enlightenments.
     #[serde(default)]
     pub windows: bool,
     /// Path of the kernel image, the same on every node; empty: the firmware boots the first of `disks`.
@@ -155,16 +156,16 @@ pub struct VmView {
     /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next start.
     #[serde(default)]
     pub uuid: Option<String>,
-    /// True if volumes and network cards can come and go while it runs.
+    /// True if volumes and NICs can be hotplugged.
     #[serde(default)]
     pub hotplug: bool,
-    /// Reaction to a guest that hangs.
+    /// Action when the guest hangs.
     #[serde(default)]
     pub watchdog: Watchdog,
-    /// Rank among VMs that need a place on another node, or start on the same one.
+    /// Priority among VMs that need placement on another node, or start on the same one.
     #[serde(default)]
     pub priority: Priority,
-    /// True if it starts again automatically after its node's daemon ended.
+    /// True if it starts automatically when its node's daemon restarts.
     pub autostart: bool,
     /// Time at which `phase` last changed.
     pub since: u64,
@@ -174,8 +175,8 @@ pub struct VmView {
     pub stop_cause: Option<String>,
     /// Number of consecutive failed starts.
     pub failed_starts: u32,
-    /// Things that its home lacks for it now, such as a bridge or the kernel's file: it starts by itself once they are there. Only in the answer to the
-    /// creation of a VM that is to start.
+    /// Missing prerequisites on its home, such as a bridge or the kernel image; it starts once they exist. Only
+    /// returned when creating a VM that should start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<Vec<Obstacle>>,
     /// Current operation.
@@ -186,10 +187,10 @@ pub struct VmView {
     /// True if it runs, and would not survive the loss of its host now.
     #[serde(default)]
     pub at_risk: bool,
-    /// Time for which that was so. Absent if it never was.
+    /// Time spent at risk. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected: Option<crate::Unprotected>,
-    /// Placement rules.
+    /// Affinity rules.
     #[serde(default)]
     pub placement: PlaceVm,
     /// In lockstep, limit for the delay of its output, in milliseconds.
@@ -198,10 +199,10 @@ pub struct VmView {
     /// In lockstep, limit in percent for the share of time in which the link may pause it; above it, the protection is suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_held_back_percent: Option<u8>,
-    /// In lockstep, the preferred second node.
+    /// In lockstep, the preferred secondary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_node: Option<String>,
-    /// Current second node.
+    /// Current secondary.
     #[serde(default)]
     pub secondary: Option<SecondaryView>,
     /// True if a user has requested a restart, and the VM has not stopped yet.
@@ -239,17 +240,17 @@ pub struct StopVm {
     pub force: bool,
 }
 
-/// Delete a VM: the parameters, in the query. Others are ignored.
+/// Query parameters for deleting a VM. Unknown ones are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct DeleteVm {
-    /// Names of all its volumes, separated by commas, that of its firmware among them: they are deleted with it, or nothing is if it has
-    /// others. Without this parameter they stay.
+    /// Comma-separated names of all its volumes, including the firmware's, to delete with it. If it has others, nothing
+    /// is deleted. Without this parameter the volumes are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volumes: Option<String>,
 }
 
-/// Return a VM to the source of its move, because the target is dead.
+/// Return a VM to its migration source, because the target is dead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TakeBack {

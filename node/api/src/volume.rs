@@ -62,7 +62,7 @@ pub struct ReplicaView {
     pub lacks_since: Option<u64>,
 }
 
-/// Move of a replica.
+/// A storage migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VolumeMoveView {
     /// The operation.
@@ -111,7 +111,7 @@ pub struct VolumeView {
     /// True if it holds the state of the VM's TPM, and is not a disk of the guest.
     #[serde(default)]
     pub tpm: bool,
-    /// True if it is a disc in a drive of the VM.
+    /// True if it is an ISO in one of the VM's CD-ROM drives.
     #[serde(default)]
     pub disc: bool,
     /// Node that may write to it now.
@@ -122,10 +122,10 @@ pub struct VolumeView {
     pub version: u64,
     /// All replicas, including those that are not in sync.
     pub replicas: Vec<ReplicaView>,
-    /// Current move of a replica.
+    /// Current storage migration.
     #[serde(rename = "move")]
     pub moving: Option<VolumeMoveView>,
-    /// Number of open requests of the guest; `null`: the volume is not in use, or its node did not respond.
+    /// Number of in-flight guest requests; `null`: the volume is not in use, or its node did not respond.
     pub open_requests: Option<u64>,
     /// Error of the guest's last request; cleared by the next success.
     pub trouble: Option<String>,
@@ -201,16 +201,17 @@ pub struct AttachVolume {
     pub boot: bool,
 }
 
-/// Move a replica of a volume.
+/// Migrate a replica to another pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolume {
     /// Target pool, as `NODE:POOL`.
     pub to: String,
-    /// Pool of the replica to move; optional if the volume has only one replica.
+    /// Pool of the replica to migrate; optional if the volume has only one.
     #[serde(default)]
     pub from: Option<String>,
-    /// Time for which the old replica stays in sync after the comparison, in milliseconds. Until then the move can be undone.
+    /// Time for which the old replica stays in sync after the comparison, in milliseconds. Until then the migration can
+    /// be undone.
     #[serde(default)]
     pub keep_ms: u64,
     /// Bandwidth limit for the copy and the comparison, in bytes per second.

@@ -1,22 +1,21 @@
-//! A control group for each VM's QEMU: one write kills every process of the VM, including those that it forked and that
-//! others adopted.
+//! A control group for each VM's QEMU: one write kills every process of the VM, including forked and reparented ones.
 //!
 //! ```text
 //!   CGROUP2 MOUNT / NODE / vm-12 / cgroup.procs     joined by the new process before anything of QEMU runs
 //! ```
-//! [`Groups`] belongs to a daemon, [`Group`] to a machine. Making a group kills the processes that an earlier run left
-//! in it and waits until it is empty (safety rule 18); ending a group does the same and removes it. The caller names
-//! the node's own group. Two daemons on one host must not share that name, because each kills the processes it finds
-//! there. A [`Holder`] keeps a guest's memory in a group of its own while no daemon runs, and [`Precedence`] lets a
-//! machine run before others.
+//! [`NodeCgroups`] belongs to a daemon, [`Cgroup`] to a machine. Creating a group kills the processes that an earlier
+//! run left in it and waits until it is empty (safety rule 18); destroying it does the same and removes it. The caller
+//! names the node's own group. Two daemons on one host must not share that name, because each kills the processes it
+//! finds there. A [`HolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuBoost`]
+//! gives a machine CPU priority.
 //!
-//! Limits need the controllers `memory` and `pids` in this hierarchy. If the host has them in another one (the hybrid
-//! layout) the groups have no limits, and [`Groups::unlimited`] gives the reason.
+//! Limits need the `memory` and `pids` controllers in this hierarchy. If the host has them in another (the hybrid
+//! layout), the groups have no limits, and [`NodeCgroups::limits_error`] gives the reason.
 //!
-//! It must never depend on what runs in the groups, such as QEMU: the lab, which only clears them, uses it, too.
+//! This package must never depend on what runs in the groups, such as QEMU: the lab also uses it, just to clear them.
 
-mod holder;
-mod precedence;
+mod cpu_boost;
+mod memory_holder;
 
 use std::{
     fs::{self, File},
@@ -32,23 +31,23 @@ use rustix::{
     time::Timespec,
 };
 
-pub use holder::{Holder, Watcher};
-pub use precedence::Precedence;
+pub use cpu_boost::CpuBoost;
+pub use memory_holder::{HolderCommand, MemoryWatcher};
 
 /// The controllers that limits need.
 const CONTROLLERS: [&str; 2] = ["memory", "pids"];
-/// Prefix of the groups that keep a guest's memory for the next daemon ([`Holder`]).
-const HOLDERS: &str = "kept-";
+/// Prefix of the groups that keep a guest's memory for the next daemon ([`HolderCommand`]).
+const HOLDER_PREFIX: &str = "kept-";
 /// Time that killed processes may take to disappear.
-const EMPTY_MAX: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Threads that QEMU needs beyond its vCPUs: a few of its own, and up to 64 that wait for files.
-pub const THREADS_BEYOND_VCPUS: u32 = 128;
+pub const THREAD_OVERHEAD: u32 = 128;
 /// Memory that QEMU needs beyond the guest's, in bytes: its own, and under TCG up to 1 GiB of translated code.
-const MEMORY_BEYOND_GUEST: u64 = 1536 << 20;
+const MEMORY_OVERHEAD: u64 = 1536 << 20;
 
 /// The group could not be made or emptied.
 #[derive(Debug, thiserror::Error)]
-pub enum GroupError {
+pub enum CgroupError {
     /// The host has no cgroup2 mount.
     #[error("no cgroup2 hierarchy is mounted on this host; `mount -t cgroup2 none /sys/fs/cgroup`")]
     NotMounted,
@@ -60,10 +59,10 @@ pub enum GroupError {
     },
     /// Processes in it survive the kill.
     #[error("processes in the control group {} were killed but still exist: {processes}", path.display())]
-    Stubborn {
+    Unkillable {
         /// The group.
         path: PathBuf,
-        /// Their process numbers, separated by spaces.
+        /// Their PIDs, separated by commas.
         processes: String,
     },
     /// The kernel refused another operation.
@@ -73,7 +72,7 @@ pub enum GroupError {
         what: &'static str,
         /// The group.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -84,27 +83,27 @@ pub enum GroupError {
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ControllerError {
     #[error(
-        "VMs have no limits of their own: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \
+        "VMs have no resource limits: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \
          systemd.unified_cgroup_hierarchy=1",
         .0.join(" and "),
         .1.display()
     )]
     Missing(Vec<&'static str>, PathBuf),
-    #[error("VMs have no limits of their own: {} does not pass its controllers on: {source}", parent.display())]
+    #[error("VMs have no resource limits: {} does not delegate its controllers: {source}", parent.display())]
     NotDelegated { parent: PathBuf, source: io::Error },
 }
 
 /// The groups of one daemon's VMs.
 #[derive(Debug, Clone)]
-pub struct Groups {
+pub struct NodeCgroups {
     node: PathBuf,
-    unlimited: Option<Arc<ControllerError>>,
+    limits_error: Option<Arc<ControllerError>>,
 }
 
-/// The group of one machine. Dropping it leaves the group in place until [`end`](Group::end) or the next
-/// [`make`](Groups::make).
+/// The group of one machine. Dropping it leaves the group in place until [`Cgroup::destroy`] or the next
+/// [`NodeCgroups::create`].
 #[derive(Debug)]
-pub struct Group {
+pub struct Cgroup {
     path: PathBuf,
 }
 
@@ -130,25 +129,25 @@ pub fn find_mount(mountinfo: &str, wanted: impl Fn(&str, &str) -> bool) -> Optio
     mounts.min_by_key(|path| !path.starts_with("/sys/fs/cgroup"))
 }
 
-impl Groups {
+impl NodeCgroups {
     /// Makes the group of the daemon called `node`, and kills the VMs that an earlier run left there.
     ///
     /// # Errors
-    /// See [`GroupError`].
-    pub fn open(node: &str) -> Result<Self, GroupError> {
-        Self::open_in(&mount().ok_or(GroupError::NotMounted)?, node)
+    /// See [`CgroupError`].
+    pub fn open(node: &str) -> Result<Self, CgroupError> {
+        Self::open_in(&mount().ok_or(CgroupError::NotMounted)?, node)
     }
 
-    fn open_in(mount: &Path, node: &str) -> Result<Self, GroupError> {
+    fn open_in(mount: &Path, node: &str) -> Result<Self, CgroupError> {
         let path = mount.join(node);
-        make(&path)?;
+        create(&path)?;
         if !path.join("cgroup.kill").exists() {
-            return Err(GroupError::NoKill { path });
+            return Err(CgroupError::NoKill { path });
         }
-        let groups = Self { unlimited: enable(mount, &path).err().map(Arc::new), node: path };
-        for group in children(&groups.node).into_iter().filter(|group| !group.is_holders()) {
-            // A process that the kernel cannot kill prevents only its own VM from starting ([`Groups::make`]).
-            if let Err(error) = group.end() {
+        let groups = Self { limits_error: enable_controllers(mount, &path).err().map(Arc::new), node: path };
+        for group in children(&groups.node).into_iter().filter(|group| !group.is_holder()) {
+            // A process that the kernel cannot kill prevents only its own VM from starting ([`NodeCgroups::create`]).
+            if let Err(error) = group.destroy() {
                 tracing::error!(%error, "cannot kill the processes that an earlier run of this daemon left");
             }
         }
@@ -157,37 +156,37 @@ impl Groups {
 
     /// The reason why VMs on this host have no limits; `None` if they have.
     #[must_use]
-    pub fn unlimited(&self) -> Option<&ControllerError> {
-        self.unlimited.as_deref()
+    pub fn limits_error(&self) -> Option<&ControllerError> {
+        self.limits_error.as_deref()
     }
 
     /// Makes an empty group for the VM called `vm`, with limits for its size. Blocks.
     ///
     /// # Errors
     /// Processes of an earlier machine survive the kill, or the kernel refuses.
-    pub fn make(&self, vm: &str, vcpus: u32, memory_bytes: u64) -> Result<Group, GroupError> {
-        let group = Group { path: self.node.join(vm) };
-        make(&group.path)?;
-        group.empty()?;
-        group.remove_parts();
+    pub fn create(&self, vm: &str, vcpus: u32, memory_bytes: u64) -> Result<Cgroup, CgroupError> {
+        let group = Cgroup { path: self.node.join(vm) };
+        create(&group.path)?;
+        group.kill_all()?;
+        group.remove_children();
         // Its last machine may have been frozen, and its group not removed.
         group.write("cgroup.freeze", 0)?;
-        if self.unlimited.is_none() {
-            group.write("memory.max", memory_bytes.saturating_add(MEMORY_BEYOND_GUEST))?;
-            group.write("pids.max", u64::from(vcpus.saturating_add(THREADS_BEYOND_VCPUS)))?;
+        if self.limits_error.is_none() {
+            group.write("memory.max", memory_bytes.saturating_add(MEMORY_OVERHEAD))?;
+            group.write("pids.max", u64::from(vcpus.saturating_add(THREAD_OVERHEAD)))?;
         }
         Ok(group)
     }
 
-    /// The group of the [`Holder`] with that name.
-    pub(crate) fn holders(&self, name: &str) -> Group {
-        Group { path: self.node.join(format!("{HOLDERS}{name}")) }
+    /// The group of the [`HolderCommand`] with that name.
+    pub(crate) fn holder_group(&self, name: &str) -> Cgroup {
+        Cgroup { path: self.node.join(format!("{HOLDER_PREFIX}{name}")) }
     }
 
     /// The names under which a holder keeps a file open, or did.
     #[must_use]
-    pub fn all_held(&self) -> Vec<String> {
-        let name = |group: Group| Some(group.path.file_name()?.to_str()?.strip_prefix(HOLDERS)?.to_owned());
+    pub fn held_names(&self) -> Vec<String> {
+        let name = |group: Cgroup| Some(group.path.file_name()?.to_str()?.strip_prefix(HOLDER_PREFIX)?.to_owned());
         children(&self.node).into_iter().filter_map(name).collect()
     }
 
@@ -198,19 +197,19 @@ impl Groups {
     }
 }
 
-impl Group {
+impl Cgroup {
     /// The group in that directory, whoever made it.
     #[must_use]
     pub fn at(path: PathBuf) -> Self {
         Self { path }
     }
 
-    pub(crate) fn make(&self) -> Result<(), GroupError> {
-        make(&self.path)
+    pub(crate) fn create(&self) -> Result<(), CgroupError> {
+        create(&self.path)
     }
 
-    fn is_holders(&self) -> bool {
-        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(HOLDERS))
+    fn is_holder(&self) -> bool {
+        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(HOLDER_PREFIX))
     }
 
     /// The file that the new process writes itself into.
@@ -223,65 +222,65 @@ impl Group {
     ///
     /// # Errors
     /// A process survives, or the kernel refuses.
-    pub fn end(&self) -> Result<(), GroupError> {
+    pub fn destroy(&self) -> Result<(), CgroupError> {
         if !self.path.exists() {
             return Ok(());
         }
-        self.empty()?;
-        self.remove_parts();
+        self.kill_all()?;
+        self.remove_children();
         match fs::remove_dir(&self.path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(self.failed("remove", source)),
+            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(self.io_error("remove", source)),
             _ => Ok(()),
         }
     }
 
-    /// Stops all its threads for good; they can still be killed. Blocks for at most `most`.
+    /// Freezes all its threads permanently; they can still be killed. Blocks for at most `limit`.
     ///
     /// # Errors
-    /// One has not stopped by then, or the kernel refuses.
-    pub fn freeze(&self, most: Duration) -> Result<(), GroupError> {
-        let (events, deadline) = (self.events()?, Instant::now() + most);
+    /// On timeout, or if the kernel refuses.
+    pub fn freeze(&self, limit: Duration) -> Result<(), CgroupError> {
+        let (events, deadline) = (self.events()?, Instant::now() + limit);
         self.write("cgroup.freeze", 1)?;
-        while !self.says(&events, "frozen 1")? {
+        while !self.has_event(&events, "frozen 1")? {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(self.failed("freeze", io::ErrorKind::TimedOut.into()));
+                return Err(self.io_error("freeze", io::ErrorKind::TimedOut.into()));
             }
             self.next_event(&events, left)?;
         }
         Ok(())
     }
 
-    /// True if it has threads, and all are [frozen](Self::freeze). One that was killed is not, from before it loses its memory.
+    /// True if it has threads and all are [frozen](Self::freeze). A killed thread thaws before it loses its memory.
     ///
     /// # Errors
-    /// The kernel does not tell.
-    pub fn is_frozen(&self) -> Result<bool, GroupError> {
+    /// If the group's events cannot be read.
+    pub fn is_frozen(&self) -> Result<bool, CgroupError> {
         // In this order: a group is frozen again once it is empty.
         let events = self.events()?;
-        Ok(self.says(&events, "frozen 1")? && self.says(&events, "populated 1")?)
+        Ok(self.has_event(&events, "frozen 1")? && self.has_event(&events, "populated 1")?)
     }
 
     /// Removes the threaded groups below it, which a killed daemon's throttle left. They are empty.
-    fn remove_parts(&self) {
-        for part in children(&self.path) {
-            if let Err(error) = fs::remove_dir(&part.path) {
-                tracing::warn!(path = %part.path.display(), %error, "cannot remove a threaded group of a VM");
+    fn remove_children(&self) {
+        for child in children(&self.path) {
+            if let Err(error) = fs::remove_dir(&child.path) {
+                tracing::warn!(path = %child.path.display(), %error, "cannot remove a threaded group of a VM");
             }
         }
     }
 
     /// Kills everything in it and waits until nothing is left.
-    fn empty(&self) -> Result<(), GroupError> {
+    fn kill_all(&self) -> Result<(), CgroupError> {
         let events = self.events()?;
-        let deadline = Instant::now() + EMPTY_MAX;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         // A process that is still joining is not in the group yet, so the kill is repeated until the group is empty.
-        while !self.says(&events, "populated 0")? {
+        while !self.has_event(&events, "populated 0")? {
             self.write("cgroup.kill", 1)?;
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let processes = fs::read_to_string(self.procs()).unwrap_or_default();
-                return Err(GroupError::Stubborn {
+                return Err(CgroupError::Unkillable {
                     path: self.path.clone(),
                     processes: processes.split_whitespace().collect::<Vec<_>>().join(", "),
                 });
@@ -291,66 +290,68 @@ impl Group {
         Ok(())
     }
 
-    fn events(&self) -> Result<File, GroupError> {
-        File::open(self.path.join("cgroup.events")).map_err(|source| self.failed("watch", source))
+    fn events(&self) -> Result<File, CgroupError> {
+        File::open(self.path.join("cgroup.events")).map_err(|source| self.io_error("watch", source))
     }
 
     /// True if `events` has this line now.
-    fn says(&self, events: &File, line: &str) -> Result<bool, GroupError> {
+    fn has_event(&self, events: &File, line: &str) -> Result<bool, CgroupError> {
         let mut text = [0; 256];
-        let length = events.read_at(&mut text, 0).map_err(|source| self.failed("look into", source))?;
+        let length = events.read_at(&mut text, 0).map_err(|source| self.io_error("read", source))?;
         Ok(String::from_utf8_lossy(&text[..length]).lines().any(|it| it == line))
     }
 
     /// Waits until `events` differs from what was read last, at most for this long.
-    fn next_event(&self, events: &File, most: Duration) -> Result<(), GroupError> {
-        let wait = Timespec::try_from(most).unwrap_or_default();
+    fn next_event(&self, events: &File, limit: Duration) -> Result<(), CgroupError> {
+        let wait = Timespec::try_from(limit).unwrap_or_default();
         match poll(&mut [PollFd::new(events, PollFlags::PRI)], Some(&wait)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(errno) => Err(self.failed("watch", errno.into())),
+            Err(errno) => Err(self.io_error("watch", errno.into())),
         }
     }
 
-    pub(crate) fn write(&self, file: &'static str, value: u64) -> Result<(), GroupError> {
+    pub(crate) fn write(&self, file: &'static str, value: u64) -> Result<(), CgroupError> {
         fs::write(self.path.join(file), value.to_string())
-            .map_err(|source| self.failed("write to", io::Error::new(source.kind(), format!("{file}: {source}"))))
+            .map_err(|source| self.io_error("write to", io::Error::new(source.kind(), format!("{file}: {source}"))))
     }
 
-    pub(crate) fn failed(&self, what: &'static str, source: io::Error) -> GroupError {
-        GroupError::Io { what, path: self.path.clone(), source }
+    pub(crate) fn io_error(&self, what: &'static str, source: io::Error) -> CgroupError {
+        CgroupError::Io { what, path: self.path.clone(), source }
     }
 }
 
-fn make(path: &Path) -> Result<(), GroupError> {
+fn create(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(GroupError::Io { what: "make", path: path.to_owned(), source })
+            Err(CgroupError::Io { what: "make", path: path.to_owned(), source })
         }
         _ => Ok(()),
     }
 }
 
-fn children(path: &Path) -> Vec<Group> {
+fn children(path: &Path) -> Vec<Cgroup> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    directories.map(|entry| Group { path: entry.path() }).collect()
+    directories.map(|entry| Cgroup { path: entry.path() }).collect()
 }
 
-/// Enables the controllers for the groups below `node`; the error is the reason for [`Groups::unlimited`].
-fn enable(mount: &Path, node: &Path) -> Result<(), ControllerError> {
+/// Enables the controllers for the groups below `node`; the error is the reason for [`NodeCgroups::limits_error`].
+fn enable_controllers(mount: &Path, node: &Path) -> Result<(), ControllerError> {
     for parent in [mount, node] {
         // For the throttle. Without it the throttle uses the older hierarchy, or refuses.
         if let Err(error) = fs::write(parent.join("cgroup.subtree_control"), "+cpu") {
-            tracing::debug!(parent = %parent.display(), %error, "the cpu controller is not passed on");
+            tracing::debug!(parent = %parent.display(), %error, "the cpu controller is not delegated");
         }
-        let there = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
-        let missing: Vec<&str> =
-            CONTROLLERS.into_iter().filter(|wanted| !there.split_whitespace().any(|name| name == *wanted)).collect();
+        let available = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
+        let missing: Vec<&str> = CONTROLLERS
+            .into_iter()
+            .filter(|wanted| !available.split_whitespace().any(|name| name == *wanted))
+            .collect();
         if !missing.is_empty() {
             return Err(ControllerError::Missing(missing, mount.to_owned()));
         }
-        let wish = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
-        fs::write(parent.join("cgroup.subtree_control"), wish)
+        let request = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
+        fs::write(parent.join("cgroup.subtree_control"), request)
             .map_err(|source| ControllerError::NotDelegated { parent: parent.to_owned(), source })?;
     }
     Ok(())
@@ -375,11 +376,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hierarchy_without_the_controllers_is_said_by_name() {
+    fn missing_controllers_are_named() {
         let place = tempfile::tempdir().unwrap();
         fs::write(place.path().join("cgroup.controllers"), "cpu pids").unwrap();
 
-        let why = enable(place.path(), place.path()).unwrap_err().to_string();
+        let why = enable_controllers(place.path(), place.path()).unwrap_err().to_string();
 
         assert!(why.contains("memory") && !why.contains("pids"), "{why}");
     }

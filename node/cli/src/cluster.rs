@@ -1,4 +1,4 @@
-//! `pollux cluster`: the cluster as a whole.
+//! `pollux cluster`: cluster-wide commands.
 
 mod healing;
 mod recover;
@@ -9,53 +9,53 @@ use clap::{Args, Subcommand};
 use pollux_api::{ClusterView, FailoverView, FailoversView, TokenRequest, TokenView};
 use pollux_home::{
     DEFAULT_DIR,
-    founding::{self, InitError, InitReport},
+    bootstrap::{self, InitError, InitReport},
 };
 
 use super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     node,
-    output::{Format, age, list, note, now_ms, show, span, span_of_outage},
+    output::{OutputFormat, age, format_ms, format_outage, list, note, now_ms, show},
     suggest,
 };
 
-/// Verbs about the cluster.
+/// Cluster commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cluster {
+pub(crate) enum ClusterCommand {
     /// Create a cluster with this host as its first node. Needs no daemon; start it afterwards with `pollux node run`.
     #[command(after_help = "Example:\n  pollux cluster init --name n1 --listen 192.0.2.11:7700 && pollux node run")]
-    Init(Init),
-    /// Create a join token: for one host, one use, one node name.
+    Init(InitArgs),
+    /// Create a single-use join token for one host and node name.
     #[command(
         after_help = "Examples:\n  pollux cluster token --node n2 --ttl 1h\n  pollux cluster token --node w1 --witness"
     )]
-    Token(Token),
+    Token(TokenArgs),
     /// Show the cluster's health, its problems, and the remedy for each.
     Status,
-    /// Copy the cluster's CA key to a second node. Hosts can only join while a node with the key is up.
+    /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.
     #[command(after_help = "Example:\n  pollux cluster share-key --with n2   # then, on n2: systemctl restart pollux")]
     ShareKey {
         /// Node that gets the key.
         #[arg(long, value_name = "NODE")]
         with: String,
     },
-    /// Make a new cluster of the survivors after most voters were lost for good. Works without a daemon.
-    #[command(long_about = recover::STORY)]
-    Recover(recover::Recover),
-    /// Pause the automatic restart of VMs from silent hosts on other nodes.
-    #[command(after_help = healing::PAUSE)]
-    PauseHealing(healing::Pause),
-    /// Resume the automatic restart of VMs from silent hosts on other nodes.
-    #[command(after_help = healing::RESUME)]
-    ResumeHealing(healing::Resume),
-    /// Spread the memory of the VMs evenly over the nodes. Each run starts up to two moves.
-    Balance(healing::Level),
+    /// Form a new cluster from the survivors after a permanent loss of quorum. Needs no daemon.
+    #[command(long_about = recover::LONG_HELP)]
+    Recover(recover::RecoverArgs),
+    /// Pause HA: do not restart the VMs of unresponsive hosts on other nodes.
+    #[command(after_help = healing::PAUSE_HELP)]
+    PauseHealing(healing::PauseHealingArgs),
+    /// Resume HA: restart the VMs of unresponsive hosts on other nodes.
+    #[command(after_help = healing::RESUME_HELP)]
+    ResumeHealing(healing::ResumeHealingArgs),
+    /// Balance VM memory across the nodes. Each run starts up to two migrations.
+    Balance(healing::BalanceArgs),
 }
 
 /// Arguments of `cluster init`.
 #[derive(Debug, Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// Name of the first node: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
     #[arg(long)]
     pub(crate) name: String,
@@ -69,44 +69,44 @@ pub(crate) struct Init {
 
 /// Arguments of `cluster token`.
 #[derive(Debug, Args)]
-pub(crate) struct Token {
+pub(crate) struct TokenArgs {
     /// Name of the node that joins with this token.
     #[arg(long, value_name = "NAME")]
     node: String,
-    /// Validity of the token.
+    /// Lifetime of the token.
     #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// Let it join as a witness: it votes, runs no VMs, and needs neither QEMU nor much of a machine. With two hosts and a witness the
-    /// cluster survives the loss of one.
+    /// Join as a witness, which votes but runs no VMs, and needs no QEMU and few resources. A cluster of two hosts and
+    /// a witness survives the loss of one node.
     #[arg(long)]
     witness: bool,
 }
 
-pub(crate) async fn run(context: &Context, verb: Cluster) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: ClusterCommand) -> Result<(), CliError> {
     match verb {
-        Cluster::Init(verb) => init(context.format, &verb),
-        Cluster::Token(verb) => token(context, verb).await,
-        Cluster::Status => status(context).await,
-        Cluster::ShareKey { with } => share_key(context, &with).await,
-        Cluster::Recover(verb) => Box::pin(recover::run(context, verb)).await,
-        Cluster::PauseHealing(verb) => healing::pause(context, &verb).await,
-        Cluster::ResumeHealing(verb) => healing::resume(context, &verb).await,
-        Cluster::Balance(verb) => healing::balance(context, &verb).await,
+        ClusterCommand::Init(verb) => init(context.format, &verb),
+        ClusterCommand::Token(verb) => token(context, verb).await,
+        ClusterCommand::Status => status(context).await,
+        ClusterCommand::ShareKey { with } => share_key(context, &with).await,
+        ClusterCommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
+        ClusterCommand::PauseHealing(verb) => healing::pause(context, &verb).await,
+        ClusterCommand::ResumeHealing(verb) => healing::resume(context, &verb).await,
+        ClusterCommand::Balance(verb) => healing::balance(context, &verb).await,
     }
 }
 
 /// Creates a cluster, without a daemon.
-fn init(format: Format, verb: &Init) -> Result<(), Failure> {
-    let report = founding::init(&verb.dir, &verb.name, verb.listen).map_err(|error| {
+fn init(format: OutputFormat, verb: &InitArgs) -> Result<(), CliError> {
+    let report = bootstrap::init(&verb.dir, &verb.name, verb.listen).map_err(|error| {
         let exit = match error {
-            InitError::Used(_) => Exit::Conflict,
-            InitError::Listen(_) => Exit::Usage,
-            InitError::Dir(_) | InitError::Authority(_) | InitError::Identity(_) => Exit::Internal,
+            InitError::AlreadyInitialized(_) => CliExit::Conflict,
+            InitError::Listen(_) => CliExit::Usage,
+            InitError::Dir(_) | InitError::Authority(_) | InitError::Identity(_) => CliExit::Internal,
         };
-        Failure::from_error(exit, &error)
+        CliError::from_error(exit, &error)
     })?;
     show(format, &report, |report: &InitReport| {
-        let kept = list([
+        let summary = list([
             ("cluster", report.cluster.clone()),
             ("ca", report.ca.clone()),
             ("node", report.node.clone()),
@@ -114,27 +114,27 @@ fn init(format: Format, verb: &Init) -> Result<(), Failure> {
             ("directory", report.dir.display().to_string()),
         ]);
         format!(
-            "{kept}\nnext: start the daemon with `pollux node run`; create a token for each further host with `pollux cluster token --node NAME`\n"
+            "{summary}\nnext: start the daemon with `pollux node run`; create a token for each further host with `pollux cluster token --node NAME`\n"
         )
     })
 }
 
-async fn token(context: &Context, verb: Token) -> Result<(), Failure> {
+async fn token(context: &CliContext, verb: TokenArgs) -> Result<(), CliError> {
     let request = TokenRequest { node: verb.node, ttl_s: verb.ttl.as_secs(), witness: verb.witness };
     let token = context.client.create_token(&request).await?;
-    if context.format == Format::Table {
-        // Beside standard output, which holds the token alone, so that `$(pollux cluster token --node n2)` is it.
+    if context.format == OutputFormat::Table {
+        // Standard output holds only the token, so that `$(pollux cluster token --node n2)` works.
         note(&format!(
             "join token for {} {}, one use within {}:",
             if token.witness { "witness" } else { "node" },
             token.node,
-            span(request.ttl_s.saturating_mul(1000))
+            format_ms(request.ttl_s.saturating_mul(1000))
         ));
     }
     show(context.format, &token, |token: &TokenView| format!("{}\n", token.token))
 }
 
-async fn share_key(context: &Context, with: &str) -> Result<(), Failure> {
+async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
     match context.client.give_key(with).await {
         Ok(node) => show(context.format, &node, |node| {
             format!(
@@ -146,7 +146,7 @@ async fn share_key(context: &Context, with: &str) -> Result<(), Failure> {
     }
 }
 
-async fn status(context: &Context) -> Result<(), Failure> {
+async fn status(context: &CliContext) -> Result<(), CliError> {
     context.show_read(&context.client.cluster().await?, status_text)
 }
 
@@ -166,7 +166,7 @@ fn status_text(cluster: &ClusterView) -> String {
     };
     let as_of = match (cluster.quorum, cluster.touched_ms) {
         (true, _) => String::new(),
-        (false, Some(ms)) => format!(", as of {} ago", span(ms)),
+        (false, Some(ms)) => format!(", as of {} ago", format_ms(ms)),
         (false, None) => ", of unknown age".to_owned(),
     };
     let mut rows = vec![
@@ -176,7 +176,7 @@ fn status_text(cluster: &ClusterView) -> String {
         ("voters", format!("{} ({quorum})", cluster.voters.join(", "))),
         ("level", cluster.level.to_string()),
         ("vms", format!("{}, {} of them running", cluster.vms, cluster.vms_running)),
-        ("failover", last_proven(&cluster.failovers, now_ms())),
+        ("failover", last_failovers(&cluster.failovers, now_ms())),
     ];
     rows.extend(
         cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", crate::vm::view::unprotected(time)))),
@@ -184,7 +184,7 @@ fn status_text(cluster: &ClusterView) -> String {
     rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
     let mut text = list(rows);
     text.push('\n');
-    text.push_str(&node::many(&cluster.nodes));
+    text.push_str(&node::node_table(&cluster.nodes));
     for problem in &cluster.problems {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", problem.what, problem.todo));
     }
@@ -202,14 +202,14 @@ fn status_text(cluster: &ClusterView) -> String {
     let members = cluster.nodes.iter().filter(|node| !node.witness).count();
     if cluster.nodes.len() == 2 && cluster.may_lose == Some(0) {
         text.push_str(
-            "\nnote: with two nodes none may be lost. A third one, or a small machine as witness, changes that: `pollux cluster token --node NAME \
-             --witness`\n",
+            "\nnote: a two-node cluster cannot survive a node failure. Add a third node, or a small machine as \
+             witness: `pollux cluster token --node NAME --witness`\n",
         );
     }
     if let Some(witness) = cluster.nodes.iter().find(|node| node.witness && node.leader) {
         text.push_str(&format!(
-            "\nnote: {0} leads, although it is a witness: every change waits for its disk and its network. `systemctl restart pollux` on {0} \
-             gives the lead to another node, and interrupts no VM\n",
+            "\nnote: witness {0} is the leader, so every change waits for its disk and network. `systemctl restart \
+             pollux` on {0} transfers leadership without interrupting any VM\n",
             witness.name
         ));
     }
@@ -224,12 +224,12 @@ fn status_text(cluster: &ClusterView) -> String {
 }
 
 /// The last failover of each kind, with its age and the length of the outage.
-fn last_proven(FailoversView { lockstep, restart }: &FailoversView, now: u64) -> String {
-    let told = |last: &Option<FailoverView>| match last {
-        Some(last) => format!("{} ago, {} ({})", age(now, last.at), span_of_outage(last.outage_ms), last.vm),
+fn last_failovers(FailoversView { lockstep, restart }: &FailoversView, now: u64) -> String {
+    let describe = |last: &Option<FailoverView>| match last {
+        Some(last) => format!("{} ago, {} ({})", age(now, last.at), format_outage(last.outage_ms), last.vm),
         None => "never".to_owned(),
     };
-    format!("last proven: lockstep {}; restart {}", told(lockstep), told(restart))
+    format!("last proven: lockstep {}; restart {}", describe(lockstep), describe(restart))
 }
 
 #[cfg(test)]
@@ -271,17 +271,17 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_is_named_as_such_and_is_not_to_lead() {
+    fn status_warns_about_witness_as_leader() {
         let witness = |leader| NodeView { witness: true, leader, ..node("w3", Health::Alive, 90) };
-        let cluster = |nodes| ClusterView { nodes, problems: Vec::new(), ..lost_a_node() };
+        let cluster = |nodes| ClusterView { nodes, problems: Vec::new(), ..degraded_cluster() };
         let text = status_text(&cluster(vec![node("n1", Health::Alive, 0), witness(false)]));
-        assert!(text.contains("  witness  ") && !text.contains("w3 leads"), "{text}");
-        assert!(text.contains("with two nodes none may be lost"), "{text}");
+        assert!(text.contains("  witness  ") && !text.contains("w3 is the leader"), "{text}");
+        assert!(text.contains("a two-node cluster cannot survive a node failure"), "{text}");
         let text = status_text(&cluster(vec![node("n2", Health::Alive, 0), witness(true)]));
-        assert!(text.contains("w3 leads, although it is a witness"), "{text}");
+        assert!(text.contains("witness w3 is the leader"), "{text}");
     }
 
-    fn lost_a_node() -> ClusterView {
+    fn degraded_cluster() -> ClusterView {
         ClusterView {
             id: "4f".repeat(16),
             healthy: false,
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_says_when_failover_was_last_proven() {
+    fn status_shows_the_last_failovers() {
         let lockstep = FailoverView {
             vm: "web".into(),
             from: "n1".into(),
@@ -322,14 +322,14 @@ mod tests {
             heard_ms: Some(174),
         };
         let failovers = FailoversView { lockstep: Some(lockstep), restart: None };
-        let text = last_proven(&failovers, 3 * 86_400_000 + 1_000);
+        let text = last_failovers(&failovers, 3 * 86_400_000 + 1_000);
         assert_eq!(text, "last proven: lockstep 3d00h ago, 1.2s (web); restart never");
-        assert_eq!([586, 59_999, 94_000].map(span_of_outage), ["586ms", "59.9s", "1m34s"]);
+        assert_eq!([586, 59_999, 94_000].map(format_outage), ["586ms", "59.9s", "1m34s"]);
     }
 
     #[test]
     fn the_status_of_a_cluster_that_lost_a_node_says_what_to_do() {
-        insta::assert_snapshot!(status_text(&lost_a_node()), @r"
+        insta::assert_snapshot!(status_text(&degraded_cluster()), @r"
         cluster      4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f
         state        1 problem, see below
         leader       n1 (term 3)

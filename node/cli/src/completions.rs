@@ -1,14 +1,14 @@
-//! `pollux completions`: completions for shells, generated from the definition of the command line.
+//! `pollux completions`: shell completions, generated from the CLI definition.
 //!
-//! Names of VMs, nodes, pools and volumes are known to the daemon alone. At each press of Tab the script asks the program for them
-//! (`--names`), which [`candidates`] answers; where no name belongs, the script goes on by itself.
+//! Only the daemon knows the names of VMs, nodes, pools and volumes. On every Tab the script requests them with
+//! `--names`, which [`name_completion`] handles; elsewhere it falls back to static completion.
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::shells;
 
-use super::{Cli, Context, candidates, exit::Failure, output};
+use super::{Cli, CliContext, exit::CliError, name_completion, output};
 
-pub(crate) const INSTALL: &str = "\
+pub(crate) const INSTALL_HELP: &str = "\
 Install the completions, and repeat this after each upgrade:
   pollux completions bash > /usr/share/bash-completion/completions/pollux
   pollux completions zsh > /usr/local/share/zsh/site-functions/_pollux
@@ -16,7 +16,7 @@ Install the completions, and repeat this after each upgrade:
 For this shell only:
   source <(pollux completions bash)";
 
-/// Offers names in bash. It takes a colon for the end of a word, and completes only what follows.
+/// Completes names in bash, which treats a colon as a word break and completes only what follows.
 const BASH: &str = r#"
 _pollux_or_names() {
     local names typed="${COMP_LINE:0:COMP_POINT}"
@@ -61,11 +61,11 @@ complete -c pollux -n '__pollux_names > /dev/null' -f -a '(__pollux_names)'
 
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// The shell.
     #[arg(required_unless_present = "names")]
     pub(super) shell: Option<Shell>,
-    /// Print the names that may stand at the end of this command line.
+    /// Print the names that can complete this command line.
     #[arg(long, value_name = "LINE", hide = true, allow_hyphen_values = true, conflicts_with = "shell")]
     names: Option<String>,
 }
@@ -78,20 +78,20 @@ pub(super) enum Shell {
     Fish,
 }
 
-pub(crate) async fn run(context: &Context, verb: &Completions) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: &CompletionsArgs) -> Result<(), CliError> {
     if let Some(shell) = verb.shell {
         return output::emit(&script(shell));
     }
-    // What the node knew last is good enough, and there without a quorum.
+    // Stale state is good enough, and available without a quorum.
     let client = context.client.clone().stale();
-    match candidates::at_end_of(verb.names.as_deref().unwrap_or_default(), &client).await {
+    match name_completion::complete(verb.names.as_deref().unwrap_or_default(), &client).await {
         Some(names) => output::emit(&names),
-        None => Err(Failure::usage("no name of a VM, node, pool or volume belongs there")),
+        None => Err(CliError::usage("no name of a VM, node, pool or volume belongs there")),
     }
 }
 
 fn script(shell: Shell) -> String {
-    let script = generated(shell);
+    let script = generate(shell);
     match shell {
         Shell::Bash => script.replace("complete -F _pollux ", "complete -F _pollux_or_names ") + BASH,
         Shell::Zsh => {
@@ -99,7 +99,7 @@ fn script(shell: Shell) -> String {
             let script = VALUES_WITH_COLON.iter().fold(script, |script, value| {
                 script.replace(&format!(":{value}:"), &format!(":{}:", value.replace(':', "\\:")))
             });
-            // It runs when it is loaded, so all that it needs stands before it.
+            // The script runs when loaded, so its helpers must be defined first.
             let begins = "\n_pollux() {";
             script.replace(":_default'", ":_pollux_names'").replacen(begins, &format!("{ZSH}{begins}"), 1)
         }
@@ -107,7 +107,7 @@ fn script(shell: Shell) -> String {
     }
 }
 
-fn generated(shell: Shell) -> String {
+fn generate(shell: Shell) -> String {
     let (mut command, mut script) = (Cli::command(), Vec::new());
     let name = command.get_name().to_owned();
     match shell {
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shell_is_told_every_verb() {
+    fn every_shell_completes_every_command() {
         for shell in Shell::value_variants() {
             let script = script(*shell);
             for noun in Cli::command().get_subcommands() {
@@ -139,8 +139,8 @@ mod tests {
         }
     }
 
-    /// The words that bash offers at the Tab key after these.
-    fn offers(words: &[&str]) -> String {
+    /// The completions that bash offers after these words.
+    fn bash_completions(words: &[&str]) -> String {
         let mut bash = Command::new("bash").arg("-s").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (last, before) = (words[words.len() - 1], words[words.len() - 2]);
         let ask = format!(
@@ -157,11 +157,11 @@ mod tests {
 
     #[test]
     fn bash_completes_verbs_flags_and_values() {
-        assert_eq!(offers(&["pollux", "vm", "mig"]), "migrate");
-        assert_eq!(offers(&["pollux", "vm", "migrate", "--max-bl"]), "--max-blackout");
-        assert_eq!(offers(&["pollux", "node", "list", "-o", "y"]), "yaml");
-        assert_eq!(offers(&["pollux", "completions", "f"]), "fish");
-        assert_eq!(offers(&["pollux", "vm", "nonsense"]), "");
+        assert_eq!(bash_completions(&["pollux", "vm", "mig"]), "migrate");
+        assert_eq!(bash_completions(&["pollux", "vm", "migrate", "--max-bl"]), "--max-blackout");
+        assert_eq!(bash_completions(&["pollux", "node", "list", "-o", "y"]), "yaml");
+        assert_eq!(bash_completions(&["pollux", "completions", "f"]), "fish");
+        assert_eq!(bash_completions(&["pollux", "vm", "nonsense"]), "");
     }
 
     #[test]

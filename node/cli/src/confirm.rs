@@ -1,18 +1,18 @@
-//! Asking a person to say that they mean it: by typing the name of what it is about.
+//! Confirmation prompts: the user types the name of the affected object.
 
 use std::io::{self, BufRead, IsTerminal};
 
 use super::{
-    exit::{Exit, Failure},
+    exit::{CliError, CliExit},
     output::note,
 };
 
-/// Says `what` is about to happen and has `name`, the name of a `kind`, typed. Where nobody can type it, `--yes` is needed,
-/// and `once` says when to add it.
-pub(super) fn confirm(what: &str, kind: &str, name: &str, once: &str) -> Result<(), Failure> {
+/// Announces `what` and prompts for the `name` of a `kind` of object. Without a terminal `--yes` is required, and
+/// `once` says when to add it.
+pub(super) fn confirm(what: &str, kind: &str, name: &str, once: &str) -> Result<(), CliError> {
     note(what);
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage("this command needs a confirmation, and standard input is not a terminal")
+        return Err(CliError::usage("this command needs a confirmation, and standard input is not a terminal")
             .todo(format!("add --yes {once}")));
     }
     note(&format!("To continue, type the name of the {kind} ({name}):"));
@@ -20,6 +20,6 @@ pub(super) fn confirm(what: &str, kind: &str, name: &str, once: &str) -> Result<
     io::stdin()
         .lock()
         .read_line(&mut typed)
-        .map_err(|error| Failure::new(Exit::Internal, format!("cannot read from the terminal: {error}")))?;
-    if typed.trim() == name { Ok(()) } else { Err(Failure::usage("the name does not match; nothing was done")) }
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot read from the terminal: {error}")))?;
+    if typed.trim() == name { Ok(()) } else { Err(CliError::usage("the name does not match; nothing was done")) }
 }

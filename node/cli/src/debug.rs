@@ -14,22 +14,22 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     node::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
-    output::{moment, note, now_ms, show},
+    output::{format_time, note, now_ms, show},
 };
 
-pub(crate) const NOTE: &str = "The bundle has the state of the cluster as this node knows it (also without a quorum), this node's metrics, the daemon's log, and the result of \
+pub(crate) const BUNDLE_HELP: &str = "The bundle has the state of the cluster as this node knows it (also without a quorum), this node's metrics, the daemon's log, and the result of \
 `pollux node check`. It has no keys, tokens, guest data or kernel command lines of VMs. It does have names and addresses: review it before you \
 share it.";
 
 /// Lines of the daemon's log.
 const LOG_LINES: &str = "20000";
-/// Words on a kernel's command line may be anything.
-const LEFT_OUT: &str = "(left out)";
+/// Replaces kernel command lines, which may contain secrets.
+const REDACTED: &str = "(left out)";
 /// Data about the host: file name in the bundle, and the command that prints it.
-const TOLD: [(&str, &[&str]); 7] = [
+const HOST_COMMANDS: [(&str, &[&str]); 7] = [
     ("daemon.log", &["journalctl", "--unit", "pollux", "--lines", LOG_LINES, "--output", "cat", "--no-pager"]),
     ("kernel.log", &["journalctl", "--dmesg", "--lines", "2000", "--no-pager"]),
     ("addresses", &["ip", "-details", "address"]),
@@ -39,17 +39,17 @@ const TOLD: [(&str, &[&str]); 7] = [
     ("processes", &["ps", "-eo", "pid,ppid,stat,etimes,rss,pcpu,comm", "--sort=-rss"]),
 ];
 
-/// Verbs for support.
+/// Support commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Debug {
+pub(crate) enum DebugCommand {
     /// Write state, logs and metrics to one file for a support request, without secrets.
-    #[command(after_help = NOTE)]
-    Bundle(Bundle),
+    #[command(after_help = BUNDLE_HELP)]
+    Bundle(BundleArgs),
 }
 
 /// Arguments of `debug bundle`.
 #[derive(Debug, Args)]
-pub(crate) struct Bundle {
+pub(crate) struct BundleArgs {
     /// Output file [default: pollux-HOST-TIME.tar.gz in the current directory].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -57,7 +57,7 @@ pub(crate) struct Bundle {
 
 /// Summary of a bundle.
 #[derive(Debug, Serialize)]
-struct Written {
+struct BundleSummary {
     path: PathBuf,
     files: Vec<String>,
     /// Missing parts, each with the reason.
@@ -65,14 +65,14 @@ struct Written {
 }
 
 /// The archive being written.
-struct Archive<W: Write> {
+struct BundleArchive<W: Write> {
     tar: tar::Builder<W>,
     at: u64,
     files: Vec<String>,
     missing: Vec<String>,
 }
 
-impl<W: Write> Archive<W> {
+impl<W: Write> BundleArchive<W> {
     fn new(out: W, at: u64) -> Self {
         Self { tar: tar::Builder::new(out), at, files: Vec::new(), missing: Vec::new() }
     }
@@ -87,11 +87,11 @@ impl<W: Write> Archive<W> {
         Ok(())
     }
 
-    fn value<T: Serialize>(&mut self, name: &str, value: Result<T, ApiError>) -> io::Result<()> {
+    fn add_json<T: Serialize>(&mut self, name: &str, value: Result<T, ApiError>) -> io::Result<()> {
         match value {
             Ok(value) => {
                 let mut value = serde_json::to_value(value)?;
-                without_secrets(&mut value);
+                redact(&mut value);
                 self.add(&format!("{name}.json"), &serde_json::to_vec_pretty(&value)?)
             }
             Err(error) => {
@@ -102,90 +102,90 @@ impl<W: Write> Archive<W> {
     }
 }
 
-pub(crate) async fn run(context: &Context, verb: Debug) -> Result<(), Failure> {
-    let Debug::Bundle(Bundle { out }) = verb;
+pub(crate) async fn run(context: &CliContext, verb: DebugCommand) -> Result<(), CliError> {
+    let DebugCommand::Bundle(BundleArgs { out }) = verb;
     let now = now_ms();
     let path = out.unwrap_or_else(|| {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        PathBuf::from(format!("pollux-{host}-{}.tar.gz", moment(now).replace(':', "")))
+        PathBuf::from(format!("pollux-{host}-{}.tar.gz", format_time(now).replace(':', "")))
     });
     let failed = |error: io::Error| {
-        Failure::new(Exit::Internal, format!("cannot write {}: {error}", path.display()))
+        CliError::new(CliExit::Internal, format!("cannot write {}: {error}", path.display()))
             .todo("give another file with --out")
     };
-    // What is there already may be somebody's.
+    // Never overwrite an existing file.
     let file = File::create_new(&path).map_err(failed)?;
-    let mut archive = Archive::new(GzEncoder::new(file, Compression::default()), now);
+    let mut archive = BundleArchive::new(GzEncoder::new(file, Compression::default()), now);
     note("collecting data; this takes a moment");
     let gathered = async {
         gather(context, &mut archive).await?;
         let missing = archive.missing.join("\n");
         archive.add("missing", missing.as_bytes())?;
-        let Archive { tar, files, missing, .. } = archive;
+        let BundleArchive { tar, files, missing, .. } = archive;
         tar.into_inner()?.finish()?.sync_all()?;
         Ok((files, missing))
     };
     match gathered.await {
-        Ok((files, missing)) => show(context.format, &Written { path, files, missing }, |written| {
+        Ok((files, missing)) => show(context.format, &BundleSummary { path, files, missing }, |written| {
             let missing: String = written.missing.iter().map(|what| format!("  without {what}\n")).collect();
-            format!("{} is written, with {} files\n{missing}", written.path.display(), written.files.len())
+            format!("wrote {} with {} files\n{missing}", written.path.display(), written.files.len())
         }),
         Err(error) => {
-            // Half of it helps nobody.
+            // A partial bundle is useless.
             let _ = std::fs::remove_file(&path);
             Err(failed(error))
         }
     }
 }
 
-async fn gather<W: Write>(context: &Context, archive: &mut Archive<W>) -> io::Result<()> {
+async fn gather<W: Write>(context: &CliContext, archive: &mut BundleArchive<W>) -> io::Result<()> {
     let about = json!({
         "version": env!("CARGO_PKG_VERSION"), "kernel": rustix::system::uname().release().to_string_lossy(), "at": archive.at,
     });
     archive.add("about.json", &serde_json::to_vec_pretty(&about)?)?;
     let found = context.daemon.check(Path::new(DEFAULT_QEMU), Path::new(DEFAULT_FIRMWARE)).await;
-    archive.value("check", found.map_err(|error| ApiError::internal(error.to_string())))?;
-    // What it knew last is better than nothing, and it does not wait for a quorum.
+    archive.add_json("check", found.map_err(|error| ApiError::internal(error.to_string())))?;
+    // Stale state is better than nothing, and needs no quorum.
     let client = context.client.clone().stale();
-    archive.value("cluster", client.cluster().await)?;
-    archive.value("nodes", client.nodes().await)?;
+    archive.add_json("cluster", client.cluster().await)?;
+    archive.add_json("nodes", client.nodes().await)?;
     let vms = client.vms().await;
     let names: Vec<String> = vms.iter().flatten().map(|vm| vm.name.clone()).collect();
-    archive.value("vms", vms)?;
+    archive.add_json("vms", vms)?;
     for name in names {
-        archive.value(&format!("why/{name}"), client.why_vm(&name).await)?;
+        archive.add_json(&format!("why/{name}"), client.why_vm(&name).await)?;
     }
-    archive.value("volumes", client.volumes().await)?;
-    archive.value("pools", client.pools().await)?;
-    archive.value("operations", client.operations().await)?;
-    archive.value("events", client.events(None, std::time::Duration::ZERO).await)?;
+    archive.add_json("volumes", client.volumes().await)?;
+    archive.add_json("pools", client.pools().await)?;
+    archive.add_json("operations", client.operations().await)?;
+    archive.add_json("events", client.events(None, std::time::Duration::ZERO).await)?;
     match client.metrics().await {
         Ok(text) => archive.add("metrics", text.as_bytes())?,
         Err(error) => archive.missing.push(format!("metrics: {error}")),
     }
-    for (name, words) in TOLD {
+    for (name, words) in HOST_COMMANDS {
         let [program, arguments @ ..] = words else { continue };
         match Command::new(program).args(arguments).output() {
-            Ok(told) if told.status.success() => archive.add(&format!("host/{name}"), &told.stdout)?,
-            Ok(told) => archive.missing.push(format!("{name}: {}", String::from_utf8_lossy(&told.stderr).trim())),
+            Ok(output) if output.status.success() => archive.add(&format!("host/{name}"), &output.stdout)?,
+            Ok(output) => archive.missing.push(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim())),
             Err(error) => archive.missing.push(format!("{name}: {program}: {error}")),
         }
     }
     Ok(())
 }
 
-/// Leaves out what may be a secret, however deep.
-fn without_secrets(value: &mut Value) {
+/// Redacts possible secrets recursively.
+fn redact(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 if name == "append" && value.as_str().is_some_and(|words| !words.is_empty()) {
-                    *value = LEFT_OUT.into();
+                    *value = REDACTED.into();
                 }
-                without_secrets(value);
+                redact(value);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(without_secrets),
+        Value::Array(items) => items.iter_mut().for_each(redact),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
@@ -195,10 +195,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_be_a_secret_is_left_out_wherever_it_is() {
+    fn secrets_are_redacted_at_any_depth() {
         let mut value = json!([{ "name": "web", "append": "password=x", "next": { "append": "y", "initrd": "" } }, { "append": "" }]);
-        without_secrets(&mut value);
-        let next = json!({ "append": LEFT_OUT, "initrd": "" });
-        assert_eq!(value, json!([{ "name": "web", "append": LEFT_OUT, "next": next }, { "append": "" }]));
+        redact(&mut value);
+        let next = json!({ "append": REDACTED, "initrd": "" });
+        assert_eq!(value, json!([{ "name": "web", "append": REDACTED, "next": next }, { "append": "" }]));
     }
 }

@@ -1,8 +1,8 @@
 //! `pollux events`: past and new events, each once and in order.
 //!
-//! Events are numbered without gaps, and the number of the last one told is the cursor: whoever goes on after it misses nothing
-//! and sees nothing twice, at whatever node. The cluster remembers the last 1024; what it dropped before it could be told is
-//! told as a gap, never passed over.
+//! Events are numbered consecutively, and the last number printed is the cursor: resuming after it, on any node,
+//! neither skips nor repeats an event. The cluster keeps the last 1024; events dropped before they were read are always
+//! reported as a gap.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use clap::Args;
 use pollux_api::{ErrorKind, EventView, EventsView};
 
 use super::{
-    Context,
-    exit::Failure,
-    output::{Format, moment, note, show, streamed, until_interrupted, write},
+    CliContext,
+    exit::CliError,
+    output::{OutputFormat, format_time, note, show, stream_item, until_interrupted, write},
 };
 
 pub(crate) const EXAMPLES: &str = "\
@@ -23,14 +23,14 @@ Examples:
 The number before each event is the cursor. The cluster keeps the last 1024 events. Older ones are reported as a gap: a line that
 begins with `--`, or an object {\"gap\": {\"after\", \"first\", \"missed\"}}.";
 
-/// One wait for news, in milliseconds.
+/// Duration of one long poll.
 const WAIT_MS: u64 = 10_000;
-/// Between two questions that nobody could answer, in milliseconds.
+/// Delay before retrying while the cluster is unavailable.
 const RETRY_MS: u64 = 500;
 
 /// Arguments of `events`.
 #[derive(Debug, Args)]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     /// Print new events as well, until Ctrl-C.
     #[arg(long, short)]
     follow: bool,
@@ -39,27 +39,29 @@ pub(crate) struct Events {
     after: Option<u64>,
 }
 
-pub(crate) async fn run(context: &Context, verb: &Events) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: &EventsArgs) -> Result<(), CliError> {
     let first = context.client.events(verb.after, Duration::ZERO).await?;
     if !verb.follow {
-        return show(context.format, &first, |found| told(Format::Table, found, verb.after).unwrap_or_default());
+        return show(context.format, &first, |found| {
+            render_events(OutputFormat::Table, found, verb.after).unwrap_or_default()
+        });
     }
     let mut cursor = first.cursor;
-    let ended = until_interrupted(go_on(context, first, verb.after, &mut cursor)).await;
+    let ended = until_interrupted(follow_events(context, first, verb.after, &mut cursor)).await;
     note(&format!("continue from here with: pollux events --follow --after {cursor}"));
     ended
 }
 
-/// Tells what is found, and waits for more, until nobody reads it any more. `cursor` is what was told last.
-async fn go_on(
-    context: &Context,
+/// Prints events as they arrive, until standard output is closed. `cursor` tracks the last one printed.
+async fn follow_events(
+    context: &CliContext,
     mut found: EventsView,
     mut after: Option<u64>,
     cursor: &mut u64,
-) -> Result<(), Failure> {
-    let mut unseen = false;
+) -> Result<(), CliError> {
+    let mut warned = false;
     loop {
-        if !write(told(context.format, &found, after)?.as_bytes())? {
+        if !write(render_events(context.format, &found, after)?.as_bytes())? {
             return Ok(());
         }
         *cursor = found.cursor;
@@ -68,7 +70,7 @@ async fn go_on(
             match context.client.events(after, Duration::from_millis(WAIT_MS)).await {
                 Ok(found) => break found,
                 Err(error) if error.kind == ErrorKind::Unavailable => {
-                    if !std::mem::replace(&mut unseen, true) {
+                    if !std::mem::replace(&mut warned, true) {
                         note(&format!("pollux: {error}; trying again until Ctrl-C"));
                     }
                     tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
@@ -76,28 +78,28 @@ async fn go_on(
                 Err(error) => return Err(error.into()),
             }
         };
-        unseen = false;
+        warned = false;
     }
 }
 
-/// Events one after the other, as there is no end to put a bracket at, and before them what is missing.
-fn told(format: Format, found: &EventsView, after: Option<u64>) -> Result<String, Failure> {
+/// Renders events as a stream, since an array could never be closed. Any gap comes first.
+fn render_events(format: OutputFormat, found: &EventsView, after: Option<u64>) -> Result<String, CliError> {
     let mut text = String::new();
     if let (Some(after), Some(first), 1..) = (after, found.events.first().map(|event| event.number), found.missed) {
         let gap = serde_json::json!({ "gap": { "after": after, "first": first, "missed": found.missed } });
-        text += &streamed(format, &gap, |_| {
-            format!("-- events {} to {} are not kept any more: {} missed\n", after + 1, first - 1, found.missed)
+        text += &stream_item(format, &gap, |_| {
+            format!("-- events {} to {} are no longer kept: {} missed\n", after + 1, first - 1, found.missed)
         })?;
     }
     for event in &found.events {
-        text += &streamed(format, event, line)?;
+        text += &stream_item(format, event, line)?;
     }
     Ok(text)
 }
 
 fn line(event: &EventView) -> String {
     let by = event.user.as_ref().map(|user| format!(" (by {user})")).unwrap_or_default();
-    format!("{:>6}  {}  {}{by}\n", event.number, moment(event.at), event.text)
+    format!("{:>6}  {}  {}{by}\n", event.number, format_time(event.at), event.text)
 }
 
 #[cfg(test)]
@@ -118,12 +120,12 @@ mod tests {
     }
 
     /// A cluster that remembers events 8 to 10.
-    fn remembered(after: Option<u64>) -> EventsView {
+    fn retained_events(after: Option<u64>) -> EventsView {
         EventsView::after((8..=10).map(event), after)
     }
 
     #[test]
-    fn a_reader_goes_on_where_it_was_and_is_told_what_it_missed() {
+    fn cursor_resumes_and_counts_missed_events() {
         for (after, missed, cursor, count) in [
             (None, 0, 10, 3),
             (Some(0), 7, 10, 3),
@@ -133,7 +135,7 @@ mod tests {
             (Some(10), 0, 10, 0),
             (Some(11), 0, 11, 0),
         ] {
-            let found = remembered(after);
+            let found = retained_events(after);
             assert_eq!((found.missed, found.cursor, found.events.len()), (missed, cursor, count), "after {after:?}");
         }
         let nothing = EventsView::after(std::iter::empty(), None);
@@ -142,16 +144,19 @@ mod tests {
 
     #[test]
     fn a_gap_is_a_line_of_its_own_in_every_format() {
-        let found = remembered(Some(5));
-        let text = told(Format::Table, &found, Some(5)).unwrap();
+        let found = retained_events(Some(5));
+        let text = render_events(OutputFormat::Table, &found, Some(5)).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[0], "-- events 6 to 7 are not kept any more: 2 missed");
+        assert_eq!(lines[0], "-- events 6 to 7 are no longer kept: 2 missed");
         assert_eq!((lines[1], lines.len()), ("     8  2023-11-14T22:13:20Z  VM web starts on n8", 4));
-        let json = told(Format::Json, &found, Some(5)).unwrap();
+        let json = render_events(OutputFormat::Json, &found, Some(5)).unwrap();
         let lines: Vec<serde_json::Value> = json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[0], serde_json::json!({ "gap": { "after": 5, "first": 8, "missed": 2 } }));
         assert_eq!(lines[1..].iter().map(|line| line["number"].as_u64().unwrap()).collect::<Vec<_>>(), [8, 9, 10]);
-        assert!(told(Format::Yaml, &found, Some(5)).unwrap().starts_with("---\ngap:\n"));
-        assert!(!told(Format::Table, &remembered(Some(7)), Some(7)).unwrap().contains("--"), "nothing is missing");
+        assert!(render_events(OutputFormat::Yaml, &found, Some(5)).unwrap().starts_with("---\ngap:\n"));
+        assert!(
+            !render_events(OutputFormat::Table, &retained_events(Some(7)), Some(7)).unwrap().contains("--"),
+            "nothing is missing"
+        );
     }
 }

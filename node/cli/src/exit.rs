@@ -1,15 +1,15 @@
-//! Exit codes of the command line: one per kind of failure, so that a script can tell them apart. That of an operation which
-//! was followed to its end, such as a move, comes from [`conclude`](super::follow::conclude).
+//! CLI exit codes: one per kind of failure, so that scripts can tell them apart. For an operation that was followed to
+//! its end, such as a migration, the code comes from [`conclude`](super::follow::report_result).
 
 use std::fmt::{Display, Write as _};
 
 use pollux_api::{ApiError, ErrorCode, ErrorKind, Subjects};
-use pollux_wire::fault::in_words;
+use pollux_wire::fault::error_chain;
 
-/// Every exit code there is. The table in `pollux help exit-codes` is made from it.
+/// All exit codes. The table in `pollux help exit-codes` is generated from this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Exit {
+pub(crate) enum CliExit {
     Ok = 0,
     Internal = 1,
     Usage = 2,
@@ -27,7 +27,7 @@ pub(crate) enum Exit {
     Interrupted = 130,
 }
 
-impl Exit {
+impl CliExit {
     pub(super) const ALL: [Self; 15] = [
         Self::Ok,
         Self::Internal,
@@ -46,7 +46,7 @@ impl Exit {
         Self::Interrupted,
     ];
 
-    /// The number the process ends with.
+    /// The numeric exit code.
     pub(crate) const fn code(self) -> u8 {
         self as u8
     }
@@ -74,7 +74,7 @@ impl Exit {
 
     const fn meaning(self) -> &'static str {
         match self {
-            Self::Ok => "done, or accepted where the verb does not wait",
+            Self::Ok => "done, or accepted if the command does not wait",
             Self::Internal => "internal error or a broken host; see the daemon's log",
             Self::Usage => "invalid request: flags, names, a file",
             Self::NotFound => "no such node, VM, pool, volume or operation",
@@ -87,11 +87,9 @@ impl Exit {
             Self::Cancelled => "the operation was cancelled; the state is the same as before it",
             Self::TimedOut => "timed out waiting: the request stands and may still succeed",
             Self::Differs => "compared, and the copies differ; the differences are on standard output",
-            Self::Broken => "FAIL: a cluster that was broken on purpose did not hold; the report says how",
-            Self::Inconclusive => "INCONCLUSIVE: too little was seen to tell whether it held",
-            Self::Denied => {
-                "from afar: a wrong key, a role that does not allow it, or a node that is not trusted; nothing changed"
-            }
+            Self::Broken => "FAIL: the cluster did not survive the injected faults; see the report",
+            Self::Inconclusive => "INCONCLUSIVE: the chaos run checked too little for a verdict",
+            Self::Denied => "remote access denied: wrong key, insufficient role or untrusted node; nothing changed",
             Self::Interrupted => "interrupted with Ctrl-C; the request stands",
         }
     }
@@ -101,12 +99,12 @@ impl Exit {
         Self::ALL.iter().map(|exit| (exit.code(), exit.meaning()))
     }
 
-    /// The same for scripts.
-    pub(crate) fn listed() -> Vec<serde_json::Value> {
+    /// All codes as JSON.
+    pub(crate) fn json_list() -> Vec<serde_json::Value> {
         Self::all().map(|(code, meaning)| serde_json::json!({ "code": code, "meaning": meaning })).collect()
     }
 
-    /// The same, one a line.
+    /// All codes as text, one per line.
     pub(crate) fn table() -> String {
         Self::all().fold(String::new(), |mut text, (code, meaning)| {
             // Writing to a string cannot fail.
@@ -116,7 +114,7 @@ impl Exit {
     }
 }
 
-impl From<ErrorKind> for Exit {
+impl From<ErrorKind> for CliExit {
     fn from(kind: ErrorKind) -> Self {
         match kind {
             ErrorKind::Invalid => Self::Usage,
@@ -130,11 +128,11 @@ impl From<ErrorKind> for Exit {
     }
 }
 
-/// Failure of a verb: its exit code, its message, and the next step for the user.
+/// A failed command: its exit code, its message, and the next step for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Failure {
-    pub(crate) exit: Exit,
+pub(crate) struct CliError {
+    pub(crate) exit: CliExit,
     /// `Unknown` if an older daemon sent none, so the CLI itself must not depend on it.
     pub(crate) code: ErrorCode,
     pub(crate) subjects: Box<Subjects>,
@@ -142,14 +140,14 @@ pub(crate) struct Failure {
     pub(crate) todo: String,
 }
 
-impl Failure {
-    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
+impl CliError {
+    pub(crate) fn new(exit: CliExit, message: impl Into<String>) -> Self {
         let code = exit.default_reason();
         Self { exit, code, subjects: Box::default(), message: message.into(), todo: String::new() }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, message)
+        Self::new(CliExit::Usage, message)
     }
 
     /// A usage failure from the error of a parser.
@@ -158,7 +156,7 @@ impl Failure {
     }
 
     /// An API error with context and another exit code. Keeps its reason code, subjects and remedy.
-    pub(crate) fn wrap(exit: Exit, context: impl Display, cause: ApiError) -> Self {
+    pub(crate) fn wrap(exit: CliExit, context: impl Display, cause: ApiError) -> Self {
         Self { exit, ..Self::from(cause) }.context(context)
     }
 
@@ -174,12 +172,12 @@ impl Failure {
     }
 
     /// An error with all its causes, in one line.
-    pub(crate) fn from_error(exit: Exit, error: &dyn std::error::Error) -> Self {
-        Self::new(exit, in_words(error))
+    pub(crate) fn from_error(exit: CliExit, error: &dyn std::error::Error) -> Self {
+        Self::new(exit, error_chain(error))
     }
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         let ApiError { kind, code, subjects, message, todo } = error;
         Self { exit: kind.into(), code, subjects, message, todo }
@@ -192,7 +190,7 @@ mod tests {
 
     #[test]
     fn every_exit_code_is_listed_once() {
-        insta::assert_snapshot!(Exit::table(), @r"
+        insta::assert_snapshot!(CliExit::table(), @r"
             0  done, or accepted where the verb does not wait
             1  internal error or a broken host; see the daemon's log
             2  invalid request: flags, names, a file
@@ -221,7 +219,7 @@ mod tests {
             ErrorKind::Unknown,
             ErrorKind::Internal,
         ];
-        let codes: Vec<(u16, u8)> = kinds.iter().map(|&kind| (kind.status(), Exit::from(kind).code())).collect();
+        let codes: Vec<(u16, u8)> = kinds.iter().map(|&kind| (kind.status(), CliExit::from(kind).code())).collect();
         assert_eq!(codes, [(400, 2), (404, 3), (409, 4), (503, 5), (504, 6), (500, 1)]);
         for kind in kinds {
             assert_eq!(ErrorKind::from_status(kind.status()), kind);
@@ -231,22 +229,22 @@ mod tests {
     #[test]
     fn a_wrapped_error_keeps_its_code_subjects_and_remedy() {
         let cause = ApiError::new(ErrorCode::InsufficientSpace, "full").pool("n1:fast").todo("free space");
-        let failure = Failure::wrap(Exit::Failed, "not imported", cause.clone());
-        assert_eq!((failure.exit, failure.message.as_str()), (Exit::Failed, "not imported: full"));
+        let failure = CliError::wrap(CliExit::Failed, "not imported", cause.clone());
+        assert_eq!((failure.exit, failure.message.as_str()), (CliExit::Failed, "not imported: full"));
         assert_eq!((failure.code, failure.subjects, failure.todo), (cause.code, cause.subjects, cause.todo));
     }
 
     #[test]
     fn an_error_of_an_older_daemon_keeps_its_exit_code() {
         let error: ApiError = serde_json::from_str(r#"{"kind":"not_found","message":"no VM"}"#).unwrap();
-        let failure = Failure::from(error);
-        assert_eq!((failure.exit, failure.code), (Exit::NotFound, ErrorCode::Unknown));
+        let failure = CliError::from(error);
+        assert_eq!((failure.exit, failure.code), (CliExit::NotFound, ErrorCode::Unknown));
     }
 
     #[test]
-    fn causes_are_told_once() {
+    fn error_causes_appear_only_once() {
         let inner = std::io::Error::other("disk full");
-        let error = pollux_http::server::ServeError::Io { doing: "listen on", path: "/x".into(), source: inner };
-        assert_eq!(Failure::from_error(Exit::Internal, &error).message, "cannot listen on /x: disk full");
+        let error = pollux_http::server::ServeError::Io { action: "listen on", path: "/x".into(), source: inner };
+        assert_eq!(CliError::from_error(CliExit::Internal, &error).message, "cannot listen on /x: disk full");
     }
 }

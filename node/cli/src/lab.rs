@@ -1,6 +1,7 @@
-//! `pollux lab`: a test cluster on this machine. The package `pollux-lab` does the work.
+//! `pollux lab`: a test cluster on this machine, implemented by `pollux-lab`.
 //!
-//! Blocking but for `lab web`, as nothing else happens in the meantime; `lab exec` becomes the command that it was given.
+//! All commands but `lab web` block, as nothing else runs meanwhile; `lab exec` replaces this process with the given
+//! command.
 
 mod shell;
 mod tour;
@@ -10,72 +11,72 @@ use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use pollux_lab::{
-    Cable, DEFAULT_LAB, Daemon, DaemonState, Lab as Made, LabConfig, LabError, LabName, LabStatus, NODES_MAX, names,
+    Cable, DEFAULT_LAB, DaemonState, Lab as Made, LabConfig, LabDaemon, LabError, LabName, LabStatus, NODES_MAX, names,
 };
 
 use super::{
-    exit::{Exit, Failure},
-    output::{Format, list, show, table},
+    exit::{CliError, CliExit},
+    output::{OutputFormat, list, show, table},
 };
 
-pub(crate) use tour::{PACKAGED, guest};
+pub(crate) use tour::{PACKAGED_GUEST_DIR, find_guest};
 
-pub(crate) const STORY: &str = "\
-A cluster of three nodes on this machine, as root; the host's own network is not touched:
+pub(crate) const EXAMPLES: &str =
+    "A cluster of three nodes on this machine, as root; the host's own network is not touched:
   pollux lab up              # and how to protect a VM and kill its host
-  eval $(pollux lab env n1)  # from here on, `pollux` asks n1's daemon
+  eval $(pollux lab env n1)  # from here on, `pollux` uses n1's daemon
   pollux cluster status
-  pollux lab web             # its web page, for a browser on this machine
+  pollux lab web             # its web UI, for a browser on this machine
   pollux lab exec n1 -- ip address
   pollux lab exec lan -- ping -c 3 10.78.0.10   # `lan`: the clients' network
 Cause failures:
   pollux lab cut n1          # cut n1 off the cluster's network
   pollux lab cut n1:n2       # only the two from each other; 'n1>n2': one way
-  pollux lab heal            # repair all cables, or one
+  pollux lab heal            # restore all links, or one
   pollux lab kill n2         # kill its daemon; its VMs end with it
-  pollux lab stop n2         # stop its daemon in good order
+  pollux lab stop n2         # stop its daemon gracefully
   pollux lab start n2
-  pollux lab restart n1      # restart its daemon; its VMs go on
+  pollux lab restart n1      # restart its daemon; its VMs survive
   pollux lab down";
 
-/// Verbs about labs.
+/// Lab commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Lab {
+pub(crate) enum LabCommand {
     /// Start a lab: a cluster of nodes n1, n2, ... and a host `lan` for clients.
     Up(Up),
     /// Run a command on a node or on `lan`, and return its exit code. `pollux` uses that node's daemon there.
     #[command(after_help = "Example:\n  pollux lab exec n1 -- pollux vm list")]
     Exec(Exec),
-    /// Print shell commands after which `pollux` asks a node's daemon.
+    /// Print shell commands that point `pollux` at a node's daemon.
     #[command(after_help = shell::EXAMPLES)]
-    Env(OneNode),
-    /// Serve the lab's web page to browsers on this machine, and print a key for it. A lab without pools gets some.
-    Web(web::Web),
-    /// Cut cables of the cluster's network. The guests' network is not affected.
-    Cut(CutCable),
-    /// Repair cut cables.
-    Heal(HealCable),
+    Env(LabNodeArgs),
+    /// Serve the lab's web UI on this machine, and print a key for it. Adds pools if the lab has none.
+    Web(web::WebArgs),
+    /// Cut links of the cluster's network. The guests' network is not affected.
+    Cut(CutArgs),
+    /// Restore cut links.
+    Heal(HealArgs),
     /// Kill a node's daemon.
-    Kill(OneNode),
-    /// Stop a node's daemon in good order, as a shutdown of its host does.
-    Stop(OneNode),
+    Kill(LabNodeArgs),
+    /// Stop a node's daemon gracefully, as in a host shutdown.
+    Stop(LabNodeArgs),
     /// Freeze a node's daemon.
     Pause(Pause),
     /// Resume a paused daemon.
-    Resume(OneNode),
+    Resume(LabNodeArgs),
     /// Start a node's daemon again.
-    Start(OneNode),
-    /// Restart a node's daemon under its VMs, as `systemctl restart pollux` does: they are paused meanwhile, and go on.
-    Restart(OneNode),
-    /// Show the nodes and cut cables of a lab.
-    Status(Named),
+    Start(LabNodeArgs),
+    /// Restart a node's daemon, like `systemctl restart pollux`. Its VMs are paused meanwhile, then resume.
+    Restart(LabNodeArgs),
+    /// Show the nodes and cut links of a lab.
+    Status(LabNameArgs),
     /// Stop a lab and remove all its parts. Also cleans up after a start that failed.
-    Down(Named),
+    Down(LabNameArgs),
 }
 
 /// The lab to use.
 #[derive(Debug, Args)]
-pub(crate) struct Named {
+pub(crate) struct LabNameArgs {
     /// The lab's name: a letter, then up to 11 letters or digits.
     #[arg(long, default_value = DEFAULT_LAB)]
     name: LabName,
@@ -85,7 +86,7 @@ pub(crate) struct Named {
 #[derive(Debug, Args)]
 pub(crate) struct Up {
     #[command(flatten)]
-    lab: Named,
+    lab: LabNameArgs,
     /// Number of nodes, 1 to 30.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: u8,
@@ -98,7 +99,7 @@ pub(crate) struct Up {
 #[derive(Debug, Args)]
 pub(crate) struct Exec {
     #[command(flatten)]
-    lab: Named,
+    lab: LabNameArgs,
     /// A node, or `lan`.
     host: String,
     /// The command and its arguments.
@@ -108,27 +109,27 @@ pub(crate) struct Exec {
 
 /// Arguments of `lab cut`.
 #[derive(Debug, Args)]
-pub(crate) struct CutCable {
+pub(crate) struct CutArgs {
     #[command(flatten)]
-    lab: Named,
-    /// `n1` (all its cables), `n1:n2` (both directions) or `n1>n2` (one direction).
+    lab: LabNameArgs,
+    /// `n1` (all its links), `n1:n2` (both directions) or `n1>n2` (one direction).
     cable: Cable,
 }
 
 /// Arguments of `lab heal`.
 #[derive(Debug, Args)]
-pub(crate) struct HealCable {
+pub(crate) struct HealArgs {
     #[command(flatten)]
-    lab: Named,
-    /// The cable, as for `cut` [default: all].
+    lab: LabNameArgs,
+    /// The link, as for `cut` [default: all].
     cable: Option<Cable>,
 }
 
 /// One node of a lab.
 #[derive(Debug, Args)]
-pub(crate) struct OneNode {
+pub(crate) struct LabNodeArgs {
     #[command(flatten)]
-    lab: Named,
+    lab: LabNameArgs,
     /// The node's name.
     node: String,
 }
@@ -137,67 +138,67 @@ pub(crate) struct OneNode {
 #[derive(Debug, Args)]
 pub(crate) struct Pause {
     #[command(flatten)]
-    node: OneNode,
+    node: LabNodeArgs,
     /// Freeze its VMs too, as if the whole host stopped.
     #[arg(long)]
     with_vms: bool,
 }
 
-pub(crate) async fn run(format: Format, verb: Lab) -> Result<(), Failure> {
+pub(crate) async fn run(format: OutputFormat, verb: LabCommand) -> Result<(), CliError> {
     match verb {
-        Lab::Up(verb) => up(format, verb),
-        Lab::Exec(verb) => exec(&verb),
-        Lab::Env(verb) => shell::export(format, &verb),
-        Lab::Web(verb) => web::run(format, verb).await,
-        Lab::Cut(verb) => told(format, &Made::open(&verb.lab.name)?.cut(verb.cable)?),
-        Lab::Heal(verb) => told(format, &Made::open(&verb.lab.name)?.heal(verb.cable)?),
-        Lab::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
-        Lab::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
-        Lab::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
-        Lab::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),
-        Lab::Start(verb) => on_node(format, &verb, |lab, node| lab.start(node)),
-        Lab::Restart(verb) => on_node(format, &verb, |lab, node| lab.restart(node)),
-        Lab::Status(verb) => told(format, &Made::open(&verb.name)?.status()?),
-        Lab::Down(verb) => down(format, &verb.name),
+        LabCommand::Up(verb) => up(format, verb),
+        LabCommand::Exec(verb) => exec(&verb),
+        LabCommand::Env(verb) => shell::export(format, &verb),
+        LabCommand::Web(verb) => web::run(format, verb).await,
+        LabCommand::Cut(verb) => show_status(format, &Made::open(&verb.lab.name)?.cut(verb.cable)?),
+        LabCommand::Heal(verb) => show_status(format, &Made::open(&verb.lab.name)?.heal(verb.cable)?),
+        LabCommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
+        LabCommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
+        LabCommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
+        LabCommand::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),
+        LabCommand::Start(verb) => on_node(format, &verb, |lab, node| lab.start(node)),
+        LabCommand::Restart(verb) => on_node(format, &verb, |lab, node| lab.restart(node)),
+        LabCommand::Status(verb) => show_status(format, &Made::open(&verb.name)?.status()?),
+        LabCommand::Down(verb) => down(format, &verb.name),
     }
 }
 
-/// The path of this program, which other processes are to run.
-pub(super) fn program() -> Result<PathBuf, Failure> {
+/// The path of this executable, for other processes to run.
+pub(super) fn program() -> Result<PathBuf, CliError> {
     std::env::current_exe()
-        .map_err(|error| Failure::new(Exit::Internal, format!("cannot find the path of this program: {error}")))
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot find the path of this program: {error}")))
 }
 
-fn up(format: Format, verb: Up) -> Result<(), Failure> {
+fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
     let program = program()?;
-    let daemon = Daemon::Pollux(program.clone());
+    let daemon = LabDaemon::Pollux(program.clone());
     let status = Made::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
     show(format, &status, |status| {
-        let tour = tour::text(status, &shell::called(&program), tour::guest(&program).as_deref());
+        let tour = tour::text(status, &shell::command_name(&program), tour::find_guest(&program).as_deref());
         format!("{}{tour}", status_text(status))
     })
 }
 
-/// Becomes the command: its signals, its terminal and its exit code are this process's.
-fn exec(verb: &Exec) -> Result<(), Failure> {
+/// Replaces this process with the command, so signals, terminal and exit code pass through.
+fn exec(verb: &Exec) -> Result<(), CliError> {
     let mut command = Made::open(&verb.lab.name)?.host(&verb.host)?.command(&verb.command);
     let error = command.exec();
-    Err(Failure::new(Exit::Internal, format!("cannot run `ip netns exec`: {error}"))
+    Err(CliError::new(CliExit::Internal, format!("cannot run `ip netns exec`: {error}"))
         .todo("install the package iproute2"))
 }
 
 fn on_node(
-    format: Format,
-    verb: &OneNode,
+    format: OutputFormat,
+    verb: &LabNodeArgs,
     act: impl FnOnce(&Made, &str) -> Result<(), LabError>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let lab = Made::open(&verb.lab.name)?;
     act(&lab, &verb.node)?;
-    told(format, &lab.status()?)
+    show_status(format, &lab.status()?)
 }
 
-fn down(format: Format, name: &LabName) -> Result<(), Failure> {
-    // Taking down what is not there succeeds, so that cleaning up twice is no failure; a typo should not pass for that.
+fn down(format: OutputFormat, name: &LabName) -> Result<(), CliError> {
+    // Removing a missing lab succeeds, so that cleanup is idempotent, but the message should reveal a typo.
     let known = names().contains(name);
     Made::down(name)?;
     show(format, &serde_json::json!({ "name": name, "was_up": known }), |_| match known {
@@ -206,7 +207,7 @@ fn down(format: Format, name: &LabName) -> Result<(), Failure> {
     })
 }
 
-fn told(format: Format, status: &LabStatus) -> Result<(), Failure> {
+fn show_status(format: OutputFormat, status: &LabStatus) -> Result<(), CliError> {
     show(format, status, status_text)
 }
 
@@ -232,26 +233,26 @@ fn status_text(status: &LabStatus) -> String {
     text
 }
 
-impl From<LabError> for Failure {
+impl From<LabError> for CliError {
     fn from(error: LabError) -> Self {
         let exit = match &error {
             LabError::BadName(_) | LabError::BadSize(_) | LabError::BadDir { .. } | LabError::BadCable(_) => {
-                Exit::Usage
+                CliExit::Usage
             }
-            LabError::NotUp { .. } | LabError::NoHost { .. } => Exit::NotFound,
+            LabError::NotUp { .. } | LabError::NoHost { .. } => CliExit::NotFound,
             LabError::Exists(_)
             | LabError::Locked { .. }
             | LabError::Running { .. }
             | LabError::NotRunning { .. }
-            | LabError::Mounted { .. } => Exit::Conflict,
-            LabError::DaemonEnded { .. } => Exit::Failed,
-            LabError::Deadline { .. } => Exit::TimedOut,
-            LabError::Stubborn(_)
-            | LabError::Missing { .. }
+            | LabError::Mounted { .. } => CliExit::Conflict,
+            LabError::DaemonExited { .. } => CliExit::Failed,
+            LabError::Timeout { .. } => CliExit::TimedOut,
+            LabError::Unkillable(_)
+            | LabError::MissingProgram { .. }
             | LabError::Command { .. }
-            | LabError::Answer { .. }
+            | LabError::BadOutput { .. }
             | LabError::BadState { .. }
-            | LabError::Io { .. } => Exit::Internal,
+            | LabError::Io { .. } => CliExit::Internal,
         };
         Self::from_error(exit, &error)
     }

@@ -1,7 +1,7 @@
-//! `pollux man`: a manual page for each verb, generated from the definition of the command line.
+//! `pollux man`: a manual page for each command, generated from the CLI definition.
 //!
-//! Names, options and defaults are rendered by clap_mangen. Text after the options in `--help` becomes examples or
-//! notes; exit codes and links to other pages are added. Nothing of a page depends on when or where it is made.
+//! `clap_mangen` renders names, options and defaults. Text after the options in `--help` becomes examples or notes;
+//! exit codes and cross-references are added. The output is reproducible.
 
 use std::{fs, path::PathBuf};
 
@@ -13,11 +13,11 @@ use clap_mangen::{
 
 use super::{
     Cli,
-    exit::{Exit, Failure},
-    output::{Format, show},
+    exit::{CliError, CliExit},
+    output::{OutputFormat, show},
 };
 
-pub(crate) const INSTALL: &str = "\
+pub(crate) const INSTALL_HELP: &str = "\
 Install the pages, and repeat this after each upgrade:
   pollux man --out /usr/local/share/man/man1 && mandb --quiet
   man pollux-vm-migrate
@@ -29,22 +29,22 @@ const SECTION: &str = "1";
 
 /// Arguments of `man`.
 #[derive(Debug, Args)]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// Directory for the pages; created if missing.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }
 
 /// One manual page.
-struct Page {
+struct ManPage {
     /// Name of its file, such as `pollux-vm-migrate.1`.
     file: String,
     text: Vec<u8>,
 }
 
-pub(crate) fn run(format: Format, verb: &Man) -> Result<(), Failure> {
+pub(crate) fn run(format: OutputFormat, verb: &ManArgs) -> Result<(), CliError> {
     let dir = verb.out.display();
-    let fault = |what: &str, error: std::io::Error| Failure::new(Exit::Internal, format!("cannot {what}: {error}"));
+    let fault = |what: &str, error: std::io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
     let pages = pages().map_err(|error| fault("render the manual pages", error))?;
     fs::create_dir_all(&verb.out).map_err(|error| fault(&format!("create the directory {dir}"), error))?;
     for page in &pages {
@@ -58,7 +58,7 @@ pub(crate) fn run(format: Format, verb: &Man) -> Result<(), Failure> {
 }
 
 /// All pages: the program's, one for each noun, one for each verb.
-fn pages() -> std::io::Result<Vec<Page>> {
+fn pages() -> std::io::Result<Vec<ManPage>> {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let mut pages = Vec::new();
@@ -66,17 +66,17 @@ fn pages() -> std::io::Result<Vec<Page>> {
     Ok(pages)
 }
 
-fn gather(command: &Command, above: &[&str], pages: &mut Vec<Page>) -> std::io::Result<()> {
+fn gather(command: &Command, parents: &[&str], pages: &mut Vec<ManPage>) -> std::io::Result<()> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());
-    pages.push(Page { file: format!("{name}.{SECTION}"), text: render(command, above)? });
-    let above = [above, &[name]].concat();
+    pages.push(ManPage { file: format!("{name}.{SECTION}"), text: render(command, parents)? });
+    let parents = [parents, &[name]].concat();
     for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
-        gather(verb, &above, pages)?;
+        gather(verb, &parents, pages)?;
     }
     Ok(())
 }
 
-fn render(command: &Command, above: &[&str]) -> std::io::Result<Vec<u8>> {
+fn render(command: &Command, parents: &[&str]) -> std::io::Result<Vec<u8>> {
     let source = concat!("pollux ", env!("CARGO_PKG_VERSION"));
     let page = Pages::new(command.clone()).section(SECTION).source(source).manual("Pollux Manual");
     let mut text = Vec::new();
@@ -91,11 +91,11 @@ fn render(command: &Command, above: &[&str]) -> std::io::Result<Vec<u8>> {
         page.render_subcommands_section(&mut text)?;
     }
     after_help(command).to_writer(&mut text)?;
-    endings(above).to_writer(&mut text)?;
+    footer(parents).to_writer(&mut text)?;
     Ok(with_one_preamble(&text))
 }
 
-/// Each part of a page comes with the definition of an apostrophe that the first one has made already.
+/// Removes the apostrophe definition that each section repeats after the first.
 fn with_one_preamble(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
     let defines = |line: &str| line.contains(".ds Aq ");
@@ -117,7 +117,7 @@ fn description(command: &Command) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["DESCRIPTION"]);
     let about = command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string).unwrap_or_default();
-    // What clap keeps of a sentence has lost its full stop.
+    // clap strips the final full stop.
     let stop = if about.ends_with(['.', '\n']) { "" } else { "." };
     prose(&mut roff, &format!("{about}{stop}"));
     roff
@@ -136,17 +136,17 @@ fn after_help(command: &Command) -> Roff {
     roff
 }
 
-fn endings(above: &[&str]) -> Roff {
+fn footer(parents: &[&str]) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["EXIT STATUS"]);
-    for (code, meaning) in Exit::all() {
+    for (code, meaning) in CliExit::all() {
         roff.control("TP", []);
         roff.text([bold(code.to_string())]);
         roff.text([roman(format!("{meaning}."))]);
     }
-    if !above.is_empty() {
+    if !parents.is_empty() {
         roff.control("SH", ["SEE ALSO"]);
-        let pages: Vec<String> = above.iter().map(|page| format!("{page}({SECTION})")).collect();
+        let pages: Vec<String> = parents.iter().map(|page| format!("{page}({SECTION})")).collect();
         roff.text([roman(pages.join(", "))]);
     }
     roff
@@ -188,11 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn every_verb_has_a_page_of_its_own_with_all_sections() {
+    fn every_command_has_a_complete_page() {
         let mut wanted = BTreeSet::from(["pollux.1".to_owned()]);
-        fn names(above: &str, command: &Command, wanted: &mut BTreeSet<String>) {
+        fn names(parents: &str, command: &Command, wanted: &mut BTreeSet<String>) {
             for verb in command.get_subcommands() {
-                let name = format!("{above}-{}", verb.get_name());
+                let name = format!("{parents}-{}", verb.get_name());
                 names(&name, verb, wanted);
                 wanted.insert(format!("{name}.1"));
             }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_typed_is_not_filled() {
+    fn example_commands_are_not_reflowed() {
         let text = page("pollux.1");
         let start = text.find(".SS \"A first cluster\"").unwrap();
         assert!(

@@ -1,9 +1,9 @@
 //! `pollux metrics`: this node's metrics in the Prometheus text format.
 
 use super::{
-    Context,
-    exit::Failure,
-    output::{Format, emit},
+    CliContext,
+    exit::CliError,
+    output::{OutputFormat, emit},
 };
 
 pub(crate) const EXAMPLES: &str = "\
@@ -14,9 +14,9 @@ Examples:
 Prometheus can scrape the same text from http://ADDRESS:PORT/metrics if the daemon runs with --metrics ADDRESS:PORT. The daemon's socket
 serves it at /metrics. docs/metrics.md explains each metric.";
 
-pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    if context.format != Format::Table {
-        return Err(Failure::usage("metrics only have the Prometheus text format; remove -o"));
+pub(crate) async fn run(context: &CliContext) -> Result<(), CliError> {
+    if context.format != OutputFormat::Table {
+        return Err(CliError::usage("metrics only have the Prometheus text format; remove -o"));
     }
     emit(&context.client.metrics().await?)
 }

@@ -1,4 +1,4 @@
-//! `pollux node`: hosts.
+//! `pollux node`: commands for cluster members.
 
 mod check;
 mod drain;
@@ -13,40 +13,40 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, Refused};
+use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, RejectionCounts};
 use pollux_home::{
     DEFAULT_DIR,
-    founding::{self, JoinRefused, JoinReport},
+    bootstrap::{self, JoinReport, NodeJoinError},
 };
 use pollux_link::JoinError;
 
 use super::{
-    Context,
-    exit::{Exit, Failure},
-    output::{Format, list, mib, show, span, table},
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{OutputFormat, format_ms, list, mib, show, table},
     suggest,
 };
 
 pub(crate) use check::{DEFAULT_FIRMWARE, DEFAULT_QEMU};
-pub use run::{LogFormat, Run};
+pub use run::{LogFormat, NodeRunArgs};
 
 /// Longest token read from standard input, in bytes.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Verbs about nodes.
+/// Node commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Node {
+pub(crate) enum NodeCommand {
     /// Check this host against the requirements for a node.
-    #[command(after_help = check::NOTE)]
-    Check(check::Check),
+    #[command(after_help = check::AFTER_HELP)]
+    Check(check::CheckArgs),
     /// Join a cluster with a token from `pollux cluster token`. Then start the daemon with `pollux node run`.
     #[command(after_help = "Example:\n  pollux node join --token pollux1.eyJ... --listen 192.0.2.12:7700")]
     Join(Join),
-    /// Run the daemon in the foreground, until SIGTERM or Ctrl-C. By default its VMs end with it.
-    Run(Box<Run>),
+    /// Run the daemon in the foreground, until SIGTERM or Ctrl-C. By default its VMs stop with it.
+    Run(Box<NodeRunArgs>),
     /// Change the address of this host's node. Its daemon must be stopped.
     #[command(after_help = readdress::EXAMPLES)]
-    Readdress(readdress::Readdress),
+    Readdress(readdress::ReaddressArgs),
     /// List all nodes.
     List,
     /// Show one node.
@@ -54,9 +54,9 @@ pub(crate) enum Node {
         /// Name of the node.
         name: String,
     },
-    /// Drain a node: move its VMs to other nodes, and keep VMs away until `pollux node undrain`.
+    /// Drain a node: migrate its VMs to other nodes, and keep VMs away until `pollux node undrain`.
     #[command(after_help = drain::EXAMPLES)]
-    Drain(drain::Drain),
+    Drain(drain::DrainArgs),
     /// Let a drained node take VMs again.
     Undrain {
         /// Name of the node.
@@ -65,8 +65,8 @@ pub(crate) enum Node {
     /// Set the labels of a node; `pollux vm place --label` selects nodes by them.
     Set(Set),
     /// Remove a node permanently; its identity cannot be used again. With --lost, release the VMs of a dead host.
-    #[command(long_about = remove::STORY)]
-    Remove(remove::Remove),
+    #[command(long_about = remove::LONG_HELP)]
+    Remove(remove::RemoveArgs),
 }
 
 /// Arguments of `node set`.
@@ -96,95 +96,96 @@ pub(crate) struct Join {
     pub(crate) dir: PathBuf,
 }
 
-pub(crate) async fn run(context: &Context, verb: Node) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: NodeCommand) -> Result<(), CliError> {
     match verb {
-        Node::Check(verb) => check::run(context, verb).await,
-        Node::Join(verb) => join(context.format, verb).await,
-        Node::Run(verb) => Ok(context.daemon.run(context.client.socket(), *verb).await?),
-        Node::Readdress(verb) => readdress::run(context.format, verb),
-        Node::List => all(context).await,
-        Node::Show { name } => one(context, &name).await,
-        Node::Drain(verb) => drain::run(context, verb).await,
-        Node::Undrain { name } => undrain(context, &name).await,
-        Node::Set(verb) => set(context, verb).await,
-        Node::Remove(verb) => remove::run(context, verb).await,
+        NodeCommand::Check(verb) => check::run(context, verb).await,
+        NodeCommand::Join(verb) => join(context.format, verb).await,
+        NodeCommand::Run(verb) => Ok(context.daemon.run(context.client.socket(), *verb).await?),
+        NodeCommand::Readdress(verb) => readdress::run(context.format, verb),
+        NodeCommand::List => list_nodes(context).await,
+        NodeCommand::Show { name } => show_node(context, &name).await,
+        NodeCommand::Drain(verb) => drain::run(context, verb).await,
+        NodeCommand::Undrain { name } => undrain(context, &name).await,
+        NodeCommand::Set(verb) => set(context, verb).await,
+        NodeCommand::Remove(verb) => remove::run(context, verb).await,
     }
 }
 
 /// Joins a cluster, without a daemon.
-async fn join(format: Format, verb: Join) -> Result<(), Failure> {
+async fn join(format: OutputFormat, verb: Join) -> Result<(), CliError> {
     let token = if verb.token == "-" { token_from_stdin()? } else { verb.token };
-    let report = founding::join(&verb.dir, &token, verb.listen).await.map_err(|error| {
+    let report = bootstrap::join(&verb.dir, &token, verb.listen).await.map_err(|error| {
         let exit = match error {
-            JoinRefused::Used(_) => Exit::Conflict,
-            JoinRefused::Listen(_) | JoinRefused::Token(_) => Exit::Usage,
-            JoinRefused::Join(ref refused) => of_refused_join(refused),
-            JoinRefused::Dir(_) | JoinRefused::Identity(_) => Exit::Internal,
+            NodeJoinError::AlreadyInitialized(_) => CliExit::Conflict,
+            NodeJoinError::Listen(_) | NodeJoinError::Token(_) => CliExit::Usage,
+            NodeJoinError::Join(ref refused) => join_error_exit(refused),
+            NodeJoinError::Dir(_) | NodeJoinError::Identity(_) => CliExit::Internal,
         };
-        Failure::from_error(exit, &error)
+        CliError::from_error(exit, &error)
     })?;
     show(format, &report, |report: &JoinReport| {
-        let kept = list([
+        let summary = list([
             ("cluster", report.cluster.clone()),
             ("node", format!("{} (number {})", report.node, report.id)),
             ("listens on", report.listen.to_string()),
             ("directory", report.dir.display().to_string()),
         ]);
         let witness = if report.witness {
-            "This node is a witness: it votes, and needs neither QEMU nor bridges nor pools. What matters is its disk, for its vote must survive a \
-             power failure, and that it shares no power or switch with the hosts: `pollux node check --witness`\n\n"
+            "This node is a witness: it votes, and needs no QEMU, bridges or pools. Its disk must keep its vote \
+             through a power failure, and it should share no power supply or switch with the hosts: `pollux node \
+             check --witness`\n\n"
         } else {
             ""
         };
-        format!("{kept}\n{witness}next: start the daemon with `pollux node run`\n")
+        format!("{summary}\n{witness}next: start the daemon with `pollux node run`\n")
     })
 }
 
-fn of_refused_join(error: &JoinError) -> Exit {
+fn join_error_exit(error: &JoinError) -> CliExit {
     match error {
-        JoinError::Unreachable { .. } => Exit::Unavailable,
-        JoinError::Unknown => Exit::Unknown,
-        JoinError::WrongName { .. } => Exit::Usage,
-        JoinError::WrongAuthority { .. }
+        JoinError::Unreachable { .. } => CliExit::Unavailable,
+        JoinError::Unknown => CliExit::Unknown,
+        JoinError::WrongName { .. } => CliExit::Usage,
+        JoinError::WrongCa { .. }
         | JoinError::Version { .. }
         | JoinError::TokenUnknown
         | JoinError::TokenExpired
         | JoinError::TokenUsed
-        | JoinError::Refused(_) => Exit::Conflict,
-        JoinError::BadReply(_) | JoinError::Identity(_) | JoinError::Key(_) => Exit::Internal,
+        | JoinError::Refused(_) => CliExit::Conflict,
+        JoinError::BadReply(_) | JoinError::Identity(_) | JoinError::Key(_) => CliExit::Internal,
     }
 }
 
-fn token_from_stdin() -> Result<String, Failure> {
+fn token_from_stdin() -> Result<String, CliError> {
     let mut token = String::new();
     io::stdin()
         .lock()
         .take(TOKEN_BYTES_MAX)
         .read_to_string(&mut token)
-        .map_err(|error| Failure::usage(format!("cannot read the token from standard input: {error}")))?;
+        .map_err(|error| CliError::usage(format!("cannot read the token from standard input: {error}")))?;
     Ok(token.trim().to_owned())
 }
 
-async fn all(context: &Context) -> Result<(), Failure> {
-    context.show_read(&context.client.nodes().await?, |nodes| many(nodes))
+async fn list_nodes(context: &CliContext) -> Result<(), CliError> {
+    context.show_read(&context.client.nodes().await?, |nodes| node_table(nodes))
 }
 
-async fn one(context: &Context, name: &str) -> Result<(), Failure> {
+async fn show_node(context: &CliContext, name: &str) -> Result<(), CliError> {
     match context.client.node(name).await {
-        Ok(node) => context.show_read(&node, single),
+        Ok(node) => context.show_read(&node, node_details),
         Err(error) => Err(suggest::for_node(&context.client, name, error).await),
     }
 }
 
-async fn undrain(context: &Context, name: &str) -> Result<(), Failure> {
+async fn undrain(context: &CliContext, name: &str) -> Result<(), CliError> {
     match context.client.undrain_node(name).await {
         Ok(node) => show(context.format, &node, |node| format!("{} takes VMs again\n", node.name)),
         Err(error) => Err(suggest::for_node(&context.client, name, error).await),
     }
 }
 
-async fn set(context: &Context, verb: Set) -> Result<(), Failure> {
-    crate::vm::place::warn_of_labels(context, &verb.name, &verb.labels).await;
+async fn set(context: &CliContext, verb: Set) -> Result<(), CliError> {
+    crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
     match context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await {
         Ok(node) => show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node))),
         Err(error) => Err(suggest::for_node(&context.client, &verb.name, error).await),
@@ -195,7 +196,7 @@ fn labels(node: &NodeView) -> String {
     if node.labels.is_empty() { "no labels".to_owned() } else { format!("labels {}", node.labels.join(", ")) }
 }
 
-/// Text that says whether VMs may go to the node.
+/// Whether the node accepts VMs, as text.
 fn takes_vms(node: &NodeView) -> String {
     match &node.drain {
         _ if node.witness => "never, it is a witness".to_owned(),
@@ -232,26 +233,26 @@ fn role(node: &NodeView) -> &'static str {
     }
 }
 
-fn heard(node: &NodeView) -> String {
-    node.silent_ms.map(|ms| format!("{} ago", span(ms))).unwrap_or_default()
+fn last_seen(node: &NodeView) -> String {
+    node.silent_ms.map(|ms| format!("{} ago", format_ms(ms))).unwrap_or_default()
 }
 
-/// QEMU's version out of its version line, which distributions write in their own ways: the first thing like `10.0.2`.
-fn qemu(node: &NodeView) -> &str {
+/// Extracts the first number like `10.0.2` from QEMU's version line, which varies by distribution.
+fn qemu_version(node: &NodeView) -> &str {
     let numbers = node.qemu.split(|c: char| !c.is_ascii_digit() && c != '.');
     let version = numbers.map(|text| text.trim_matches('.')).find(|text| text.contains('.'));
     version.unwrap_or(if node.qemu.is_empty() { "none" } else { &node.qemu })
 }
 
-/// All nodes, one a line.
-pub(crate) fn many(nodes: &[NodeView]) -> String {
+/// All nodes, one per line.
+pub(crate) fn node_table(nodes: &[NodeView]) -> String {
     table(
         ["NAME", "HEALTH", "ROLE", "HEARD", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"],
         &[7, 8],
         nodes.iter().map(|node| {
-            let moves = if node.tracking == "ok" { "yes" } else { "no" };
-            // A daemon that never started has not said yet what its host is like, and a witness's host runs no VMs.
-            let said = |text: String| if node.incarnation == 0 || node.witness { String::new() } else { text };
+            let can_migrate = if node.tracking == "ok" { "yes" } else { "no" };
+            // A daemon that never started has reported no host info, and a witness runs no VMs.
+            let if_reported = |text: String| if node.incarnation == 0 || node.witness { String::new() } else { text };
             [
                 node.name.clone(),
                 match (node.log, &node.drain) {
@@ -260,31 +261,31 @@ pub(crate) fn many(nodes: &[NodeView]) -> String {
                     (_, None) => health(node.health).to_owned(),
                 },
                 role(node).to_owned(),
-                heard(node),
+                last_seen(node),
                 node.address.clone(),
-                said(qemu(node).to_owned()),
-                said(node.accelerator.clone()),
-                said(node.processors.to_string()),
-                said(mib(node.memory_mib)),
-                said(moves.to_owned()),
+                if_reported(qemu_version(node).to_owned()),
+                if_reported(node.accelerator.clone()),
+                if_reported(node.processors.to_string()),
+                if_reported(mib(node.memory_mib)),
+                if_reported(can_migrate.to_owned()),
             ]
         }),
     )
 }
 
 /// Refusals of a daemon with their counts: `wrong cluster 2, garbage 7`.
-fn refused(refused: &Refused) -> String {
+fn refusal_counts(refused: &RejectionCounts) -> String {
     let each = refused.iter().map(|(why, times)| format!("{} {times}", why.replace('_', " ")));
     let all = each.collect::<Vec<_>>().join(", ");
     if all.is_empty() { "nothing".to_owned() } else { all }
 }
 
-fn single(node: &NodeView) -> String {
+fn node_details(node: &NodeView) -> String {
     list([
         ("name", node.name.clone()),
         ("id", node.id.to_string()),
         ("health", health(node.health).to_owned()),
-        ("heard", heard(node)),
+        ("heard", last_seen(node)),
         ("role", role(node).to_owned()),
         ("address", node.address.clone()),
         ("incarnation", node.incarnation.to_string()),
@@ -293,7 +294,7 @@ fn single(node: &NodeView) -> String {
         ("kernel", node.kernel.clone()),
         ("qemu", node.qemu.clone()),
         ("accelerator", node.accelerator.clone()),
-        ("processors", node.processors.to_string()),
+        ("cpus", node.processors.to_string()),
         ("memory", mib(node.memory_mib)),
         ("bridges", node.bridges.join(", ")),
         ("uefi firmware", if node.uefi.is_empty() { "none".to_owned() } else { format!("build {}", node.uefi) }),
@@ -302,10 +303,16 @@ fn single(node: &NodeView) -> String {
             if node.secure_boot.is_empty() { "none".to_owned() } else { format!("build {}", node.secure_boot) },
         ),
         ("tpm", if node.tpm { "swtpm" } else { "none" }.to_owned()),
-        ("moves", if node.tracking == "ok" { "possible".to_owned() } else { format!("impossible: {}", node.tracking) }),
+        (
+            "migration",
+            if node.tracking == "ok" { "possible".to_owned() } else { format!("impossible: {}", node.tracking) },
+        ),
         ("takes vms", takes_vms(node)),
         ("labels", if node.labels.is_empty() { "none".to_owned() } else { node.labels.join(", ") }),
         ("lacks", if node.lacks.is_empty() { "nothing".to_owned() } else { node.lacks.join("; ") }),
-        ("refused", node.refused.as_ref().map_or_else(|| "unknown: the node does not answer".to_owned(), refused)),
+        (
+            "refused",
+            node.refused.as_ref().map_or_else(|| "unknown: the node does not respond".to_owned(), refusal_counts),
+        ),
     ])
 }

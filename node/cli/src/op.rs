@@ -1,58 +1,60 @@
-//! `pollux op`: operations, which go on whether or not somebody watches.
+//! `pollux op`: long-running operations, which continue whether or not they are watched.
 
 use clap::Subcommand;
 use pollux_api::{OperationKind, OperationResult, OperationView};
 use pollux_words::operation::state;
 
 use super::{
-    Context,
-    exit::Failure,
-    follow::{conclude, follow, parts, short},
-    output::{age, bytes, emit, list, moment, now_ms, show, span, table},
+    CliContext,
+    exit::CliError,
+    follow::{follow, pause_breakdown, report_result, short},
+    output::{age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
     rate::rate_text,
 };
 
-/// Verbs about operations.
+/// Operation commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Op {
+pub(crate) enum OpCommand {
     /// List the running and recent operations, newest first.
     List,
     /// Show one operation: its progress, or its result and cost.
     Show {
-        /// Id of the operation, or the first digits of it if they are unambiguous.
+        /// ID of the operation, or a unique prefix.
         id: String,
     },
     /// Follow an operation to its end. Ctrl-C stops only the display.
     Watch {
-        /// Id of the operation, or the first digits of it if they are unambiguous.
+        /// ID of the operation, or a unique prefix.
         id: String,
     },
-    /// Cancel an operation, and wait for its end. An operation past its point of no return still succeeds.
+    /// Cancel an operation and wait for it to end. An operation past its point of no return still succeeds.
     Cancel {
-        /// Id of the operation, or the first digits of it if they are unambiguous.
+        /// ID of the operation, or a unique prefix.
         id: String,
-        /// Do not wait for its end.
+        /// Do not wait for it to end.
         #[arg(long)]
         detach: bool,
     },
 }
 
-pub(crate) async fn run(context: &Context, verb: Op) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: OpCommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        Op::List => context.show_read(&client.operations().await?, |all| many(all, now_ms())),
-        Op::Show { id } => context.show_read(&client.operation(&id).await?, |one| single(one, now_ms())),
-        Op::Watch { id } => {
-            let end = follow(client, client.operation(&id).await?).await?;
-            conclude(context.format, &end)
+        OpCommand::List => context.show_read(&client.operations().await?, |all| operation_table(all, now_ms())),
+        OpCommand::Show { id } => {
+            context.show_read(&client.operation(&id).await?, |one| operation_details(one, now_ms()))
         }
-        Op::Cancel { id, detach: true } => show(context.format, &client.cancel_operation(&id).await?, |one| {
+        OpCommand::Watch { id } => {
+            let end = follow(client, client.operation(&id).await?).await?;
+            report_result(context.format, &end)
+        }
+        OpCommand::Cancel { id, detach: true } => show(context.format, &client.cancel_operation(&id).await?, |one| {
             format!("operation {} is being cancelled\n", short(&one.id))
         }),
-        Op::Cancel { id, detach: false } => {
+        OpCommand::Cancel { id, detach: false } => {
             let end = follow(client, client.cancel_operation(&id).await?).await?;
             match end.result {
-                // What was asked for here is that it ends: cancelled is the success of this verb.
+                // For this command, a cancelled operation is success.
                 Some(OperationResult::Cancelled) => show(context.format, &super::follow::summary(&end), |_| {
                     if end.kind == OperationKind::Drain {
                         return format!("operation {} is cancelled; {} takes VMs again\n", short(&end.id), end.vm);
@@ -60,12 +62,12 @@ pub(crate) async fn run(context: &Context, verb: Op) -> Result<(), Failure> {
                     format!("operation {} is cancelled; {} stays on {}\n", short(&end.id), end.vm, end.from)
                 }),
                 Some(OperationResult::Succeeded) => {
-                    if context.format == super::output::Format::Table {
+                    if context.format == super::output::OutputFormat::Table {
                         emit(&format!("operation {} was past the point of no return\n", short(&end.id)))?;
                     }
-                    conclude(context.format, &end)
+                    report_result(context.format, &end)
                 }
-                Some(OperationResult::Failed) | None => conclude(context.format, &end),
+                Some(OperationResult::Failed) | None => report_result(context.format, &end),
             }
         }
     }
@@ -79,7 +81,7 @@ fn kind(operation: &OperationView) -> &'static str {
     }
 }
 
-fn many(operations: &[OperationView], now: u64) -> String {
+fn operation_table(operations: &[OperationView], now: u64) -> String {
     table(
         ["ID", "KIND", "WHAT", "FROM", "TO", "STATE", "STARTED", "TOOK", "REASON"],
         &[6, 7],
@@ -99,7 +101,7 @@ fn many(operations: &[OperationView], now: u64) -> String {
     )
 }
 
-fn single(operation: &OperationView, now: u64) -> String {
+fn operation_details(operation: &OperationView, now: u64) -> String {
     let mut rows =
         vec![("operation", operation.id.clone()), ("kind", kind(operation).to_owned()), ("state", state(operation))];
     let ends = [("from", operation.from.clone()), ("to", operation.to.clone())];
@@ -125,9 +127,9 @@ fn single(operation: &OperationView, now: u64) -> String {
             ("throttle", if operation.allow_throttle { "allowed" } else { "not allowed" }.to_owned()),
         ]);
     }
-    rows.push(("started", format!("{} ({} ago)", moment(operation.started), age(now, operation.started))));
+    rows.push(("started", format!("{} ({} ago)", format_time(operation.started), age(now, operation.started))));
     if let Some(ended) = operation.ended {
-        rows.push(("ended", format!("{}, after {}", moment(ended), age(ended, operation.started))));
+        rows.push(("ended", format!("{}, after {}", format_time(ended), age(ended, operation.started))));
     }
     if let Some(reason) = &operation.reason {
         rows.push(("reason", reason.clone()));
@@ -141,7 +143,7 @@ fn single(operation: &OperationView, now: u64) -> String {
         ));
     }
     if let Some(report) = &operation.report {
-        rows.push(("paused", format!("{} ms: {}", report.pause_ms, parts(&report.parts))));
+        rows.push(("paused", format!("{} ms: {}", report.pause_ms, pause_breakdown(&report.parts))));
         rows.push((
             "silent",
             report.silence_ms.map_or_else(
@@ -155,7 +157,7 @@ fn single(operation: &OperationView, now: u64) -> String {
         rows.push(("rounds", report.rounds.to_string()));
         rows.push(("pages", format!("{}, of which {} zero", report.pages, report.zero_pages)));
         rows.push(("on the wire", bytes(report.wire_bytes)));
-        rows.push(("took", span(report.total_ms)));
+        rows.push(("took", format_ms(report.total_ms)));
     }
     list(rows)
 }

@@ -1,4 +1,4 @@
-//! Output of the verbs: text for people, JSON and YAML for scripts.
+//! Command output: human-readable text, or JSON and YAML for scripts.
 
 mod tables;
 
@@ -6,15 +6,17 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::exit::{Exit, Failure};
+use super::exit::{CliError, CliExit};
 
-pub(crate) use pollux_words::units::{age, by_date, bytes, mib, moment, now_ms, span, span_of, span_of_outage};
+pub(crate) use pollux_words::units::{
+    age, bytes, default_snapshot_name, format_duration, format_ms, format_outage, format_time, mib, now_ms,
+};
 pub(crate) use tables::{list, table};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub(crate) enum Format {
-    /// Text and tables for people.
+pub(crate) enum OutputFormat {
+    /// Human-readable text and tables.
     #[default]
     Table,
     /// For scripts: one JSON value on standard output, errors as one JSON object on standard error.
@@ -23,56 +25,60 @@ pub(crate) enum Format {
     Yaml,
 }
 
-/// Writes to standard output. `false`: the reader has gone (`| head`), which is not a failure.
-pub(crate) fn write(bytes: &[u8]) -> Result<bool, Failure> {
+/// Writes to standard output. Returns `false` on a closed pipe (`| head`), which is not a failure.
+pub(crate) fn write(bytes: &[u8]) -> Result<bool, CliError> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::new(Exit::Internal, format!("cannot write to standard output: {error}"))),
+        Err(error) => Err(CliError::new(CliExit::Internal, format!("cannot write to standard output: {error}"))),
     }
 }
 
 /// Print to standard output.
-pub(crate) fn emit(text: &str) -> Result<(), Failure> {
+pub(crate) fn emit(text: &str) -> Result<(), CliError> {
     write(text.as_bytes()).map(drop)
 }
 
-/// Works until Ctrl-C, the regular end of such a verb.
-pub(crate) async fn until_interrupted(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+/// Runs `work` until Ctrl-C, which counts as success.
+pub(crate) async fn until_interrupted(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     tokio::select! {
         ended = work => ended,
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
-/// A value as a script wants it.
-fn encode<T: Serialize>(format: Format, value: &T, text: impl FnOnce(&T) -> String) -> Result<String, Failure> {
-    let fault = |error: String| Failure::new(Exit::Internal, format!("the result does not encode: {error}"));
+/// Renders a value in `format`.
+fn encode<T: Serialize>(format: OutputFormat, value: &T, text: impl FnOnce(&T) -> String) -> Result<String, CliError> {
+    let fault = |error: String| CliError::new(CliExit::Internal, format!("cannot encode the result: {error}"));
     match format {
-        Format::Table => Ok(text(value)),
-        Format::Json => {
+        OutputFormat::Table => Ok(text(value)),
+        OutputFormat::Json => {
             serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| fault(error.to_string()))
         }
-        Format::Yaml => yaml(value).map_err(|error| fault(error.to_string())),
+        OutputFormat::Yaml => yaml(value).map_err(|error| fault(error.to_string())),
     }
 }
 
-/// Print a value: as a text for people, or whole for scripts.
-pub(crate) fn show<T: Serialize>(format: Format, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), Failure> {
+/// Prints a value: as text, or in full as JSON or YAML.
+pub(crate) fn show<T: Serialize>(
+    format: OutputFormat,
+    value: &T,
+    text: impl FnOnce(&T) -> String,
+) -> Result<(), CliError> {
     emit(&encode(format, value, text)?)
 }
 
-/// One of a stream of values without an end: a line of text, a line of JSON, or a YAML document.
-pub(crate) fn streamed<T: Serialize>(
-    format: Format,
+/// Renders one item of an endless stream: a line of text, a line of JSON, or a YAML document.
+pub(crate) fn stream_item<T: Serialize>(
+    format: OutputFormat,
     value: &T,
     text: impl FnOnce(&T) -> String,
-) -> Result<String, Failure> {
+) -> Result<String, CliError> {
     match format {
-        Format::Table => Ok(text(value)),
-        Format::Json => Ok(format!("{}\n", serde_json::json!(value))),
-        Format::Yaml => Ok(format!("---\n{}", encode(format, value, text)?)),
+        OutputFormat::Table => Ok(text(value)),
+        OutputFormat::Json => Ok(format!("{}\n", serde_json::json!(value))),
+        OutputFormat::Yaml => Ok(format!("---\n{}", encode(format, value, text)?)),
     }
 }
 
@@ -82,26 +88,26 @@ fn yaml(value: &impl Serialize) -> Result<String, serde_saphyr::ser_error::Error
     serde_saphyr::to_string_with_options(value, options)
 }
 
-/// Prints a message for people, on standard error.
+/// Prints a message to standard error.
 pub(crate) fn note(text: &str) {
-    // Nobody is there to be told that standard error is closed.
+    // There is nowhere to report that standard error is closed.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// A failure as a script wants it.
-pub(crate) fn described(failure: &Failure) -> serde_json::Value {
-    let Failure { exit, code, subjects, message, todo } = failure;
+/// A failure as JSON.
+pub(crate) fn error_json(failure: &CliError) -> serde_json::Value {
+    let CliError { exit, code, subjects, message, todo } = failure;
     serde_json::json!({ "error": message, "todo": todo, "exit_code": exit.code(), "code": code, "subjects": subjects })
 }
 
 /// Prints a failure on standard error.
-pub(crate) fn complain(format: Format, failure: &Failure) {
-    let value = described(failure);
+pub(crate) fn print_error(format: OutputFormat, failure: &CliError) {
+    let value = error_json(failure);
     match format {
-        Format::Json => note(&value.to_string()),
-        // What cannot be written as YAML is said all the same.
-        Format::Yaml => note(yaml(&value).unwrap_or_else(|_| value.to_string()).trim_end()),
-        Format::Table => {
+        OutputFormat::Json => note(&value.to_string()),
+        // Fall back to JSON if YAML encoding fails.
+        OutputFormat::Yaml => note(yaml(&value).unwrap_or_else(|_| value.to_string()).trim_end()),
+        OutputFormat::Table => {
             note(&format!("pollux: {}", failure.message));
             if !failure.todo.is_empty() {
                 note(&format!("  to do: {}", failure.todo));
@@ -121,7 +127,7 @@ mod tests {
             "none": [], "exponent": "12e5", "long": "x ".repeat(60).trim_end(), "since": 1_700_000_000_000_u64, "rate": 0.5,
         });
         insta::assert_snapshot!(yaml(&value).unwrap());
-        assert_eq!(streamed(Format::Yaml, &"x", |_| String::new()).unwrap(), "---\nx\n");
-        assert_eq!(streamed(Format::Json, &"x", |_| String::new()).unwrap(), "\"x\"\n");
+        assert_eq!(stream_item(OutputFormat::Yaml, &"x", |_| String::new()).unwrap(), "---\nx\n");
+        assert_eq!(stream_item(OutputFormat::Json, &"x", |_| String::new()).unwrap(), "\"x\"\n");
     }
 }

@@ -1,4 +1,4 @@
-//! From the words on the command line to a verb, or to the mistake in them, said in the form that was asked for.
+//! Parses the command line, and reports usage errors in the requested output format.
 
 use std::ffi::OsString;
 
@@ -6,70 +6,70 @@ use clap::{Arg, Command, CommandFactory, FromArgMatches, ValueEnum, error::Error
 
 use super::{
     Cli,
-    exit::Failure,
-    output::{Format, complain},
+    exit::CliError,
+    output::{OutputFormat, print_error},
 };
 
 /// Parses the command line.
 pub(super) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
-    let mut command = in_any_case(Cli::command());
+    let mut command = case_insensitive(Cli::command());
     let mut matches = command.try_get_matches_from_mut(words)?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// Says what is wrong with the words, or gives the help they ask for. The code to end with.
-pub(super) fn answer(words: &[OsString], error: &clap::Error) -> u8 {
+/// Prints the usage error or the requested help. Returns the exit code.
+pub(super) fn report_error(words: &[OsString], error: &clap::Error) -> u8 {
     match format(words) {
-        Format::Json | Format::Yaml if error.use_stderr() => {
+        OutputFormat::Json | OutputFormat::Yaml if error.use_stderr() => {
             let failure = failure(error);
-            complain(format(words), &failure);
+            print_error(format(words), &failure);
             failure.exit.code()
         }
-        Format::Json | Format::Yaml | Format::Table => {
-            // Nobody is there to be told that the output is closed.
+        OutputFormat::Json | OutputFormat::Yaml | OutputFormat::Table => {
+            // There is nowhere to report that the output is closed.
             let _ = error.print();
             u8::try_from(error.exit_code()).unwrap_or(u8::MAX)
         }
     }
 }
 
-/// `UEFI` is `uefi`.
-fn in_any_case(command: Command) -> Command {
+/// Makes all values case-insensitive.
+fn case_insensitive(command: Command) -> Command {
     let words = |argument: Arg| {
         let takes_one = argument.get_action().takes_values();
         argument.ignore_case(takes_one)
     };
-    command.mut_args(words).mut_subcommands(in_any_case)
+    command.mut_args(words).mut_subcommands(case_insensitive)
 }
 
 /// The output format on a command line that does not parse.
-fn format(words: &[OsString]) -> Format {
+fn format(words: &[OsString]) -> OutputFormat {
     let mut words = words.iter().filter_map(|word| word.to_str()).take_while(|word| *word != "--");
-    let mut said = Format::default();
+    let mut said = OutputFormat::default();
     while let Some(word) = words.next() {
         let value = match word {
             "-o" | "--output" => words.next(),
             word => word.strip_prefix("--output=").or_else(|| word.strip_prefix("-o")),
         };
-        said = value.and_then(|value| Format::from_str(value.trim_start_matches('='), true).ok()).unwrap_or(said);
+        said = value.and_then(|value| OutputFormat::from_str(value.trim_start_matches('='), true).ok()).unwrap_or(said);
     }
     said
 }
 
-/// The parser's text, which is several paragraphs, as a mistake and what helps.
-fn failure(error: &clap::Error) -> Failure {
+/// Reduces clap's multi-paragraph error to a message and a hint.
+fn failure(error: &clap::Error) -> CliError {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        return Failure::usage("a verb is missing").todo("see `--help` for the list");
+        return CliError::usage("a subcommand is missing").todo("see `--help` for the list");
     }
     let text = error.render().to_string();
     let mut paragraphs = text.split("\n\n").map(|lines| lines.split_whitespace().collect::<Vec<_>>().join(" "));
     let message = paragraphs.next().unwrap_or_default();
     let tip = paragraphs.find_map(|text| Some(text.strip_prefix("tip: ")?.to_owned()));
-    Failure::usage(message.strip_prefix("error: ").unwrap_or(&message))
-        .todo(tip.unwrap_or_else(|| "see `--help` of the verb for its arguments".to_owned()))
+    CliError::usage(message.strip_prefix("error: ").unwrap_or(&message))
+        .todo(tip.unwrap_or_else(|| "see the command's `--help` for its arguments".to_owned()))
 }
 
-/// The words of a test.
+/// Builds an argument list for tests.
 #[cfg(test)]
 pub(super) fn words<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<OsString> {
     words.into_iter().map(|word| word.into()).collect()
@@ -84,19 +84,19 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_a_few_is_taken_in_capitals_too() {
+    fn enum_values_are_case_insensitive() {
         parsed("pollux vm create web --volume root --firmware UEFI --protect Restart -o JSON").unwrap();
         parsed("pollux vm create web --volume root --firmware EFI").unwrap_err();
     }
 
     #[test]
-    fn a_mistake_is_said_in_the_form_that_was_asked_for() {
+    fn usage_errors_use_the_requested_format() {
         let asked = ["-o json vm lst", "vm lst --output=json", "vm -ojson lst", "vm lst --output JSON"];
         for line in asked {
-            assert_eq!(format(&words(line.split_whitespace())), Format::Json, "{line}");
+            assert_eq!(format(&words(line.split_whitespace())), OutputFormat::Json, "{line}");
         }
-        assert_eq!(format(&words(["vm", "lst"])), Format::Table);
-        assert_eq!(format(&words(["lab", "exec", "n1", "--", "-o", "json"])), Format::Table);
+        assert_eq!(format(&words(["vm", "lst"])), OutputFormat::Table);
+        assert_eq!(format(&words(["lab", "exec", "n1", "--", "-o", "json"])), OutputFormat::Table);
     }
 
     #[test]

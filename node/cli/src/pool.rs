@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use pollux_api::{AddPool, PoolState, PoolView};
 
 use super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     output::{bytes, show, table},
     suggest,
 };
@@ -24,9 +24,9 @@ marker file, .pollux-pool, ensures that an empty mount point is never mistaken f
 An empty block device gets an XFS file system, and the node's daemon mounts it. Give a device name that is the same after a reboot. A
 device that was a pool before keeps its content.";
 
-/// Verbs about pools.
+/// Pool commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Pool {
+pub(crate) enum PoolCommand {
     /// Add a directory or a whole block device of a node as a pool.
     #[command(after_help = EXAMPLES)]
     Add(Add),
@@ -50,13 +50,14 @@ pub(crate) struct Add {
     path: PathBuf,
 }
 
-pub(crate) async fn run(context: &Context, verb: Pool) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        Pool::Add(verb) if client.is_afar() && !verb.name.contains(':') => {
-            Err(Failure::usage("with --cluster any node may answer").todo(format!("name the node: NODE:{}", verb.name)))
+        PoolCommand::Add(verb) if client.is_remote() && !verb.name.contains(':') => {
+            Err(CliError::usage("with --cluster any node may answer")
+                .todo(format!("name the node: NODE:{}", verb.name)))
         }
-        Pool::Add(verb) => {
+        PoolCommand::Add(verb) => {
             let request = request(verb)?;
             let added = match client.add_pool(&request).await {
                 Ok(pool) => pool,
@@ -73,8 +74,8 @@ pub(crate) async fn run(context: &Context, verb: Pool) -> Result<(), Failure> {
                 format!("{} on {} is pool {}{free}{why}\n", pool.path, pool.node, pool.place)
             })
         }
-        Pool::List => context.show_read(&client.pools().await?, |pools| many(pools)),
-        Pool::Remove { place } => match client.remove_pool(&place).await {
+        PoolCommand::List => context.show_read(&client.pools().await?, |pools| pool_table(pools)),
+        PoolCommand::Remove { place } => match client.remove_pool(&place).await {
             Ok(pool) => show(context.format, &pool, |pool| {
                 format!("pool {} is removed; {} on {} still exists\n", pool.place, pool.path, pool.node)
             }),
@@ -83,26 +84,26 @@ pub(crate) async fn run(context: &Context, verb: Pool) -> Result<(), Failure> {
     }
 }
 
-fn request(verb: Add) -> Result<AddPool, Failure> {
+fn request(verb: Add) -> Result<AddPool, CliError> {
     let (node, name) = match verb.name.split_once(':') {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
     };
     let text = |path: &Path| path.to_str().map(str::to_owned);
-    // Where the user is means something on this host only.
+    // The working directory is only meaningful on this host.
     if verb.path.is_relative() && node.is_some() {
-        return Err(Failure::usage(format!("{} is not an absolute path", verb.path.display()))
+        return Err(CliError::usage(format!("{} is not an absolute path", verb.path.display()))
             .todo("give the absolute path on that node"));
     }
     let path = std::path::absolute(&verb.path)
-        .map_err(|error| Failure::new(Exit::Usage, format!("{} is not a path: {error}", verb.path.display())))?;
+        .map_err(|error| CliError::new(CliExit::Usage, format!("{} is not a path: {error}", verb.path.display())))?;
     let path =
-        text(&path).ok_or_else(|| Failure::usage(format!("{} is not UTF-8; choose another path", path.display())))?;
+        text(&path).ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", path.display())))?;
     Ok(AddPool { name, path, node })
 }
 
-/// All pools, one a line.
-fn many(pools: &[PoolView]) -> String {
+/// All pools, one per line.
+fn pool_table(pools: &[PoolView]) -> String {
     let amount = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), bytes);
     table(
         ["POOL", "STATE", "SIZE", "FREE", "USED", "PROMISED", "REPLICAS", "PATH", "WHY"],
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn what_a_node_does_not_tell_is_said_to_be_unknown() {
-        let silent = PoolView {
+        let unresponsive = PoolView {
             state: PoolState::Unknown,
             why: Some("n2 does not answer".into()),
             size_bytes: None,
@@ -152,10 +153,10 @@ mod tests {
             why: Some("/srv/slow is not marked as pool slow; is its file system mounted?".into()),
             replicas: 0,
             promised_bytes: 0,
-            ..silent.clone()
+            ..unresponsive.clone()
         };
         let unmounted = PoolView { place: "n3:slow".into(), path: "/srv/slow".into(), ..unmounted };
-        insta::assert_snapshot!(many(&[pool("n1", "fast"), silent, unmounted]), @r"
+        insta::assert_snapshot!(pool_table(&[pool("n1", "fast"), unresponsive, unmounted]), @r"
         POOL     STATE       SIZE      FREE     USED  PROMISED  REPLICAS  PATH       WHY
         n1:fast  ready    100 GiB  60.0 GiB  2.0 GiB  10.0 GiB         1  /srv/fast  -
         n2:fast  unknown  unknown   unknown  unknown  10.0 GiB         1  /srv/fast  n2 does not answer
@@ -164,12 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_elsewhere_is_named_from_the_root() {
+    fn remote_pool_path_must_be_absolute() {
         let add = |name: &str, path: &str| request(Add { name: name.into(), path: path.into() });
-        let far = add("n2:fast", "/srv/fast").unwrap();
-        assert_eq!((far.node.as_deref(), far.name.as_str(), far.path.as_str()), (Some("n2"), "fast", "/srv/fast"));
+        let remote = add("n2:fast", "/srv/fast").unwrap();
+        assert_eq!(
+            (remote.node.as_deref(), remote.name.as_str(), remote.path.as_str()),
+            (Some("n2"), "fast", "/srv/fast")
+        );
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
-        assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "from where the user is");
-        assert_eq!(add("n2:fast", "fast").unwrap_err().exit, Exit::Usage);
+        assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "relative to the working directory");
+        assert_eq!(add("n2:fast", "fast").unwrap_err().exit, CliExit::Usage);
     }
 }

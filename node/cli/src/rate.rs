@@ -1,12 +1,12 @@
-//! Rates as people give them: bytes or bits per second, always with a unit, for a bare number could be either.
+//! Parses rates in bytes or bits per second. The unit is required, since a bare number is ambiguous.
 
 use bytesize::ByteSize;
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 /// `100MB`, `1GiB`, `800Mbit` or `10Gbit`, each optionally with `/s`: bytes per second.
-pub(crate) fn rate(text: &str) -> Result<u64, Failure> {
-    let help = || Failure::usage("give a rate with its unit, such as 100MB or 1Gbit (per second)");
+pub(crate) fn rate(text: &str) -> Result<u64, CliError> {
+    let help = || CliError::usage("give a rate with its unit, such as 100MB or 1Gbit (per second)");
     let text = text.replace(',', ".");
     let plain = text.trim().trim_end_matches("/s").trim_end_matches("ps").trim();
     if plain.chars().all(|letter| letter.is_ascii_digit() || letter == '.') {
@@ -19,7 +19,7 @@ pub(crate) fn rate(text: &str) -> Result<u64, Failure> {
     if rate == 0 { Err(help()) } else { Ok(rate) }
 }
 
-/// A number of bits with its prefix, which a byte size of the same prefix has in bytes.
+/// A bit count with a unit prefix, parsed like a byte size.
 struct BitPrefix(u64);
 
 impl std::str::FromStr for BitPrefix {
@@ -32,7 +32,7 @@ impl std::str::FromStr for BitPrefix {
     }
 }
 
-/// For people: in the unit that suits it.
+/// Formats a rate with a suitable unit.
 pub(crate) fn rate_text(bytes_per_s: u64) -> String {
     format!("{}/s", super::output::bytes(bytes_per_s))
 }
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_meant_in_two_ways_is_refused() {
+    fn ambiguous_or_invalid_rates_are_rejected() {
         for text in ["100", "", "fast", "10 apples", "0MB", "-5MB"] {
             assert!(rate(text).is_err_and(|why| why.message.contains("unit")), "{text:?}");
         }

@@ -1,13 +1,13 @@
-//! `pollux snapshot`: disks as they were at a moment, to return to or to copy.
+//! `pollux snapshot`: point-in-time copies of disks, for rollback or cloning.
 
 use clap::{Args, Subcommand};
 use pollux_api::{CloneSnapshot, ClonedView, ErrorKind, SnapshotRef, SnapshotView};
 
 use super::{
-    Context,
+    CliContext,
     confirm::confirm,
-    exit::Failure,
-    output::{age, by_date, bytes, moment, now_ms, show, table},
+    exit::CliError,
+    output::{age, bytes, default_snapshot_name, format_time, now_ms, show, table},
     suggest,
 };
 
@@ -19,27 +19,26 @@ const EXAMPLES: &str = "Examples:
   pollux snapshot clone web before-upgrade --to web-test
   pollux volume export data@before-upgrade --to /backup/data.qcow2
 
-A snapshot takes no space at first, only for what changes afterwards, and stays in the pools of its volumes: it is no backup. It needs pools on XFS or
-btrfs; whole devices as pools are XFS. The guest is paused for a moment; if it runs QEMU's guest agent, its file systems are written out and frozen first.
-Otherwise its disks are as after a power failure. The guest's memory is not in a snapshot.";
+A snapshot takes no space at first, only for what changes afterwards, and stays in the pools of its volumes: it is not a backup. It needs pools on XFS or
+btrfs; whole devices as pools are XFS. The guest is paused for a moment; if it runs QEMU's guest agent, its file systems are flushed and frozen first.
+Otherwise its disks are only crash-consistent. The guest's memory is not in a snapshot.";
 
-const CLONING: &str = "\
-A cloned VM is a new machine, with a name, network cards and a UUID of its own. If its original is from `pollux vm create --image` and still has its volume
+const CLONE_HELP: &str = "A cloned VM is a new machine, with its own name, NICs and UUID. If its original is from `pollux vm create --image` and still has its volume
 NAME-seed, cloud-init sets the clone up at its first start, with its own host name, SSH host keys and address.
 
-Of the original's instructions cloud-init gets those that say who may log in, and what the machine is like. It does not repeat work whose result is on the
+cloud-init gets the original's login and machine settings. It does not repeat work whose result is on the
 clone's disks already: `packages`, `runcmd`, `write_files`, `fs_setup`, scripts and the like. With --with-cloud-init it repeats everything, which may format
-data disks again. If the original was never started there is nothing to repeat, and the clone gets all instructions.";
+data disks again. If the original was never started there is nothing to repeat, and the clone gets the full configuration.";
 
-/// Verbs about snapshots.
+/// Snapshot commands.
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Snapshot {
+pub(crate) enum SnapshotCommand {
     /// Take a snapshot of all disks of a VM, or of one volume.
     #[command(after_help = EXAMPLES)]
     Create {
         #[command(flatten)]
-        of: Of,
+        of: SnapshotOwnerArgs,
         /// Name of the snapshot; if omitted, the date and time.
         name: Option<String>,
     },
@@ -48,10 +47,10 @@ pub(crate) enum Snapshot {
         /// Only those of this VM or volume.
         of: Option<String>,
     },
-    /// Return the disks of a stopped VM to a snapshot. Their current content is lost.
+    /// Roll the disks of a stopped VM back to a snapshot. Their current content is lost.
     Rollback {
         #[command(flatten)]
-        of: Of,
+        of: SnapshotOwnerArgs,
         /// Name of the snapshot.
         name: String,
         /// Skip the confirmation.
@@ -59,23 +58,23 @@ pub(crate) enum Snapshot {
         yes: bool,
     },
     /// Create a VM, or a volume, with the content of a snapshot.
-    #[command(after_help = CLONING)]
+    #[command(after_help = CLONE_HELP)]
     Clone {
         #[command(flatten)]
-        of: Of,
+        of: SnapshotOwnerArgs,
         /// Name of the snapshot.
         name: String,
         /// Name of the new VM or volume.
         #[arg(long, value_name = "NEW")]
         to: String,
-        /// Let cloud-init in the new VM carry out all instructions of the original once more.
+        /// Rerun the original's entire cloud-init configuration in the new VM.
         #[arg(long, conflicts_with = "volume")]
         with_cloud_init: bool,
     },
     /// Delete a snapshot. Volumes and clones keep their content.
     Delete {
         #[command(flatten)]
-        of: Of,
+        of: SnapshotOwnerArgs,
         /// Name of the snapshot.
         name: String,
         /// Skip the confirmation.
@@ -86,7 +85,7 @@ pub(crate) enum Snapshot {
 
 /// The owner of a snapshot.
 #[derive(Debug, Args)]
-pub(crate) struct Of {
+pub(crate) struct SnapshotOwnerArgs {
     /// The VM; with `--volume`, the volume.
     #[arg(value_name = "VM")]
     of: String,
@@ -95,26 +94,26 @@ pub(crate) struct Of {
     volume: bool,
 }
 
-impl Of {
-    fn named(&self, name: String) -> SnapshotRef {
+impl SnapshotOwnerArgs {
+    fn snapshot_ref(&self, name: String) -> SnapshotRef {
         let (vm, volume) = if self.volume { (None, Some(self.of.clone())) } else { (Some(self.of.clone()), None) };
         SnapshotRef { vm, volume, name }
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         format!("{} {}", if self.volume { "volume" } else { "VM" }, self.of)
     }
 }
 
-pub(crate) async fn run(context: &Context, verb: Snapshot) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: SnapshotCommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        Snapshot::Create { of, name } => {
-            let request = of.named(name.unwrap_or_else(|| by_date(now_ms())));
-            let taken = told(context, &of, client.take_snapshot(&request).await).await?;
-            show(context.format, &taken, |taken| created(&of, taken))
+        SnapshotCommand::Create { of, name } => {
+            let request = of.snapshot_ref(name.unwrap_or_else(|| default_snapshot_name(now_ms())));
+            let taken = with_suggestion(context, &of, client.take_snapshot(&request).await).await?;
+            show(context.format, &taken, |taken| created_text(&of, taken))
         }
-        Snapshot::List { of } => {
+        SnapshotCommand::List { of } => {
             let mut all = client.snapshots().await?;
             if let Some(of) = &of {
                 all.retain(|it| it.vm.as_ref() == Some(of) || it.volumes.iter().any(|volume| volume.of == *of));
@@ -125,83 +124,87 @@ pub(crate) async fn run(context: &Context, verb: Snapshot) -> Result<(), Failure
                     return Err(suggest::for_vm(client, of, error).await);
                 }
             }
-            context.show_read(&all, |all| many(all))
+            context.show_read(&all, |all| snapshot_table(all))
         }
-        Snapshot::Rollback { of, name, yes } => {
+        SnapshotCommand::Rollback { of, name, yes } => {
             if !yes {
                 let what = format!(
-                    "The disks of {} return to snapshot {name}. Everything written since then is lost.",
-                    of.words()
+                    "The disks of {} will be rolled back to snapshot {name}. Everything written since then is lost.",
+                    of.describe()
                 );
                 confirm(&what, "snapshot", &name, "if you are sure")?;
             }
-            let back = told(context, &of, client.roll_back(&of.named(name)).await).await?;
+            let back = with_suggestion(context, &of, client.roll_back(&of.snapshot_ref(name)).await).await?;
             show(context.format, &back, |back| {
                 let next =
                     if of.volume { String::new() } else { format!("; start it with `pollux vm start {}`", of.of) };
-                format!("the disks of {} are as they were at {}{next}\n", of.words(), moment(back.taken))
+                format!("the disks of {} are as they were at {}{next}\n", of.describe(), format_time(back.taken))
             })
         }
-        Snapshot::Clone { of, name, to, with_cloud_init } => {
-            let request = CloneSnapshot { of: of.named(name), to, with_cloud_init };
-            let cloned = told(context, &of, client.clone_snapshot(&request).await).await?;
-            show(context.format, &cloned, |cloned| copied(&of.of, cloned))
+        SnapshotCommand::Clone { of, name, to, with_cloud_init } => {
+            let request = CloneSnapshot { of: of.snapshot_ref(name), to, with_cloud_init };
+            let cloned = with_suggestion(context, &of, client.clone_snapshot(&request).await).await?;
+            show(context.format, &cloned, |cloned| cloned_text(&of.of, cloned))
         }
-        Snapshot::Delete { of, name, yes } => {
+        SnapshotCommand::Delete { of, name, yes } => {
             if !yes {
                 confirm(
-                    &format!("Snapshot {name} of {} is deleted for good.", of.words()),
+                    &format!("Snapshot {name} of {} will be deleted permanently.", of.describe()),
                     "snapshot",
                     &name,
                     "if you are sure",
                 )?;
             }
-            let gone = told(context, &of, client.delete_snapshot(&of.named(name)).await).await?;
-            show(context.format, &gone, |gone| format!("snapshot {} of {} is deleted\n", gone.name, of.words()))
+            let gone = with_suggestion(context, &of, client.delete_snapshot(&of.snapshot_ref(name)).await).await?;
+            show(context.format, &gone, |gone| format!("snapshot {} of {} is deleted\n", gone.name, of.describe()))
         }
     }
 }
 
-/// The answer, or the failure with a name that was probably meant.
-async fn told<T>(context: &Context, of: &Of, answer: Result<T, pollux_api::ApiError>) -> Result<T, Failure> {
-    match answer {
-        Ok(answer) => Ok(answer),
+/// Adds a name suggestion to a failed response.
+async fn with_suggestion<T>(
+    context: &CliContext,
+    of: &SnapshotOwnerArgs,
+    response: Result<T, pollux_api::ApiError>,
+) -> Result<T, CliError> {
+    match response {
+        Ok(response) => Ok(response),
         Err(error) if of.volume => Err(suggest::for_volume(&context.client, &of.of, error).await),
         Err(error) if error.kind == ErrorKind::NotFound && context.client.volume(&of.of).await.is_ok() => {
-            Err(Failure::from(error).todo(format!("{} is a volume: add `--volume`", of.of)))
+            Err(CliError::from(error).todo(format!("{} is a volume: add `--volume`", of.of)))
         }
         Err(error) => Err(suggest::for_vm(&context.client, &of.of, error).await),
     }
 }
 
-fn created(of: &Of, taken: &SnapshotView) -> String {
+fn created_text(of: &SnapshotOwnerArgs, taken: &SnapshotView) -> String {
     let how = match (taken.frozen, taken.pause_ms) {
-        (Some(true), Some(ms)) => format!("; the guest wrote out its file systems and was paused for {ms} ms"),
+        (Some(true), Some(ms)) => format!("; the guest flushed its file systems and was paused for {ms} ms"),
         (_, Some(ms)) => format!(
-            "; the guest was paused for {ms} ms. Its agent did not freeze its file systems, so the disks are as after a power failure"
+            "; the guest was paused for {ms} ms. Its agent did not freeze its file systems, so the snapshot is only crash-consistent"
         ),
         (_, None) => String::new(),
     };
-    format!("snapshot {} of {} is taken{how}\n", taken.name, of.words())
+    format!("snapshot {} of {} is taken{how}\n", taken.name, of.describe())
 }
 
-fn copied(of: &str, cloned: &ClonedView) -> String {
+fn cloned_text(of: &str, cloned: &ClonedView) -> String {
     let volumes = cloned.volumes.join(", ");
     let Some(vm) = &cloned.vm else { return format!("volume {volumes} is created\n") };
     let guest = if cloned.own_identity {
         "cloud-init gives its guest a host name, SSH host keys and an address of its own at its first start".to_owned()
     } else {
-        format!("its guest has the host name and addresses of {of} inside until you change them")
+        format!("its guest keeps the host name and addresses of {of} until you change them")
     };
     let without = if cloned.left_out.is_empty() {
         String::new()
     } else {
-        format!(". Of the instructions for {of} it does not get {}", cloned.left_out.join(", "))
+        format!(". Omitted from the cloud-init configuration of {of}: {}", cloned.left_out.join(", "))
     };
     format!("VM {vm} is created, with {volumes}; {guest}{without}\n")
 }
 
-fn many(all: &[SnapshotView]) -> String {
+fn snapshot_table(all: &[SnapshotView]) -> String {
     let now = now_ms();
     let rows = all.iter().map(|snapshot| {
         let volumes: Vec<&str> = snapshot.volumes.iter().map(|volume| volume.name.as_str()).collect();
@@ -209,7 +212,7 @@ fn many(all: &[SnapshotView]) -> String {
         [
             snapshot.vm.clone().unwrap_or_else(|| "-".to_owned()),
             snapshot.name.clone(),
-            moment(snapshot.taken),
+            format_time(snapshot.taken),
             age(now, snapshot.taken),
             bytes(size),
             volumes.join(", "),
@@ -224,20 +227,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clone_says_whether_its_guest_is_another_one() {
+    fn clone_reports_whether_identity_is_new() {
         let cloned = |vm: Option<&str>, own_identity| {
             let volumes = vec!["copy".to_owned(), "copy-seed".to_owned()];
             let left_out = if own_identity { vec!["packages".to_owned(), "runcmd".to_owned()] } else { Vec::new() };
-            copied("web", &ClonedView { vm: vm.map(str::to_owned), volumes, own_identity, left_out })
+            cloned_text("web", &ClonedView { vm: vm.map(str::to_owned), volumes, own_identity, left_out })
         };
-        assert!(cloned(Some("copy"), true).ends_with("Of the instructions for web it does not get packages, runcmd\n"));
+        assert!(
+            cloned(Some("copy"), true)
+                .ends_with("Omitted from the cloud-init configuration of web: packages, runcmd\n")
+        );
         assert!(cloned(Some("copy"), true).contains("an address of its own"));
-        assert!(cloned(Some("copy"), false).contains("addresses of web inside until you change them"));
+        assert!(cloned(Some("copy"), false).contains("addresses of web until you change them"));
         assert_eq!(cloned(None, false), "volume copy, copy-seed is created\n");
     }
 
     #[test]
-    fn a_snapshot_without_a_name_is_called_after_its_time() {
-        assert_eq!(by_date(1_798_031_700_000), "s20261223-131500");
+    fn default_snapshot_name_is_the_timestamp() {
+        assert_eq!(default_snapshot_name(1_798_031_700_000), "s20261223-131500");
     }
 }

@@ -1,54 +1,54 @@
-//! `--stale`: the last state that a node knew, and its age.
+//! `--stale`: a node's last known state, and its age.
 
-use pollux_http::client::Age;
+use pollux_http::client::DataAge;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    Noun, cluster,
-    exit::{Exit, Failure},
+    CliCommand, cluster,
+    exit::{CliError, CliExit},
     node, op,
-    output::span,
+    output::format_ms,
     pool, snapshot, vm, volume,
 };
 
-/// Only what reads can be content with what was.
-pub(super) fn check(noun: &Noun) -> Result<(), Failure> {
+/// Only read-only commands accept stale state.
+pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
     let reads = matches!(
         noun,
-        Noun::Cluster(cluster::Cluster::Status)
-            | Noun::Node(node::Node::List | node::Node::Show { .. })
-            | Noun::Vm(vm::Vm::List | vm::Vm::Show { .. } | vm::Vm::Why { .. })
-            | Noun::Pool(pool::Pool::List)
-            | Noun::Volume(volume::Volume::List | volume::Volume::Show { .. })
-            | Noun::Snapshot(snapshot::Snapshot::List { .. })
-            | Noun::Op(op::Op::List | op::Op::Show { .. })
+        CliCommand::Cluster(cluster::ClusterCommand::Status)
+            | CliCommand::Node(node::NodeCommand::List | node::NodeCommand::Show { .. })
+            | CliCommand::Vm(vm::VmCommand::List | vm::VmCommand::Show { .. } | vm::VmCommand::Why { .. })
+            | CliCommand::Pool(pool::PoolCommand::List)
+            | CliCommand::Volume(volume::VolumeCommand::List | volume::VolumeCommand::Show { .. })
+            | CliCommand::Snapshot(snapshot::SnapshotCommand::List { .. })
+            | CliCommand::Op(op::OpCommand::List | op::OpCommand::Show { .. })
     );
     if reads {
         return Ok(());
     }
-    Err(Failure::usage(
+    Err(CliError::usage(
         "--stale only works with `cluster status`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots and operations",
     )
     .todo("run the command without --stale; changes and waits need the current state"))
 }
 
 /// Line above a table.
-pub(super) fn headline(age: Age) -> String {
+pub(super) fn headline(age: DataAge) -> String {
     match age {
-        Age::Ms(ms) => {
-            format!("as of {} ago (--stale): the state when this node last had contact with a leader", span(ms))
+        DataAge::Ms(ms) => {
+            format!("as of {} ago (--stale): the state when this node last had contact with a leader", format_ms(ms))
         }
-        Age::Unknown => {
+        DataAge::Unknown => {
             "of unknown age (--stale): this node has had no contact with a leader since its daemon started".into()
         }
     }
 }
 
 /// The same value with `age_ms` in each of its objects; `null`: not known.
-pub(super) fn with_age<T: Serialize>(value: &T, age: Age) -> Result<Value, Failure> {
+pub(super) fn with_age<T: Serialize>(value: &T, age: DataAge) -> Result<Value, CliError> {
     let mut value = serde_json::to_value(value)
-        .map_err(|error| Failure::new(Exit::Internal, format!("the result does not encode: {error}")))?;
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot encode the result: {error}")))?;
     let age = number(age);
     match value.as_array_mut() {
         Some(objects) => objects.iter_mut().for_each(|object| insert(object, &age)),
@@ -57,15 +57,15 @@ pub(super) fn with_age<T: Serialize>(value: &T, age: Age) -> Result<Value, Failu
     Ok(value)
 }
 
-/// The age of a list without objects, as an object of its own.
-pub(super) fn alone(age: Age) -> String {
+/// The age as a separate object, for an empty list.
+pub(super) fn age_json(age: DataAge) -> String {
     serde_json::json!({ "age_ms": number(age) }).to_string()
 }
 
-fn number(age: Age) -> Value {
+fn number(age: DataAge) -> Value {
     match age {
-        Age::Ms(ms) => Value::from(ms),
-        Age::Unknown => Value::Null,
+        DataAge::Ms(ms) => Value::from(ms),
+        DataAge::Unknown => Value::Null,
     }
 }
 
@@ -82,11 +82,11 @@ mod tests {
     #[test]
     fn every_object_says_how_old_it_may_be() {
         let list = serde_json::json!([{ "name": "n1" }, { "name": "n2" }]);
-        let aged = with_age(&list, Age::Ms(14_000)).unwrap();
+        let aged = with_age(&list, DataAge::Ms(14_000)).unwrap();
         assert_eq!(aged, serde_json::json!([{ "name": "n1", "age_ms": 14_000 }, { "name": "n2", "age_ms": 14_000 }]));
-        let one = with_age(&serde_json::json!({ "name": "n1" }), Age::Unknown).unwrap();
+        let one = with_age(&serde_json::json!({ "name": "n1" }), DataAge::Unknown).unwrap();
         assert_eq!(one, serde_json::json!({ "name": "n1", "age_ms": null }));
-        assert_eq!(alone(Age::Ms(14_000)), r#"{"age_ms":14000}"#);
-        assert!(headline(Age::Ms(14_000)).starts_with("as of 14s ago"));
+        assert_eq!(age_json(DataAge::Ms(14_000)), r#"{"age_ms":14000}"#);
+        assert!(headline(DataAge::Ms(14_000)).starts_with("as of 14s ago"));
     }
 }

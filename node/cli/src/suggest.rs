@@ -3,21 +3,21 @@
 use pollux_api::{ApiError, ErrorKind, VmView};
 use pollux_http::client::Client;
 
-use super::exit::Failure;
+use super::exit::CliError;
 
 /// A name with more differences than this is another name, not a typo.
 const TYPOS_MAX: usize = 2;
 
 /// A VM by its name; the failure suggests a similar one.
-pub(crate) async fn vm_named(client: &Client, name: &str) -> Result<VmView, Failure> {
+pub(crate) async fn find_vm(client: &Client, name: &str) -> Result<VmView, CliError> {
     match client.vm(name).await {
         Ok(vm) => Ok(vm),
         Err(error) => Err(for_vm(client, name, error).await),
     }
 }
 
-/// A failure about VM `name`, with the nearest name there is if it does not exist.
-pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> Failure {
+/// Converts an error about VM `name`, suggesting the closest name if it does not exist.
+pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -25,8 +25,8 @@ pub(crate) async fn for_vm(client: &Client, name: &str, error: ApiError) -> Fail
     explain(name, "pollux vm list", names.unwrap_or_default(), error)
 }
 
-/// A failure about node `name`, with the nearest name there is if it does not exist.
-pub(crate) async fn for_node(client: &Client, name: &str, error: ApiError) -> Failure {
+/// Converts an error about node `name`, suggesting the closest name if it does not exist.
+pub(crate) async fn for_node(client: &Client, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -34,8 +34,8 @@ pub(crate) async fn for_node(client: &Client, name: &str, error: ApiError) -> Fa
     explain(name, "pollux node list", names.unwrap_or_default(), error)
 }
 
-/// A failure about volume `name`, with the nearest name there is if it does not exist.
-pub(crate) async fn for_volume(client: &Client, name: &str, error: ApiError) -> Failure {
+/// Converts an error about volume `name`, suggesting the closest name if it does not exist.
+pub(crate) async fn for_volume(client: &Client, name: &str, error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -43,13 +43,13 @@ pub(crate) async fn for_volume(client: &Client, name: &str, error: ApiError) -> 
     explain(name, "pollux volume list", names.unwrap_or_default(), error)
 }
 
-/// A failure about pool `place`, with the nearest there is if it does not exist.
-pub(crate) async fn for_pool(client: &Client, place: &str, error: ApiError) -> Failure {
+/// Converts an error about pool `place`, suggesting the closest name if it does not exist.
+pub(crate) async fn for_pool(client: &Client, place: &str, error: ApiError) -> CliError {
     for_pools(client, &[place.to_owned()], error).await
 }
 
 /// A failure about one of these pools: the first that does not exist.
-pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiError) -> Failure {
+pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiError) -> CliError {
     if error.kind != ErrorKind::NotFound {
         return error.into();
     }
@@ -61,8 +61,8 @@ pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiErro
     }
 }
 
-fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> Failure {
-    let mut failure = Failure::from(error);
+fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> CliError {
+    let mut failure = CliError::from(error);
     if names.iter().any(|other| other == name) {
         // Something else that the request names is missing.
         return failure;
@@ -75,19 +75,19 @@ fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> Failu
     failure
 }
 
-/// The name with the fewest differences, if they are few and not all of it.
+/// The closest name, if the edit distance is small and less than the length of `name`.
 fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let limit = TYPOS_MAX.min(name.chars().count().saturating_sub(1));
     names
         .iter()
-        .map(|other| (differences(name, other), other.as_str()))
+        .map(|other| (edit_distance(name, other), other.as_str()))
         .filter(|&(count, _)| count > 0 && count <= limit)
         .min()
         .map(|(_, other)| other)
 }
 
-/// Letters to insert, drop, replace or swap with their neighbour to make `b` of `a` (optimal string alignment).
-fn differences(a: &str, b: &str) -> usize {
+/// Optimal string alignment distance: insertions, deletions, substitutions and adjacent swaps.
+fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before: Vec<usize> = Vec::new();
     let mut above: Vec<usize> = (0..=b.len()).collect();

@@ -1,5 +1,5 @@
-//! The terminal while a guest's console has it: every key goes to the guest, and whatever ends the program, the terminal is as
-//! it was before.
+//! Raw terminal mode for a guest's console: every key goes to the guest, and the terminal is restored however the
+//! program exits.
 
 use std::{
     io::{self, IsTerminal, Read},
@@ -10,27 +10,27 @@ use std::{
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 /// Bytes read from standard input at once.
 const CHUNK_BYTES: usize = 1024;
-/// Chunks that wait to be taken; the keyboard, or the pipe, waits then.
+/// Queued chunks before reading blocks.
 const CHUNKS_MAX: usize = 16;
 
 /// Settings of the terminal before raw mode. Static, because the panic hook needs them.
-static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
+static SAVED_TERMIOS: Mutex<Option<Termios>> = Mutex::new(None);
 
-/// The terminal in raw mode, for as long as this lives.
-pub(crate) struct Raw(());
+/// Keeps the terminal in raw mode until dropped.
+pub(crate) struct RawModeGuard(());
 
-impl Raw {
+impl RawModeGuard {
     /// Puts the terminal on standard input into raw mode; `None` if there is none.
     pub(crate) fn enter() -> io::Result<Option<Self>> {
         if !io::stdin().is_terminal() {
             return Ok(None);
         }
         static HOOK: Once = Once::new();
-        // Before the panic is reported: its lines would climb down like stairs.
+        // Restore first, or the panic message is garbled.
         HOOK.call_once(|| {
             let report = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
@@ -41,39 +41,39 @@ impl Raw {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
         raw.make_raw();
-        *BEFORE.lock().unwrap_or_else(PoisonError::into_inner) = Some(before);
+        *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(before);
         tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
         Ok(Some(Self(())))
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         restore();
     }
 }
 
 fn restore() {
-    let before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let before = SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(before) = before {
         // A terminal that has gone away needs nothing.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);
     }
 }
 
-/// Bytes from standard input, until it ends.
+/// Streams standard input until EOF.
 ///
-/// A thread of its own reads it: a read from a terminal cannot be called off, and the runtime would wait for one of its own
-/// threads. This one ends with the process.
-pub(crate) fn keys() -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    let (post, keys) = mpsc::channel(CHUNKS_MAX);
+/// Uses a dedicated thread that ends with the process: a terminal read cannot be cancelled, and would block the
+/// runtime's shutdown.
+pub(crate) fn read_keys() -> io::Result<mpsc::Receiver<Vec<u8>>> {
+    let (sender, keys) = mpsc::channel(CHUNKS_MAX);
     std::thread::Builder::new().name("keyboard".to_owned()).spawn(move || {
         let mut buffer = [0; CHUNK_BYTES];
         loop {
             let read = io::stdin().lock().read(&mut buffer);
             match read {
                 Ok(count @ 1..) => {
-                    if post.blocking_send(buffer[..count].to_vec()).is_err() {
+                    if sender.blocking_send(buffer[..count].to_vec()).is_err() {
                         return;
                     }
                 }
@@ -87,32 +87,32 @@ pub(crate) fn keys() -> io::Result<mpsc::Receiver<Vec<u8>>> {
 
 /// The key that detaches: a control character, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Escape(Option<u8>);
+pub(crate) struct DetachKey(Option<u8>);
 
-impl Escape {
+impl DetachKey {
     /// No key detaches.
     pub(crate) const NONE: Self = Self(None);
 
     /// Reads `^]`, `ctrl-]` or `none`.
-    pub(crate) fn parse(text: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(text: &str) -> Result<Self, CliError> {
         if text == "none" {
             return Ok(Self(None));
         }
         let key = text.strip_prefix('^').or_else(|| text.strip_prefix("ctrl-")).or_else(|| text.strip_prefix("Ctrl-"));
         match key.map(|key| key.to_ascii_uppercase()).as_deref().map(str::as_bytes) {
-            // What the Control key makes of `@` to `_`.
+            // Ctrl maps `@` to `_` onto control characters.
             Some([key @ b'@'..=b'_']) => Ok(Self(Some(key & 0x1f))),
-            _ => Err(Failure::usage("write it as ^] or ctrl-a, or `none`")),
+            _ => Err(CliError::usage("write it as ^] or ctrl-a, or `none`")),
         }
     }
 
-    /// As it is written on a keyboard; `None` if there is none.
+    /// The key's display name, if there is a key.
     pub(crate) fn name(self) -> Option<String> {
         self.0.map(|byte| format!("Ctrl-{}", char::from(byte | 0x40)))
     }
 
     /// The part of `typed` that is for the guest: all, or the bytes before the detach key (`true`).
-    pub(crate) fn cut(self, typed: &[u8]) -> (&[u8], bool) {
+    pub(crate) fn split(self, typed: &[u8]) -> (&[u8], bool) {
         match self.0.and_then(|escape| typed.iter().position(|byte| *byte == escape)) {
             Some(at) => (&typed[..at], true),
             None => (typed, false),
@@ -125,20 +125,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_detach_key_is_written_as_people_write_it() {
-        let names = ["^]", "ctrl-a", "Ctrl-A", "^^", "^@"].map(|text| Escape::parse(text).unwrap().name().unwrap());
+    fn detach_key_accepts_common_notations() {
+        let names = ["^]", "ctrl-a", "Ctrl-A", "^^", "^@"].map(|text| DetachKey::parse(text).unwrap().name().unwrap());
         assert_eq!(names, ["Ctrl-]", "Ctrl-A", "Ctrl-A", "Ctrl-^", "Ctrl-@"]);
-        assert_eq!(Escape::parse("none").unwrap().name(), None);
+        assert_eq!(DetachKey::parse("none").unwrap().name(), None);
         for nonsense in ["]", "^", "^]]", "ctrl-1", "alt-a", ""] {
-            assert!(Escape::parse(nonsense).is_err(), "{nonsense}");
+            assert!(DetachKey::parse(nonsense).is_err(), "{nonsense}");
         }
     }
 
     #[test]
-    fn what_stands_before_the_detach_key_still_reaches_the_guest() {
-        let escape = Escape::parse("^]").unwrap();
-        assert_eq!(escape.cut(b"ls\r\x1dmore"), (b"ls\r".as_slice(), true));
-        assert_eq!(escape.cut(b"ls\r"), (b"ls\r".as_slice(), false));
-        assert_eq!(Escape::parse("none").unwrap().cut(b"\x1d"), (b"\x1d".as_slice(), false));
+    fn input_before_detach_key_reaches_guest() {
+        let escape = DetachKey::parse("^]").unwrap();
+        assert_eq!(escape.split(b"ls\r\x1dmore"), (b"ls\r".as_slice(), true));
+        assert_eq!(escape.split(b"ls\r"), (b"ls\r".as_slice(), false));
+        assert_eq!(DetachKey::parse("none").unwrap().split(b"\x1d"), (b"\x1d".as_slice(), false));
     }
 }

@@ -1,15 +1,15 @@
-//! The command line's own tree: what it takes, and what it refuses before anybody is asked. What it makes of a daemon's answers is
-//! tested with a daemon, in `node/pollux/tests/daemon`.
+//! Tests of the CLI definition: what it accepts, and what it rejects before contacting a daemon. Tests with a daemon
+//! are in `node/pollux/tests/daemon`.
 
+mod compat;
 mod manual;
-mod promises;
 
 use clap::{Command, CommandFactory, Parser, error::ErrorKind};
 
-use super::{Cli, Exit};
+use super::{Cli, CliExit};
 
 #[test]
-fn the_command_line_is_consistent_and_helps() {
+fn cli_is_consistent_and_prints_help() {
     Cli::command().debug_assert();
     let help = Cli::try_parse_from(["pollux", "help", "exit-codes"]).unwrap_err();
     assert_eq!(help.kind(), ErrorKind::DisplayHelp);
@@ -23,33 +23,33 @@ fn the_command_line_is_consistent_and_helps() {
 /// Columns of the narrowest terminal from which an example can be pasted.
 const COLUMNS: usize = 80;
 
-/// Adds the examples of a verb, and of those below it, that a terminal would break.
-fn broken_examples(command: &Command, broken: &mut Vec<String>) {
+/// Collects the examples of a command and its subcommands that a terminal would wrap.
+fn find_long_examples(command: &Command, too_long: &mut Vec<String>) {
     let texts = [command.get_after_help(), command.get_after_long_help(), command.get_long_about()];
     let text: String = texts.into_iter().flatten().map(|text| format!("{text}\n")).collect();
     for line in text.lines() {
         // Sentences begin at the first column, and the lines of a table with a number.
         let is_example = line.starts_with(' ') && !line.trim_start().starts_with(|first: char| first.is_ascii_digit());
         if is_example && line.chars().count() > COLUMNS {
-            broken.push(format!("{}: {line}", command.get_name()));
+            too_long.push(format!("{}: {line}", command.get_name()));
         }
     }
-    command.get_subcommands().for_each(|verb| broken_examples(verb, broken));
+    command.get_subcommands().for_each(|verb| find_long_examples(verb, too_long));
 }
 
 #[test]
 fn every_example_fits_a_terminal_of_80_columns() {
-    let mut broken = Vec::new();
-    broken_examples(&Cli::command(), &mut broken);
-    assert!(broken.is_empty(), "end the line with a backslash and go on in the next:\n{}", broken.join("\n"));
+    let mut too_long = Vec::new();
+    find_long_examples(&Cli::command(), &mut too_long);
+    assert!(too_long.is_empty(), "end the line with a backslash and continue on the next:\n{}", too_long.join("\n"));
 
     let long = Command::new("x").after_help(format!("Example:\n  {}", "x".repeat(COLUMNS)));
-    broken_examples(&Command::new("pollux").subcommand(long), &mut broken);
-    assert_eq!(broken.len(), 1, "one that is too long is found");
+    find_long_examples(&Command::new("pollux").subcommand(long), &mut too_long);
+    assert_eq!(too_long.len(), 1, "one that is too long is found");
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused_before_anybody_is_asked() {
+fn invalid_arguments_fail_without_a_daemon() {
     for words in [
         "vm create web --kernel /k --memory lots",
         "vm create web --kernel /k --nic br0,model=e1000",
@@ -74,6 +74,6 @@ fn what_cannot_be_meant_is_refused_before_anybody_is_asked() {
         "snapshot clone data monday --to copy --volume --with-cloud-init",
     ] {
         let error = Cli::try_parse_from(["pollux"].into_iter().chain(words.split_whitespace())).unwrap_err();
-        assert_eq!(error.exit_code(), i32::from(Exit::Usage.code()), "{words}: {error}");
+        assert_eq!(error.exit_code(), i32::from(CliExit::Usage.code()), "{words}: {error}");
     }
 }

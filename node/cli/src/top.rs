@@ -1,6 +1,6 @@
-//! `pollux top`: the cluster live, on one screen.
+//! `pollux top`: a live view of the cluster.
 //!
-//! One look after the other at what any node answers; nothing is kept between them, so a daemon that starts again is no matter.
+//! Each refresh is an independent query to any node, so a daemon restart does no harm.
 
 use std::{
     io::{self, IsTerminal},
@@ -15,32 +15,32 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time};
 
 use super::{
-    Context,
-    exit::{Exit, Failure},
-    output::{Format, bytes, emit, mib, now_ms, show, span, table},
-    terminal::{Raw, keys},
-    vm::view::{lasts, place, state},
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{OutputFormat, bytes, emit, format_ms, mib, now_ms, show, table},
+    terminal::{RawModeGuard, read_keys},
+    vm::view::{location, state, time_in_state},
 };
 
-pub(crate) const NOTE: &str =
+pub(crate) const AFTER_HELP: &str =
     "Press q or Ctrl-C to quit. Without a terminal, or with --once, the view is printed once.";
 
 /// A page of guest memory, in bytes.
 const PAGE_BYTES: u64 = 4096;
 /// State of a node counts as current if its last contact with the leader is no older than this, in milliseconds.
-const OLD_MS: u64 = 5_000;
-/// Problems that are told; `pollux cluster status` has them all.
+const STALE_AFTER_MS: u64 = 5_000;
+/// Number of problems shown; `pollux cluster status` lists all.
 const PROBLEMS_MAX: usize = 3;
-/// A terminal that does not tell its height has so many lines.
-const HEIGHT: usize = 24;
-/// To the other screen, where long lines are cut, and back; and from its beginning on without what stood there.
+/// Lines of a terminal that does not report its height.
+const DEFAULT_HEIGHT: usize = 24;
+/// Escape sequences: enter the alternate screen without line wrapping, leave it, and clear it.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
-const AGAIN: &str = "\x1b[H\x1b[2J";
+const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Arguments of `top`.
 #[derive(Debug, Args)]
-pub(crate) struct Top {
+pub(crate) struct TopArgs {
     /// Refresh interval.
     #[arg(long, short = 'd', value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     every: Duration,
@@ -49,9 +49,9 @@ pub(crate) struct Top {
     once: bool,
 }
 
-/// Everything that one look sees.
+/// The data of one refresh.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Seen {
+pub(crate) struct ClusterOverview {
     cluster: ClusterView,
     vms: Vec<VmView>,
     volumes: Vec<VolumeView>,
@@ -59,15 +59,15 @@ pub(crate) struct Seen {
     usage: UsageView,
 }
 
-pub(crate) async fn run(context: &Context, verb: Top) -> Result<(), Failure> {
-    if verb.once || context.format != Format::Table || !io::stdout().is_terminal() {
-        return show(context.format, &look(context).await?, |seen| frame(seen, now_ms()));
+pub(crate) async fn run(context: &CliContext, verb: TopArgs) -> Result<(), CliError> {
+    if verb.once || context.format != OutputFormat::Table || !io::stdout().is_terminal() {
+        return show(context.format, &fetch_overview(context).await?, |overview| frame(overview, now_ms()));
     }
-    // Before the screen is another one: what is wrong is said where it stays.
-    look(context).await?;
-    let fault = |what: &str, error: io::Error| Failure::new(Exit::Internal, format!("cannot {what}: {error}"));
-    let raw = Raw::enter().map_err(|error| fault("put the terminal into raw mode", error))?;
-    let mut typed = keys().map_err(|error| fault("read the keyboard", error))?;
+    // Fail before entering the alternate screen, so that the error stays visible.
+    fetch_overview(context).await?;
+    let fault = |what: &str, error: io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
+    let raw = RawModeGuard::enter().map_err(|error| fault("put the terminal into raw mode", error))?;
+    let mut typed = read_keys().map_err(|error| fault("read the keyboard", error))?;
     emit(ENTER)?;
     let ended = watch(context, verb.every, &mut typed).await;
     emit(LEAVE)?;
@@ -75,13 +75,13 @@ pub(crate) async fn run(context: &Context, verb: Top) -> Result<(), Failure> {
     ended
 }
 
-async fn watch(context: &Context, every: Duration, typed: &mut mpsc::Receiver<Vec<u8>>) -> Result<(), Failure> {
+async fn watch(context: &CliContext, every: Duration, typed: &mut mpsc::Receiver<Vec<u8>>) -> Result<(), CliError> {
     loop {
-        let text = match look(context).await {
-            Ok(seen) => frame(&seen, now_ms()),
+        let text = match fetch_overview(context).await {
+            Ok(overview) => frame(&overview, now_ms()),
             Err(error) => format!("{error}\n{}\n", error.todo),
         };
-        emit(&format!("{AGAIN}{}", fitted(&text, height())))?;
+        emit(&format!("{CLEAR}{}", fit_height(&text, height())))?;
         let until = time::Instant::now() + every;
         loop {
             tokio::select! {
@@ -96,38 +96,38 @@ async fn watch(context: &Context, every: Duration, typed: &mut mpsc::Receiver<Ve
     }
 }
 
-async fn look(context: &Context) -> Result<Seen, ApiError> {
-    // Also without a quorum, when people look most.
+async fn fetch_overview(context: &CliContext) -> Result<ClusterOverview, ApiError> {
+    // Must work without a quorum, when it is needed most.
     let client = &context.client.clone().stale();
     // An older daemon has none.
     let usage = async { Ok(client.usage().await.unwrap_or_default()) };
     let (cluster, vms, volumes, operations, usage) =
         tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations(), usage)?;
-    Ok(Seen { cluster, vms, volumes, operations, usage })
+    Ok(ClusterOverview { cluster, vms, volumes, operations, usage })
 }
 
 fn height() -> usize {
-    rustix::termios::tcgetwinsize(io::stdout()).map_or(HEIGHT, |size| usize::from(size.ws_row))
+    rustix::termios::tcgetwinsize(io::stdout()).map_or(DEFAULT_HEIGHT, |size| usize::from(size.ws_row))
 }
 
 /// As many lines as the screen has, for a terminal in raw mode.
-fn fitted(text: &str, height: usize) -> String {
+fn fit_height(text: &str, height: usize) -> String {
     text.lines().take(height.saturating_sub(1)).flat_map(|line| [line, "\r\n"]).collect()
 }
 
-fn frame(seen: &Seen, now: u64) -> String {
-    let Seen { cluster, vms, volumes, operations, usage } = seen;
+fn frame(overview: &ClusterOverview, now: u64) -> String {
+    let ClusterOverview { cluster, vms, volumes, operations, usage } = overview;
     let leader = cluster.leader.as_deref().unwrap_or("none");
-    let old = cluster.touched_ms.filter(|ms| *ms > OLD_MS).map(|ms| format!("AS OF {} AGO: ", span(ms)));
+    let old = cluster.touched_ms.filter(|ms| *ms > STALE_AFTER_MS).map(|ms| format!("AS OF {} AGO: ", format_ms(ms)));
     let mut text = format!(
         "{}{}, leader {leader}; {}, {} running; {}\n",
         old.unwrap_or_default(),
-        counted(cluster.nodes.len() as u64, "node"),
-        counted(cluster.vms, "VM"),
+        pluralize(cluster.nodes.len() as u64, "node"),
+        pluralize(cluster.vms, "VM"),
         cluster.vms_running,
         match cluster.problems.len() {
             0 => "no problems".to_owned(),
-            many => counted(many as u64, "problem"),
+            many => pluralize(many as u64, "problem"),
         }
     );
     let problems = cluster.problems.iter().take(PROBLEMS_MAX);
@@ -139,14 +139,14 @@ fn frame(seen: &Seen, now: u64) -> String {
 
     let nodes = cluster.nodes.iter().map(|node| {
         let here: Vec<&VmView> = vms.iter().filter(|vm| vm.node.as_deref() == Some(&node.name)).collect();
-        let promised: u64 = here.iter().map(|vm| vm.memory_mib).sum();
-        let [busy, used, disk, wait, net] = figures(usage.nodes.get(&node.name));
+        let allocated: u64 = here.iter().map(|vm| vm.memory_mib).sum();
+        let [busy, used, disk, wait, net] = usage_cells(usage.nodes.get(&node.name));
         [
             node.name.clone(),
             super::node::health(node.health).to_owned(),
-            node.silent_ms.map(span).unwrap_or_default(),
+            node.silent_ms.map(format_ms).unwrap_or_default(),
             here.len().to_string(),
-            mib(promised),
+            mib(allocated),
             mib(node.memory_mib),
             used,
             busy,
@@ -162,23 +162,24 @@ fn frame(seen: &Seen, now: u64) -> String {
         nodes,
     ));
 
-    let under_way: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(under_way).collect();
-    if !under_way.is_empty() {
+    let active: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(operation_row).collect();
+    if !active.is_empty() {
         text.push('\n');
         text.push_str(&table(
             ["MOVES", "FROM", "TO", "PHASE", "SENT", "LEFT", "SPEED", "WRITTEN"],
             &[4, 5, 6, 7],
-            under_way,
+            active,
         ));
     }
 
-    let lacking: Vec<_> = volumes.iter().filter(|volume| volume.health != VolumeHealth::Ready).map(lack).collect();
-    if !lacking.is_empty() {
+    let degraded: Vec<_> =
+        volumes.iter().filter(|volume| volume.health != VolumeHealth::Ready).map(degraded_row).collect();
+    if !degraded.is_empty() {
         text.push('\n');
-        text.push_str(&table(["VOLUME", "IN SYNC", "MISSING"], &[2], lacking));
+        text.push_str(&table(["VOLUME", "IN SYNC", "MISSING"], &[2], degraded));
     }
 
-    // Those that something is the matter with first.
+    // VMs with problems first.
     let mut all: Vec<&VmView> = vms.iter().collect();
     all.sort_by_key(|vm| (vm.runtime == Runtime::Running && !vm.at_risk, vm.phase == Phase::Stopped, &vm.name));
     text.push('\n');
@@ -186,12 +187,12 @@ fn frame(seen: &Seen, now: u64) -> String {
         ["VM", "STATE", "WHERE", "FOR", "CPUS", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S", "LOCKSTEP"],
         &[3, 4, 5, 6, 7, 8, 9, 10],
         all.iter().map(|vm| {
-            let [busy, used, disk, wait, net] = figures(usage.vms.get(&vm.name));
+            let [busy, used, disk, wait, net] = usage_cells(usage.vms.get(&vm.name));
             [
                 vm.name.clone(),
                 state(vm),
-                place(vm),
-                lasts(vm, now).unwrap_or_default(),
+                location(vm),
+                time_in_state(vm, now).unwrap_or_default(),
                 vm.vcpus.to_string(),
                 mib(vm.memory_mib),
                 used,
@@ -206,8 +207,8 @@ fn frame(seen: &Seen, now: u64) -> String {
     text
 }
 
-/// Processors, memory, disks, their wait, and network.
-fn figures(usage: Option<&Usage>) -> [String; 5] {
+/// CPU, memory, disk throughput, disk latency and network.
+fn usage_cells(usage: Option<&Usage>) -> [String; 5] {
     let Some(usage) = usage else { return Default::default() };
     [
         format!("{:.0} %", usage.cpu_percent),
@@ -218,11 +219,11 @@ fn figures(usage: Option<&Usage>) -> [String; 5] {
     ]
 }
 
-fn counted(count: u64, what: &str) -> String {
+fn pluralize(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-fn under_way(operation: &OperationView) -> [String; 8] {
+fn operation_row(operation: &OperationView) -> [String; 8] {
     let progress = operation.progress.clone().unwrap_or_default();
     let written = progress.dirty_pages_per_s * PAGE_BYTES;
     let phase = if progress.phase.is_empty() { operation.phase.clone() } else { progress.phase.clone() };
@@ -238,24 +239,24 @@ fn under_way(operation: &OperationView) -> [String; 8] {
     ]
 }
 
-fn lack(volume: &VolumeView) -> [String; 3] {
+fn degraded_row(volume: &VolumeView) -> [String; 3] {
     let in_sync = volume.replicas.iter().filter(|replica| replica.in_sync).count();
     let lacks = volume.replicas.iter().filter_map(|replica| replica.lacks_bytes).fold(0, u64::saturating_add);
     [volume.name.clone(), format!("{in_sync} of {}", volume.replicas.len()), bytes(lacks)]
 }
 
-/// Its second node, and how far its answers lag behind.
+/// The VM's secondary and output delay.
 fn lockstep(vm: &VmView) -> String {
-    let Some(second) = &vm.secondary else {
+    let Some(secondary) = &vm.secondary else {
         return if vm.at_risk { "at risk".to_owned() } else { String::new() };
     };
-    match second.cost {
-        _ if !second.protects => format!("copying to {}", second.node),
+    match secondary.cost {
+        _ if !secondary.protects => format!("copying to {}", secondary.node),
         Some(cost) => {
             let ms = f64::from(cost.delay_us_p50) / 1_000.0;
-            format!("{}, output delayed by {ms:.1} ms, speed {} %", second.node, cost.speed_percent)
+            format!("{}, output delayed by {ms:.1} ms, speed {} %", secondary.node, cost.speed_percent)
         }
-        None => second.node.clone(),
+        None => secondary.node.clone(),
     }
 }
 
@@ -286,7 +287,7 @@ mod tests {
             epoch_bytes: 4096,
             clock_behind_ms: 0,
         };
-        let second = SecondaryView {
+        let secondary = SecondaryView {
             node: "n2".into(),
             protects: true,
             since: NOW,
@@ -295,7 +296,7 @@ mod tests {
             cost: Some(cost),
             comparison: None,
         };
-        let db = VmView { name: "db".into(), since: NOW - 7_200_000, secondary: Some(second), ..web() };
+        let db = VmView { name: "db".into(), since: NOW - 7_200_000, secondary: Some(secondary), ..web() };
         let lost = VmView {
             name: "web".into(),
             since: NOW - 5_000,
@@ -320,7 +321,7 @@ mod tests {
             sent_bytes_per_s: 900,
             ..Usage::default()
         };
-        let seen = Seen {
+        let overview = ClusterOverview {
             usage: UsageView { nodes: [("n1".into(), used)].into(), vms: [("db".into(), used)].into() },
             cluster: ClusterView {
                 nodes: vec![node("n1"), node("n2")],
@@ -372,7 +373,7 @@ mod tests {
                 left: Vec::new(),
             }],
         };
-        let text = frame(&seen, NOW);
+        let text = frame(&overview, NOW);
         insta::assert_snapshot!(text, @r"
         2 nodes, leader n1; 2 VMs, 1 running; 1 problem
           ! node n2 is down: nothing heard from it for 40 s
@@ -391,6 +392,6 @@ mod tests {
         web  unknown  n2         -     1  256 MiB        -     -        -      -      -  -
         db   running  n1     2h00m     1  256 MiB  200 MiB  12 %  3.0 MiB  1.2ms  900 B  n2, output delayed by 8.4 ms, speed 91 %
         ");
-        assert_eq!(fitted(&text, 4).lines().count(), 3, "the last line of a terminal would scroll it");
+        assert_eq!(fit_height(&text, 4).lines().count(), 3, "the last line of a terminal would scroll it");
     }
 }

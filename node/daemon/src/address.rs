@@ -1,23 +1,23 @@
-//! A node's address while its daemon starts: it may come later than the daemon, and be another than the log has.
+//! Binds the node's address at startup. The address may appear late, or differ from the one in the cluster state.
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
 use pollux_home::dir::{self, NodeFile};
 use pollux_http::server;
-use pollux_link::{BindError, Binding, Endpoint, Service};
+use pollux_link::{BindError, Endpoint, EndpointOptions, LinkService};
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::Daemon;
 
 /// Interval between checks for an address that this host does not have yet, in milliseconds.
-const AGAIN_MS: u64 = 500;
+const POLL_MS: u64 = 500;
 
-/// Binds the node's address as soon as this host has it: after a boot the network may come up later. Until then whoever
-/// asks on the API's `socket` is told what the daemon waits for. `None`: `stop` came first.
+/// Binds the node's address once the host has it: the network may come up late after a boot. Until then, requests on
+/// `socket` fail with an explanation. Returns `None` if `stop` comes first.
 pub(super) async fn bind(
-    binding: Binding,
-    service: Arc<dyn Service>,
+    binding: EndpointOptions,
+    service: Arc<dyn LinkService>,
     stop: &CancellationToken,
     socket: &Path,
 ) -> Result<Option<Endpoint>, BindError> {
@@ -25,17 +25,17 @@ pub(super) async fn bind(
         Err(BindError::Socket { address, source }) if is_missing(&source) => address,
         bound => return bound.map(Some),
     };
-    let why = lacks(address);
+    let why = missing_address_error(address);
     tracing::warn!("{}; {}", why.message, why.todo);
-    let over = CancellationToken::new();
-    let answering = async {
-        if let Err(error) = server::refuse(why, socket, over.clone()).await {
-            tracing::warn!(%error, "nobody can be told what this daemon waits for");
+    let done = CancellationToken::new();
+    let rejecting = async {
+        if let Err(error) = server::serve_error(why, socket, done.clone()).await {
+            tracing::warn!(%error, "cannot report the startup status on the API socket");
         }
     };
     let binding = async {
         let bound = loop {
-            if stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(AGAIN_MS))).await.is_none() {
+            if stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(POLL_MS))).await.is_none() {
                 break Ok(None);
             }
             match Endpoint::bind(binding.clone(), service.clone()) {
@@ -43,11 +43,11 @@ pub(super) async fn bind(
                 bound => break bound.map(Some),
             }
         };
-        over.cancel();
+        done.cancel();
         bound
     };
-    // The socket is free again for the whole API.
-    let ((), bound) = tokio::join!(answering, binding);
+    // Waits for both, so that the socket is free for the real API.
+    let ((), bound) = tokio::join!(rejecting, binding);
     bound
 }
 
@@ -55,17 +55,22 @@ fn is_missing(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable
 }
 
-/// The answer of a daemon whose host does not have its address.
-fn lacks(address: SocketAddr) -> ApiError {
+/// The API error while the host lacks the node's address.
+fn missing_address_error(address: SocketAddr) -> ApiError {
     let ip = address.ip();
-    ApiError::new(ErrorCode::DaemonNotReady, format!("the daemon waits for its address: no network interface of this host has {ip}")).todo(
-        "see the host's addresses with `ip address`; once it has this one, the daemon goes on by itself. To give the node another address: \
-         `systemctl stop pollux`, `pollux node readdress --listen ADDRESS:PORT`, `systemctl start pollux`",
+    ApiError::new(
+        ErrorCode::DaemonNotReady,
+        format!("the daemon is waiting for its address: no network interface of this host has {ip}"),
+    )
+    .todo(
+        "list the host's addresses with `ip address`; the daemon continues once this one appears. To give the node \
+         another address: `systemctl stop pollux`, `pollux node readdress --listen ADDRESS:PORT`, `systemctl start \
+         pollux`",
     )
 }
 
 /// Deletes the recorded addresses of other nodes as soon as the log has all of them.
-pub(super) async fn settle(daemon: &Daemon, mut node: NodeFile) {
+pub(super) async fn prune_old_addresses(daemon: &Daemon, mut node: NodeFile) {
     let mut applied = daemon.consensus.watch();
     let known =
         applied.wait_for(|view| !view.state.nodes.values().any(|other| node.moved.contains_key(&other.address)));

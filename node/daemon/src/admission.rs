@@ -1,9 +1,9 @@
-//! Admission of a node that shows a token: the log decides, and the CA's key signs.
+//! Admits a node that presents a join token: commits the join, then issues its certificate.
 
 use std::time::Duration;
 
-use pollux_home::founding::key_hash;
-use pollux_link::{Fault, Role, Token, request_key};
+use pollux_home::bootstrap::key_hash;
+use pollux_link::{JoinToken, PeerRole, RpcFault, csr_public_key};
 use pollux_raft::ProposeError;
 use pollux_state::{Command, Outcome, Proposal, Refusal, TokenRefusal, UnixMs, node::Node};
 use pollux_wire::{
@@ -15,49 +15,50 @@ use crate::daemon::Daemon;
 
 /// Time limit for the cluster's decision, in milliseconds.
 const DECIDE_MS_MAX: u64 = 8_000;
-/// Time limit until this node knows of the decision, too, in milliseconds.
+/// Timeout for applying the decision on this node, in milliseconds.
 const CATCH_UP_MS_MAX: u64 = 2_000;
 
-/// The role for a node's certificate: the log alone says it, and has it from the token.
-pub(super) fn role_of(node: &Node) -> Role {
-    if node.witness { Role::Witness } else { Role::Member }
+/// The role for a node's certificate. It comes only from the cluster state, which took it from the token.
+pub(super) fn role_of(node: &Node) -> PeerRole {
+    if node.witness { PeerRole::Witness } else { PeerRole::Member }
 }
 
 /// Admits a node. `at` is the time by the clock of the node that made the token.
-pub(super) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> Result<JoinReply, Fault> {
+pub(super) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> Result<JoinReply, RpcFault> {
     let Some(authority) = &daemon.authority else {
-        return Err(Fault::new(
-            fault::ASK_ANOTHER,
+        return Err(RpcFault::new(
+            fault::TRY_ANOTHER_NODE,
             "this node does not have the cluster's CA key; ask one that has it",
         ));
     };
-    let key = request_key(&request.signing_request).map_err(Fault::malformed)?;
+    let key = csr_public_key(&request.signing_request).map_err(RpcFault::malformed)?;
     let command = Command::Join {
-        secret_hash: Token::hash(&request.secret),
+        secret_hash: JoinToken::hash(&request.secret),
         name: request.name.clone(),
         address: request.address,
         key: key_hash(&key),
     };
-    let proposal = Proposal { user: None, id: daemon.minter().mint(), by: daemon.identity.node(), at, command };
+    let proposal = Proposal { user: None, id: daemon.minter().next_id(), by: daemon.identity.node(), at, command };
     let applied = daemon.consensus.propose(proposal, Duration::from_millis(DECIDE_MS_MAX)).await;
-    let applied = applied.map_err(|error| undecided(&error))?;
+    let applied = applied.map_err(|error| propose_error_to_fault(&error))?;
     let index = applied.index;
-    let outcome = applied.outcome.done().map_err(|refusal| refused(&refusal))?;
+    let outcome = applied.outcome.into_result().map_err(|refusal| refusal_to_fault(&refusal))?;
     let Outcome::Joined(node) = outcome else {
-        return Err(Fault::internal(format!("unexpected answer to a join: {outcome:?}")));
+        return Err(RpcFault::internal(format!("unexpected outcome of a join: {outcome:?}")));
     };
     // The leader may have answered before this node has applied the entry.
     let mut applied = daemon.consensus.watch();
     let known = applied.wait_for(|view| view.applied >= index);
     if !matches!(tokio::time::timeout(Duration::from_millis(CATCH_UP_MS_MAX), known).await, Ok(Ok(_))) {
-        let why = "the node was admitted, but this node does not know its role yet";
-        return Err(Fault::new(fault::JOIN_UNDECIDED, why));
+        let reason = "the node was admitted, but this node does not know its role yet";
+        return Err(RpcFault::new(fault::JOIN_UNDECIDED, reason));
     }
     let state = daemon.applied();
-    let role = state.nodes.get(&node).map(role_of).ok_or_else(|| refused(&Refusal::Removed(request.name.clone())))?;
+    let role =
+        state.nodes.get(&node).map(role_of).ok_or_else(|| refusal_to_fault(&Refusal::Removed(request.name.clone())))?;
     let certificate = authority
         .issue(node, &request.name, role, &request.signing_request)
-        .map_err(|error| Fault::internal(error.to_string()))?;
+        .map_err(|error| RpcFault::internal(error.to_string()))?;
     tracing::info!(%node, %role, name = request.name, address = %request.address, "a node joined");
     let members = state.nodes.values().filter(|member| member.id != node).map(|member| (member.id, member.address));
     Ok(JoinReply {
@@ -69,21 +70,21 @@ pub(super) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> 
     })
 }
 
-fn refused(refusal: &Refusal) -> Fault {
-    let Refusal::Token(why) = refusal else { return Fault::new(fault::SERVICE_FIRST, refusal.to_string()) };
-    let code = match why {
+fn refusal_to_fault(refusal: &Refusal) -> RpcFault {
+    let Refusal::Token(reason) = refusal else { return RpcFault::new(fault::SERVICE_FIRST, refusal.to_string()) };
+    let code = match reason {
         TokenRefusal::Unknown | TokenRefusal::InUse => fault::TOKEN_UNKNOWN,
         TokenRefusal::OtherName { .. } => fault::TOKEN_NAME,
         TokenRefusal::Used { .. } => fault::TOKEN_USED,
         TokenRefusal::Expired => fault::TOKEN_EXPIRED,
     };
-    Fault::new(code, refusal.to_string())
+    RpcFault::new(code, refusal.to_string())
 }
 
-fn undecided(error: &ProposeError) -> Fault {
+fn propose_error_to_fault(error: &ProposeError) -> RpcFault {
     if error.is_unknown() {
-        Fault::new(fault::JOIN_UNDECIDED, format!("it is unknown whether the node was admitted: {error}"))
+        RpcFault::new(fault::JOIN_UNDECIDED, format!("it is unknown whether the node was admitted: {error}"))
     } else {
-        Fault::new(fault::ASK_ANOTHER, format!("the cluster could not decide: {error}"))
+        RpcFault::new(fault::TRY_ANOTHER_NODE, format!("the cluster could not decide: {error}"))
     }
 }

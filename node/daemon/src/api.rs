@@ -1,4 +1,4 @@
-//! The common part of all verbs of the API: they read the applied state, or put a command to the log, and say in words why not.
+//! Helpers shared by all API handlers: reading the applied state, proposing commands and mapping errors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use pollux_agent::host_ms;
 use pollux_api::{ApiError, ErrorCode, Health, NodeView, UserRole};
 use pollux_http::caller;
 use pollux_pools::HoldError;
-use pollux_raft::{Consensus, NodeHealth, ProposeError, View};
+use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, Refusal,
     id::{Incarnation, NodeId, OpId},
@@ -18,17 +18,17 @@ use pollux_state::{
 
 use crate::{
     daemon::Daemon,
-    metrics::{self, Proposed},
+    metrics::{self, ProposalOutcome},
 };
 
-/// Longest time for a change to be agreed on, in milliseconds.
+/// Timeout for committing a change, in milliseconds.
 pub(super) const PROPOSE_MS_MAX: u64 = 8_000;
-/// Longest time that a read waits for a quorum before the answering node's own state has to do, in milliseconds.
+/// How long a read waits for a quorum before it falls back to local state, in milliseconds.
 pub(super) const READ_MS_MAX: u64 = 2_000;
-/// Longest time for the leader to say which nodes live, in milliseconds.
+/// Timeout for fetching node health from the leader, in milliseconds.
 const HEALTH_MS_MAX: u64 = 1_000;
 
-/// The daemon as the API sees it.
+/// The daemon's implementation of the API.
 pub(super) struct Api(pub(super) Arc<Daemon>);
 
 impl Api {
@@ -36,23 +36,26 @@ impl Api {
         &self.0.consensus
     }
 
-    /// The state, current if a quorum can be had. That of a new cluster waits until its nodes are known.
+    /// The cluster state, current if there is a quorum. In a new cluster, waits until its nodes are known.
     pub(super) async fn state(&self) -> Arc<ClusterState> {
         if let Err(error) = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await {
-            tracing::debug!(%error, "answering from the state this node has");
+            tracing::debug!(%error, "responding from local state");
         }
-        if !self.has_begun(READ_MS_MAX).await {
-            tracing::debug!("no node of this cluster has begun its life yet");
+        if !self.wait_initialized(READ_MS_MAX).await {
+            tracing::debug!("no daemon of this cluster has started yet");
         }
         self.applied()
     }
 
-    /// Waits until the first daemon of the cluster has started, for up to `ms_max`: before that nobody knows what its nodes can do and understand.
-    /// False: none has.
-    pub(super) async fn has_begun(&self, ms_max: u64) -> bool {
-        let begun = |view: &View| view.state.nodes.values().any(|node| node.incarnation != Incarnation::default());
+    /// Waits up to `ms_max` for the cluster's first daemon to start; node capabilities are unknown until then. Returns
+    /// false on timeout.
+    pub(super) async fn wait_initialized(&self, ms_max: u64) -> bool {
+        let initialized =
+            |view: &AppliedState| view.state.nodes.values().any(|node| node.incarnation != Incarnation::default());
         let mut applied = self.consensus().watch();
-        tokio::time::timeout(Duration::from_millis(ms_max), applied.wait_for(begun)).await.is_ok_and(|it| it.is_ok())
+        tokio::time::timeout(Duration::from_millis(ms_max), applied.wait_for(initialized))
+            .await
+            .is_ok_and(|it| it.is_ok())
     }
 
     pub(super) fn applied(&self) -> Arc<ClusterState> {
@@ -65,83 +68,83 @@ impl Api {
     }
 
     pub(super) async fn propose(&self, command: Command) -> Result<(OpId, Outcome), ApiError> {
-        let id = self.0.minter().mint();
+        let id = self.0.minter().next_id();
         let (outcome, index) = propose(&self.0, id, command).await?;
-        self.caught_up(index).await;
+        self.wait_applied(index).await;
         Ok((id, outcome))
     }
 
-    /// The leader answers as soon as it has applied a change; what this node shows afterwards should have it, too.
-    pub(super) async fn caught_up(&self, index: u64) {
-        caught_up(&self.0, index).await;
+    /// Provides read-your-writes: the leader may respond before this node has applied the change.
+    pub(super) async fn wait_applied(&self, index: u64) {
+        wait_applied(&self.0, index).await;
     }
 }
 
-/// Waits until this node has applied the log up to `index`, within reason.
-pub(super) async fn caught_up(daemon: &Daemon, index: u64) {
+/// Waits, with a timeout, until this node has applied the log up to `index`.
+pub(super) async fn wait_applied(daemon: &Daemon, index: u64) {
     let mut applied = daemon.consensus.watch();
-    let there = applied.wait_for(|view| view.applied >= index);
-    if tokio::time::timeout(Duration::from_millis(READ_MS_MAX), there).await.is_err() {
+    let reached = applied.wait_for(|view| view.applied >= index);
+    if tokio::time::timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
         tracing::warn!(index, "this node is slow to apply the cluster's log");
     }
 }
 
 /// A command as a proposal of this node.
 pub(super) fn proposal(daemon: &Daemon, id: OpId, command: Command) -> Proposal {
-    // Faults on purpose go by a clock that none of them changes.
+    // Fault injection uses the host clock, which injected faults do not skew.
     let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
     Proposal { id, by: daemon.identity.node(), at, user: caller::current().map(|user| user.name), command }
 }
 
-/// Returns the state after these commands, none of which is put to the log, or the first refusal.
-pub(super) fn try_out<'a>(
+/// Applies the commands to a copy of the state without proposing them. Fails with the first refusal.
+pub(super) fn dry_run_commands<'a>(
     daemon: &Daemon,
     state: &ClusterState,
     commands: impl IntoIterator<Item = &'a Command>,
 ) -> Result<ClusterState, ApiError> {
     let mut tried = state.clone();
     for command in commands {
-        let applied = tried.apply(0, &proposal(daemon, daemon.minter().mint(), command.clone()));
-        applied.outcome.done().map_err(|refusal| in_names(state, refused(&refusal)))?;
+        let applied = tried.apply(0, &proposal(daemon, daemon.minter().next_id(), command.clone()));
+        applied.outcome.into_result().map_err(|refusal| resolve_ids(state, refusal_error(&refusal)))?;
     }
     Ok(tried)
 }
 
-/// Puts a command to the log as this node's, and tells from which place in it on its effect is there.
+/// Proposes a command; returns its outcome and log index.
 pub(super) async fn propose(daemon: &Daemon, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
-    put(daemon, proposal(daemon, id, command)).await
+    submit(daemon, proposal(daemon, id, command)).await
 }
 
-/// Puts a [`proposal`] to the log, and tells from which place in it on its effect is there.
-pub(super) fn put(daemon: &Daemon, proposal: Proposal) -> impl Future<Output = Result<(Outcome, u64), ApiError>> {
-    put_while_lost(daemon, proposal, None)
+/// Submits a [`proposal`]; returns its outcome and log index.
+pub(super) fn submit(daemon: &Daemon, proposal: Proposal) -> impl Future<Output = Result<(Outcome, u64), ApiError>> {
+    submit_while_lost(daemon, proposal, None)
 }
 
-/// The same, but only while the leader does not hear the node `lost`.
-pub(super) async fn put_while_lost(
+/// Like [`submit`], but only while the leader finds the node `lost` unresponsive.
+pub(super) async fn submit_while_lost(
     daemon: &Daemon,
     proposal: Proposal,
     lost: Option<NodeId>,
 ) -> Result<(Outcome, u64), ApiError> {
-    let asked = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let deadline = Duration::from_millis(PROPOSE_MS_MAX);
-    let answer = daemon.consensus.propose_while_lost(proposal, lost, deadline).await;
-    metrics::proposed(
-        asked.elapsed(),
-        match &answer {
-            Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => Proposed::Refused,
-            Ok(_) => Proposed::Applied,
-            Err(_) => Proposed::Unknown,
+    let result = daemon.consensus.propose_while_lost(proposal, lost, deadline).await;
+    metrics::record_proposal(
+        started.elapsed(),
+        match &result {
+            Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => ProposalOutcome::Refused,
+            Ok(_) => ProposalOutcome::Applied,
+            Err(_) => ProposalOutcome::Unknown,
         },
     );
-    let named = |error| in_names(&daemon.consensus.watch().borrow().state, error);
-    let applied = answer.map_err(|error| named(not_proposed(&error)))?;
-    let outcome = applied.outcome.done().map_err(|refusal| named(refused(&refusal)))?;
+    let named = |error| resolve_ids(&daemon.consensus.watch().borrow().state, error);
+    let applied = result.map_err(|error| named(propose_error(&error)))?;
+    let outcome = applied.outcome.into_result().map_err(|refusal| named(refusal_error(&refusal)))?;
     Ok((outcome, applied.index))
 }
 
 /// Refuses work that needs a connection to the guests or replicas of other nodes, which a witness does not get.
-pub(super) fn reaches_hosts(daemon: &Daemon, what: &str) -> Result<(), ApiError> {
+pub(super) fn reject_on_witness(daemon: &Daemon, what: &str) -> Result<(), ApiError> {
     if !daemon.is_witness() {
         return Ok(());
     }
@@ -151,33 +154,33 @@ pub(super) fn reaches_hosts(daemon: &Daemon, what: &str) -> Result<(), ApiError>
         .todo("nothing was done; run the command on a node that runs VMs (`pollux node list`)"))
 }
 
-/// Refuses a user from afar who is no admin and gives one of these paths: the daemon reads any file.
-pub(super) fn may_name_files<'a>(paths: impl IntoIterator<Item = &'a String>) -> Result<(), ApiError> {
+/// Requires remote users to be admins if any of these paths is set, since the daemon can read any file.
+pub(super) fn check_host_paths<'a>(paths: impl IntoIterator<Item = &'a String>) -> Result<(), ApiError> {
     if paths.into_iter().all(String::is_empty) {
         return Ok(());
     }
-    caller::needs(UserRole::Admin, "name a file of a host")
+    caller::require_role(UserRole::Admin, "use a path on a host")
 }
 
 /// The nodes that the leader counts as down; none when it cannot be asked.
-pub(super) type Down = BTreeSet<NodeId>;
+pub(super) type DownNodes = BTreeSet<NodeId>;
 
 /// The nodes that the leader counts as down, as users see them.
-pub(super) fn down_among(nodes: &[NodeView]) -> Down {
+pub(super) fn down_from_views(nodes: &[NodeView]) -> DownNodes {
     nodes.iter().filter(|node| node.health == Health::Down).map(|node| NodeId(node.id)).collect()
 }
 
 /// The nodes among these that cannot be expected to answer.
-pub(super) fn down_in(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> Down {
-    pollux_leader::restarting::silent(health.into_iter().flat_map(BTreeMap::values))
+pub(super) fn down_nodes(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> DownNodes {
+    pollux_leader::ha_restart::down_nodes(health.into_iter().flat_map(BTreeMap::values))
 }
 
-/// The refusal of a daemon that does not manage its VMs yet.
-pub(super) fn starting() -> ApiError {
+/// The error of a daemon that does not manage its VMs yet.
+pub(super) fn starting_error() -> ApiError {
     ApiError::new(ErrorCode::DaemonNotReady, "the daemon is starting").todo("try again in a moment")
 }
 
-pub(super) fn refused(refusal: &Refusal) -> ApiError {
+pub(super) fn refusal_error(refusal: &Refusal) -> ApiError {
     let error = |code| ApiError::new(code, refusal.to_string());
     match refusal {
         // These four carry only the id of an object that was deleted after its name was resolved.
@@ -214,16 +217,16 @@ pub(super) fn refused(refusal: &Refusal) -> ApiError {
     }
 }
 
-pub(super) fn hold_failed(error: HoldError) -> ApiError {
+pub(super) fn hold_error(error: HoldError) -> ApiError {
     ApiError::new(ErrorCode::InvalidVolumeState, error.to_string())
 }
 
-/// An error from a part of the daemon that knows only ids.
-fn in_names(state: &ClusterState, error: ApiError) -> ApiError {
-    ApiError { message: state.in_names(&error.message), todo: state.in_names(&error.todo), ..error }
+/// Replaces the IDs in an error's text with names.
+fn resolve_ids(state: &ClusterState, error: ApiError) -> ApiError {
+    ApiError { message: state.resolve_ids(&error.message), todo: state.resolve_ids(&error.todo), ..error }
 }
 
-fn not_proposed(error: &ProposeError) -> ApiError {
+fn propose_error(error: &ProposeError) -> ApiError {
     if let ProposeError::Refused { why, .. } = error {
         ApiError::new(ErrorCode::FailedPrecondition, why)
     } else if error.is_unknown() {

@@ -1,17 +1,17 @@
 //! Copies the cluster's CA key to a second node, so that hosts can still join after the loss of the first.
 
 use pollux_api::{ApiError, ErrorCode, NodeView};
-use pollux_link::{Authority, AuthorityError};
+use pollux_link::{ClusterCa, ClusterCaError};
 use pollux_state::{id::NodeId, level::TOKEN_CLOCKS_SINCE};
 use pollux_trust::TrustError;
 use pollux_wire::fault::RemoteError;
 
-use super::forward;
+use super::rpc_client;
 use crate::{
     api::Api,
     daemon::Daemon,
-    lookup::node_named,
-    question::{CaKey, ask},
+    lookup::find_node,
+    rpc::{CaKey, ask},
 };
 
 /// A failure to use or copy the cluster's CA key.
@@ -25,7 +25,7 @@ pub(super) enum CaError {
     Witness,
     #[error("the key belongs to the CA of another cluster")]
     OtherCluster,
-    #[error("a certificate is for addresses, and for names that begin with that of a node")]
+    #[error("a certificate may only cover addresses, and names that start with a node's name")]
     InvalidNames,
     #[error("no node with the cluster's CA key responds")]
     Unreachable,
@@ -34,16 +34,16 @@ pub(super) enum CaError {
     #[error(transparent)]
     Transfer(ApiError),
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
+    Authority(#[from] ClusterCaError),
     #[error(transparent)]
     Trust(#[from] TrustError),
 }
 
 impl Api {
     /// Gives the key to the node `name`, from this node or from another that has it.
-    pub(super) async fn give_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
+    pub(super) async fn copy_ca_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
         let state = self.state().await;
-        let node = node_named(&state, name)?;
+        let node = find_node(&state, name)?;
         if node.witness {
             return Err(ApiError::new(
                 ErrorCode::NodeIsWitness,
@@ -53,8 +53,8 @@ impl Api {
             .todo("nothing was done; give the key to a node that runs VMs"));
         }
         if self.0.is_witness() {
-            let why = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
-            return Err(ApiError::new(ErrorCode::NodeIsWitness, why)
+            let message = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, message)
                 .node(self.0.identity.name())
                 .todo("nothing was done; run this on a node that runs VMs"));
         }
@@ -71,28 +71,28 @@ impl Api {
                     "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
                 )
             })?;
-            forward::order(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
+            rpc_client::command(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
         }
         pollux_http::Cluster::node(self, name).await
     }
 }
 
 /// Sends this node's key to another node.
-pub(super) async fn give_here(daemon: &Daemon, to: NodeId) -> Result<(), CaError> {
+pub(super) async fn send_key(daemon: &Daemon, to: NodeId) -> Result<(), CaError> {
     if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
         return Err(CaError::NotMember(to));
     }
     let authority = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
     let key = ask::TakeKey(CaKey(authority.to_pem()));
-    forward::order(daemon, to, key, "store the CA key").await.map_err(CaError::Transfer)
+    rpc_client::command(daemon, to, key, "store the CA key").await.map_err(CaError::Transfer)
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.
-pub(super) fn take_here(daemon: &Daemon, key: &CaKey) -> Result<(), CaError> {
+pub(super) fn store_key(daemon: &Daemon, key: &CaKey) -> Result<(), CaError> {
     if daemon.is_witness() {
         return Err(CaError::Witness);
     }
-    let authority = Authority::from_pem(key.0.as_bytes())?;
+    let authority = ClusterCa::from_pem(key.0.as_bytes())?;
     if authority.fingerprint() != daemon.identity.ca_fingerprint() {
         return Err(CaError::OtherCluster);
     }

@@ -1,15 +1,15 @@
-//! Faults on purpose in the API: permission, orders to nodes, and the end of all.
+//! The fault injection API: permission, requests to nodes, and abort.
 //!
-//! The log decides whether a fault may begin ([`pollux_state::chaos`]); its node asks for that itself ([`breaking`]). So no
-//! message between daemons can break a node that nobody has given free.
+//! A fault begins only once it is committed ([`pollux_state::chaos`]), and the affected node proposes that itself. So
+//! no RPC can inject a fault without a permission.
 
-mod away;
-mod breaking;
 mod effects;
 mod forecast;
-mod guard;
+mod injector;
 mod process;
 mod reset;
+mod restart_delay;
+mod safety_check;
 mod target;
 
 use std::collections::BTreeSet;
@@ -22,22 +22,22 @@ use pollux_api::{
 use pollux_http::Chaos;
 use pollux_state::{
     ChaosCommand, ClusterState, Refusal, UnixMs,
-    chaos::{self, Fault, FaultRefusal, Permission},
+    chaos::{self, FaultPermission, FaultRefusal, InjectedFault},
     id::{NodeId, OpId},
     node::Node,
 };
 
-use self::target::Target;
-use super::forward;
+use self::target::FaultTarget;
+use super::rpc_client;
 use crate::{
-    api::{Api, refused},
-    lookup::node_named,
-    question::{FaultOrder, ask},
+    api::{Api, refusal_error},
+    lookup::find_node,
+    rpc::{FaultRequest, ask},
 };
 
-pub(crate) use away::stay_away;
-pub(crate) use breaking::{begin_here, suffer};
 pub(crate) use effects::check as can_break;
+pub(crate) use injector::{inject_local, run_injector};
+pub(crate) use restart_delay::delay_startup;
 
 impl Chaos for Api {
     async fn chaos(&self) -> Result<ChaosView, ApiError> {
@@ -47,10 +47,10 @@ impl Chaos for Api {
 
     async fn allow_faults(&self, request: AllowFaults) -> Result<ChaosView, ApiError> {
         let state = self.state().await;
-        let nodes = nodes(&state, &request)?;
+        let nodes = permitted_nodes(&state, &request)?;
         let kinds: BTreeSet<chaos::FaultKind> = match &*request.faults {
-            [] => chaos::FaultKind::ALL.into_iter().filter(|kind| !kind.is_only_by_name()).collect(),
-            faults => faults.iter().copied().map(kind).collect(),
+            [] => chaos::FaultKind::ALL.into_iter().filter(|kind| !kind.is_opt_in()).collect(),
+            faults => faults.iter().copied().map(kind_from_api).collect(),
         };
         let until = host_ms().saturating_add(request.for_s.saturating_mul(1_000));
         let AllowFaults { at_most: count, operator, .. } = request;
@@ -60,51 +60,51 @@ impl Chaos for Api {
 
     async fn forecast_fault(&self, request: InjectFault) -> Result<FaultForecast, ApiError> {
         let state = self.state().await;
-        let target = Target::of(&state, &request)?;
-        let mut told = self.weigh(&state, target, &request).await?;
-        // Without a permission it would be refused for that reason first; here the others are asked for.
+        let target = FaultTarget::resolve(&state, &request)?;
+        let mut prediction = self.assess_fault(&state, target, &request).await?;
+        // A missing permission would mask the other reasons, which are the ones wanted here.
         let permission = state.chaos.permission_at(host_ms()).map_or(OpId([0; 16]), |permission| permission.id);
-        // A node that does not answer is a problem of the cluster already.
-        let asked = ask::CanBreak(order(&state, target, &request, permission)?);
-        let answer = forward::ask(&self.0, target.node.id, asked).await;
-        told.impossible = answer.and_then(Result::err).map(|why| Problem {
-            subjects: *why.subjects,
-            ..Problem::new(ProblemCode::FaultImpossible, why.message, why.todo)
+        // An unresponsive node is already reported as a cluster problem.
+        let rpc = ask::CanBreak(build_order(&state, target, &request, permission)?);
+        let response = rpc_client::query(&self.0, target.node.id, rpc).await;
+        prediction.impossible = response.and_then(Result::err).map(|error| Problem {
+            subjects: *error.subjects,
+            ..Problem::new(ProblemCode::FaultImpossible, error.message, error.todo)
         });
-        Ok(told)
+        Ok(prediction)
     }
 
     async fn inject_fault(&self, request: InjectFault) -> Result<FaultView, ApiError> {
         let state = self.state().await;
-        let target = Target::of(&state, &request)?;
+        let target = FaultTarget::resolve(&state, &request)?;
         let permission = state.chaos.permission_at(host_ms());
-        let permission = permission.ok_or_else(|| refused(&Refusal::Fault(FaultRefusal::NotAllowed)))?.id;
-        self.may_break(&state, target, &request).await?;
-        let order = order(&state, target, &request, permission)?;
-        forward::inject(&self.0, target.node.id, order).await
+        let permission = permission.ok_or_else(|| refusal_error(&Refusal::Fault(FaultRefusal::NotAllowed)))?.id;
+        self.check_fault_safety(&state, target, &request).await?;
+        let order = build_order(&state, target, &request, permission)?;
+        rpc_client::inject(&self.0, target.node.id, order).await
     }
 
     async fn abort_faults(&self, request: AbortFaults) -> Result<ChaosView, ApiError> {
-        // The log may be out of reach because of that very fault.
+        // The fault itself may make the log unreachable.
         self.0.faults.abort();
         self.propose(ChaosCommand::AbortFaults { operator: request.operator }.into()).await?;
         Ok(view(&self.applied(), host_ms()))
     }
 }
 
-/// The order to the node that is to break.
-fn order(
+/// Builds the request for the target node.
+fn build_order(
     state: &ClusterState,
-    target: Target<'_>,
+    target: FaultTarget<'_>,
     request: &InjectFault,
     permission: OpId,
-) -> Result<FaultOrder, ApiError> {
-    let peers = request.peers.iter().map(|name| node_named(state, name).map(|node| node.id));
-    let kind = kind(request.fault);
-    Ok(FaultOrder {
+) -> Result<FaultRequest, ApiError> {
+    let peers = request.peers.iter().map(|name| find_node(state, name).map(|node| node.id));
+    let kind = kind_from_api(request.fault);
+    Ok(FaultRequest {
         permission,
         kind,
-        ms: kind.takes_ms_max().unwrap_or(request.for_ms),
+        ms: kind.one_shot_ms_max().unwrap_or(request.for_ms),
         vm: target.vm.map(|vm| vm.id),
         peers: peers.collect::<Result<_, _>>()?,
         way: request.way,
@@ -117,7 +117,7 @@ fn order(
 }
 
 /// The nodes that a permission is for.
-fn nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeSet<NodeId>, ApiError> {
+fn permitted_nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeSet<NodeId>, ApiError> {
     let AllowFaults { nodes, labels, .. } = request;
     if nodes.is_empty() && labels.is_empty() {
         return Ok(state.nodes.keys().copied().collect());
@@ -128,41 +128,41 @@ fn nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeSet<NodeId>
         return Err(ApiError::new(ErrorCode::NodeNotFound, format!("no node is labelled {}", labels.join(" and ")))
             .todo("see `pollux node show`; label one with `pollux node set NODE --label LABEL`"));
     }
-    let named = nodes.iter().map(|name| node_named(state, name).map(|node| node.id));
+    let named = nodes.iter().map(|name| find_node(state, name).map(|node| node.id));
     named.chain(labelled.into_iter().map(Ok)).collect()
 }
 
 fn view(state: &ClusterState, now: UnixMs) -> ChaosView {
-    let permission = |permission: &Permission| PermissionView {
+    let permission = |permission: &FaultPermission| PermissionView {
         operator: permission.operator.clone(),
         since: permission.since,
         until: permission.until,
         nodes: permission.nodes.iter().map(|node| state.node_name(*node)).collect(),
-        faults: permission.kinds.iter().copied().map(shown).collect(),
+        faults: permission.kinds.iter().copied().map(kind_to_api).collect(),
         left: permission.left,
     };
     ChaosView {
         permission: state.chaos.permission_at(now).map(permission),
-        fault: state.chaos.keeps_away(now).map(|fault| fault_view(state, fault)),
+        fault: state.chaos.blocking_fault(now).map(|fault| fault_view(state, fault)),
     }
 }
 
-fn fault_view(state: &ClusterState, fault: &Fault) -> FaultView {
+fn fault_view(state: &ClusterState, fault: &InjectedFault) -> FaultView {
     FaultView {
         node: state.node_name(fault.node),
-        fault: shown(fault.kind),
+        fault: kind_to_api(fault.kind),
         vm: fault.vm.and_then(|vm| state.vms.get(&vm)).map(|vm| vm.spec.name.clone()),
         since: fault.since,
         until: fault.until,
         operator: fault.operator.clone(),
         aborted: fault.aborted,
-        text: fault.told(),
+        text: fault.describe(),
     }
 }
 
-/// A kind of fault, for the log.
-fn kind(of_api: FaultKind) -> chaos::FaultKind {
-    match of_api {
+/// Converts to the cluster state type.
+fn kind_from_api(value: FaultKind) -> chaos::FaultKind {
+    match value {
         FaultKind::Kill => chaos::FaultKind::Kill,
         FaultKind::KillVm => chaos::FaultKind::KillVm,
         FaultKind::Pause => chaos::FaultKind::Pause,
@@ -178,9 +178,9 @@ fn kind(of_api: FaultKind) -> chaos::FaultKind {
     }
 }
 
-/// The same for the API.
-fn shown(of_log: chaos::FaultKind) -> FaultKind {
-    match of_log {
+/// Converts to the API type.
+fn kind_to_api(value: chaos::FaultKind) -> FaultKind {
+    match value {
         chaos::FaultKind::Kill => FaultKind::Kill,
         chaos::FaultKind::KillVm => FaultKind::KillVm,
         chaos::FaultKind::Pause => FaultKind::Pause,

@@ -1,32 +1,32 @@
-//! A guest's console for a user, from any node.
+//! Serial console access from any node.
 //!
 //! ```text
-//!   client <-- API socket --> daemon that is asked <-- link session CONSOLE --> daemon of the owner: [`serve`]
-//!                                    `--------- a pipe, if it is the owner itself -------'      |  bytes
-//!                                                                                  guest's serial port
+//!   client <-- API socket --> local daemon <-- link session CONSOLE --> owner's daemon
+//!                                  `----- a pipe, if it is the owner -----'   |  bytes
+//!                                                                   guest's serial port
 //! ```
 //!
-//! The owner's daemon serves a console; any other passes bytes on. This module does not decide who may act: the guest
-//! wrote its output while it had the right to run, and input reaches it only through `Guest::type_in`, which accepts
-//! input only while the guest runs under the committed generation (safety rule 1). When the VM leaves this node, the
-//! client first receives everything that the guest wrote here, and is then told to attach again.
+//! The owner's daemon serves a console; others relay bytes. This module does not decide ownership: the guest wrote its
+//! output while it was allowed to run, and `Guest::write_console` accepts input only while the guest runs under the
+//! committed generation (safety rule 1). When the VM leaves this node, the client first receives all output written
+//! here, and is then told to reattach.
 //!
-//! Each console is one task. On the owner it belongs to the registry of VMs and ends with it; if the console came over
-//! the link, it belongs to the endpoint.
+//! Each console is one task. On the owner it belongs to the VM registry and ends with it; if the console came over the
+//! link, it belongs to the endpoint.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::SinkExt;
-use pollux_agent::{CONSOLES_MAX, ConsolePort, host::Typed};
+use pollux_agent::{CONSOLES_MAX, ConsoleHandle, host::ConsoleWrite};
 use pollux_api::{
     ApiError, ErrorCode,
-    console::{Heard, News, OUTPUT_BYTES_MAX, Start},
+    console::{ConsoleEvent, ConsoleFrame, ConsoleStart, OUTPUT_BYTES_MAX},
 };
 use pollux_http::console::{self, Duplex};
-use pollux_link::{OpenError, RecvStream, SendStream, To};
+use pollux_link::{OpenError, PeerAddress, RecvStream, SendStream};
 use pollux_state::{ClusterState, id::VmId, vm::Vm};
-use pollux_wire::{limits::Limit, method, record};
+use pollux_wire::{limits::SizeLimit, method, record};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
@@ -35,7 +35,7 @@ use tokio::{
 use tokio_util::codec::FramedWrite;
 
 use crate::{
-    api::{reaches_hosts, starting},
+    api::{reject_on_witness, starting_error},
     daemon::Daemon,
 };
 
@@ -44,21 +44,21 @@ const PIPE_BYTES: usize = 64 * 1024;
 /// Time limit for opening a session to the owner, in milliseconds.
 const OPEN_MS_MAX: u64 = 5_000;
 /// Most typed bytes that wait for the guest; beyond that, the client waits.
-const HELD_BYTES_MAX: usize = 4096;
+const INPUT_BYTES_MAX: usize = 4096;
 /// Interval between attempts to pass input to a guest that has not taken all of it, in milliseconds. QEMU does not
 /// report when it reads: a serial line is that slow.
-const AGAIN_MS: u64 = 2;
+const RETRY_MS: u64 = 2;
 /// Time limit for a client to take output, in milliseconds. After that it is disconnected; it can attach again at the
 /// same position.
 const SEND_MS_MAX: u64 = 60_000;
-/// Consoles are small and urgent: they go before pages, but after the control messages of moves.
+/// Console traffic is small and urgent: it goes before pages, but after migration control messages.
 const PRIORITY: i32 = 5;
 
 /// The request of a daemon to the owner's daemon, in the session's header.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Call {
+pub(super) struct ConsoleRequest {
     vm: VmId,
-    start: Start,
+    start: ConsoleStart,
 }
 
 /// Attaches to the console of a VM, on any node.
@@ -66,16 +66,16 @@ pub(super) async fn open(
     daemon: &Arc<Daemon>,
     state: &ClusterState,
     vm: &Vm,
-    start: Start,
+    start: ConsoleStart,
 ) -> Result<Box<dyn Duplex>, ApiError> {
-    reaches_hosts(daemon, "open the console of a VM")?;
-    let call = Call { vm: vm.id, start };
-    let node = place(vm);
+    reject_on_witness(daemon, "open the console of a VM")?;
+    let request = ConsoleRequest { vm: vm.id, start };
+    let node = console_node(vm);
     if node == daemon.identity.node() {
-        let vms = daemon.vms().ok_or_else(starting)?;
+        let vms = daemon.vms().ok_or_else(starting_error)?;
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let (input, output) = tokio::io::split(theirs);
-        let serving = serve(daemon.clone(), call, input, output);
+        let serving = serve(daemon.clone(), request, input, output);
         vms.spawn(serving);
         return Ok(Box::new(ours));
     }
@@ -90,8 +90,8 @@ pub(super) async fn open(
         .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
     };
     let address = state.nodes.get(&node).ok_or_else(|| unreachable("the node is not in the cluster".into()))?.address;
-    let header = record::encode(&call, Limit::Control).map_err(|error| ApiError::internal(error.to_string()))?;
-    let to = To { node, address };
+    let header = record::encode(&request, SizeLimit::Control).map_err(|error| ApiError::internal(error.to_string()))?;
+    let to = PeerAddress { node, address };
     let deadline = Duration::from_millis(OPEN_MS_MAX);
     let opened = daemon.endpoint.open(&to, method::CONSOLE, Bytes::from(header), PRIORITY, deadline).await;
     let (send, recv) = opened.map_err(|error: OpenError| unreachable(error.to_string()))?;
@@ -99,196 +99,209 @@ pub(super) async fn open(
 }
 
 /// Serves a console that another daemon asks for.
-pub(super) async fn answer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
-    match record::decode::<Call>(header, Limit::Control) {
-        Ok(call) => serve(daemon, call, recv, send).await,
+pub(super) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
+    match record::decode::<ConsoleRequest>(header, SizeLimit::Control) {
+        Ok(request) => serve(daemon, request, recv, send).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a console"),
     }
 }
 
 /// The node whose daemon has the console: the owner, or the home of a VM that does not run.
-fn place(vm: &Vm) -> pollux_state::id::NodeId {
+fn console_node(vm: &Vm) -> pollux_state::id::NodeId {
     vm.phase.owner().map_or(vm.home, |owner| owner.node)
 }
 
 async fn serve(
     daemon: Arc<Daemon>,
-    call: Call,
+    request: ConsoleRequest,
     input: impl AsyncRead + Unpin + Send,
     output: impl AsyncWrite + Unpin + Send,
 ) {
-    let mut output = Output { frames: FramedWrite::new(output, console::codec()) };
-    let ended = match daemon.vms().and_then(|vms| vms.console(call.vm)) {
-        Some(port) => Serving::new(&daemon, call, port).serve(input, &mut output).await,
-        None => Err(Ended::again("the VM is not on this node")),
+    let mut output = FrameWriter { frames: FramedWrite::new(output, console::codec()) };
+    let ended = match daemon.vms().and_then(|vms| vms.console(request.vm)) {
+        Some(port) => ConsoleSession::new(&daemon, request, port).serve(input, &mut output).await,
+        None => Err(ConsoleClosed::reattach("the VM is not on this node")),
     };
-    let Err(Ended { over }) = ended;
+    let Err(ConsoleClosed { last_event }) = ended;
     // A client that is gone gets no last message.
-    if let Some(over) = over
-        && output.say(over).await.is_ok()
+    if let Some(last_event) = last_event
+        && output.send_event(last_event).await.is_ok()
     {
         let _ = SinkExt::<Bytes>::close(&mut output.frames).await;
     }
 }
 
 /// The end of a console, with the last message for the client.
-struct Ended {
-    over: Option<News>,
+struct ConsoleClosed {
+    last_event: Option<ConsoleEvent>,
 }
 
-impl Ended {
-    const GONE: Self = Self { over: None };
+impl ConsoleClosed {
+    const GONE: Self = Self { last_event: None };
 
-    fn again(why: impl Into<String>) -> Self {
-        Self { over: Some(News::Over { again: true, why: why.into() }) }
+    fn reattach(why: impl Into<String>) -> Self {
+        Self { last_event: Some(ConsoleEvent::Over { again: true, why: why.into() }) }
     }
 
-    fn for_good(why: impl Into<String>) -> Self {
-        Self { over: Some(News::Over { again: false, why: why.into() }) }
+    fn permanent(why: impl Into<String>) -> Self {
+        Self { last_event: Some(ConsoleEvent::Over { again: false, why: why.into() }) }
     }
 }
 
 enum Never {}
 
-struct Output<W> {
+struct FrameWriter<W> {
     frames: FramedWrite<W, tokio_util::codec::LengthDelimitedCodec>,
 }
 
-impl<W: AsyncWrite + Unpin> Output<W> {
-    async fn say(&mut self, news: News) -> Result<(), Ended> {
-        self.send(&Heard::News(news)).await
+impl<W: AsyncWrite + Unpin> FrameWriter<W> {
+    async fn send_event(&mut self, event: ConsoleEvent) -> Result<(), ConsoleClosed> {
+        self.send(&ConsoleFrame::Event(event)).await
     }
 
-    async fn send(&mut self, heard: &Heard) -> Result<(), Ended> {
-        let frame = heard.encode().map_err(|_| Ended::GONE)?;
+    async fn send(&mut self, message: &ConsoleFrame) -> Result<(), ConsoleClosed> {
+        let frame = message.encode().map_err(|_| ConsoleClosed::GONE)?;
         match time::timeout(Duration::from_millis(SEND_MS_MAX), self.frames.send(frame)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(Ended::GONE),
+            Ok(Err(_)) | Err(_) => Err(ConsoleClosed::GONE),
         }
     }
 }
 
-struct Serving<'a> {
+struct ConsoleSession<'a> {
     daemon: &'a Daemon,
     vm: VmId,
-    port: ConsolePort,
+    port: ConsoleHandle,
     /// Position of the next byte to send.
     next: u64,
     /// Input that has not reached the guest yet.
-    held: Vec<u8>,
+    pending_input: Vec<u8>,
     /// The guest accepts input, but has not taken all of it.
     full: bool,
     /// The reason why the guest accepts no input, as last reported to the client.
-    deaf: Option<&'static str>,
+    input_blocked: Option<&'static str>,
     others: u64,
 }
 
-impl<'a> Serving<'a> {
-    fn new(daemon: &'a Daemon, call: Call, port: ConsolePort) -> Self {
-        let next = match call.start {
-            Start::At(place) => place,
-            Start::Last(bytes) => port.log().end().saturating_sub(bytes),
+impl<'a> ConsoleSession<'a> {
+    fn new(daemon: &'a Daemon, request: ConsoleRequest, port: ConsoleHandle) -> Self {
+        let next = match request.start {
+            ConsoleStart::At(offset) => offset,
+            ConsoleStart::Last(bytes) => port.log().end().saturating_sub(bytes),
         };
-        Self { daemon, vm: call.vm, port, next, held: Vec::new(), full: false, deaf: None, others: 0 }
+        Self {
+            daemon,
+            vm: request.vm,
+            port,
+            next,
+            pending_input: Vec::new(),
+            full: false,
+            input_blocked: None,
+            others: 0,
+        }
     }
 
     async fn serve(
         mut self,
         mut input: impl AsyncRead + Unpin,
-        output: &mut Output<impl AsyncWrite + Unpin>,
-    ) -> Result<Never, Ended> {
+        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<Never, ConsoleClosed> {
         let Some(_attached) = self.port.attach() else {
-            return Err(Ended::for_good(format!("{CONSOLES_MAX} users are attached to this console already")));
+            return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
         };
         let mut applied = self.daemon.consensus.watch();
         let mut attached = self.port.attached();
         let mut changes = self.port.changes();
         self.others = attached.borrow_and_update().saturating_sub(1);
         let node = self.daemon.identity.name().to_owned();
-        output.say(News::Attached { node, others: self.others }).await?;
-        let mut typed = vec![0; HELD_BYTES_MAX];
+        output.send_event(ConsoleEvent::Attached { node, others: self.others }).await?;
+        let mut typed = vec![0; INPUT_BYTES_MAX];
         loop {
             // Marked before the state is read, so that no change is missed between reading and waiting.
-            changes.mark();
+            changes.mark_seen();
             let state = applied.borrow_and_update().state.clone();
-            self.tell(output).await?;
-            self.still_here(&state)?;
-            self.pass_on(output).await?;
+            self.send_output(output).await?;
+            self.check_local(&state)?;
+            self.forward_input(output).await?;
             let others = attached.borrow_and_update().saturating_sub(1);
             if others != self.others {
                 self.others = others;
-                output.say(News::Others { others }).await?;
+                output.send_event(ConsoleEvent::Others { others }).await?;
             }
-            let room = HELD_BYTES_MAX - self.held.len();
+            let capacity = INPUT_BYTES_MAX - self.pending_input.len();
             tokio::select! {
                 biased;
                 Ok(()) = applied.changed() => {}
-                lives = changes.changed() => if !lives {
-                    return Err(Ended::again("the VM has left this node, or the node's daemon is ending"));
+                alive = changes.changed() => if !alive {
+                    return Err(ConsoleClosed::reattach("the VM has left this node, or the node's daemon is stopping"));
                 },
                 Ok(()) = attached.changed() => {}
-                read = input.read(&mut typed[..room]), if room > 0 => match read {
-                    Ok(count @ 1..) => self.held.extend_from_slice(&typed[..count]),
-                    Ok(0) | Err(_) => return Err(Ended::GONE),
+                read = input.read(&mut typed[..capacity]), if capacity > 0 => match read {
+                    Ok(count @ 1..) => self.pending_input.extend_from_slice(&typed[..count]),
+                    Ok(0) | Err(_) => return Err(ConsoleClosed::GONE),
                 },
-                () = time::sleep(Duration::from_millis(AGAIN_MS)), if self.full => {}
+                () = time::sleep(Duration::from_millis(RETRY_MS)), if self.full => {}
             }
         }
     }
 
     /// Sends the guest's new output.
-    async fn tell(&mut self, output: &mut Output<impl AsyncWrite + Unpin>) -> Result<(), Ended> {
+    async fn send_output(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
         let log = self.port.log().since(self.next);
         let mut at = log.start;
         for bytes in log.bytes.chunks(OUTPUT_BYTES_MAX) {
-            output.send(&Heard::Output { at, bytes: Bytes::copy_from_slice(bytes) }).await?;
+            output.send(&ConsoleFrame::Output { at, bytes: Bytes::copy_from_slice(bytes) }).await?;
             at += bytes.len() as u64;
         }
         self.next = at;
         Ok(())
     }
 
-    fn still_here(&self, state: &ClusterState) -> Result<(), Ended> {
-        let vm = state.vms.get(&self.vm).ok_or_else(|| Ended::for_good("the VM is deleted"))?;
-        let node = place(vm);
+    fn check_local(&self, state: &ClusterState) -> Result<(), ConsoleClosed> {
+        let vm = state.vms.get(&self.vm).ok_or_else(|| ConsoleClosed::permanent("the VM is deleted"))?;
+        let node = console_node(vm);
         if node == self.daemon.identity.node() {
             return Ok(());
         }
         let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
-        Err(Ended::again(format!("the VM is on {name} now")))
+        Err(ConsoleClosed::reattach(format!("the VM is on {name} now")))
     }
 
     /// Passes input to the guest, as much as it accepts.
-    async fn pass_on(&mut self, output: &mut Output<impl AsyncWrite + Unpin>) -> Result<(), Ended> {
-        if self.held.is_empty() {
+    async fn forward_input(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
+        if self.pending_input.is_empty() {
             return Ok(());
         }
         let Some(guest) = self.port.guest() else {
             self.full = false;
             // Input for a machine that is off does not wait for its next boot.
-            let bytes = self.held.len() as u64;
-            self.held.clear();
-            output.say(News::Taken { bytes }).await?;
-            return self.deaf("the VM is not running: input is lost", output).await;
+            let bytes = self.pending_input.len() as u64;
+            self.pending_input.clear();
+            output.send_event(ConsoleEvent::Taken { bytes }).await?;
+            return self.input_blocked("the VM is not running: input is lost", output).await;
         };
-        let typed = guest.type_in(&self.held);
-        self.full = typed == Typed::Full;
+        let typed = guest.write_console(&self.pending_input);
+        self.full = typed == ConsoleWrite::Full;
         match typed {
-            Typed::Taken(count) => {
-                self.deaf = None;
-                self.held.drain(..count);
-                self.full = !self.held.is_empty();
-                output.say(News::Taken { bytes: count as u64 }).await
+            ConsoleWrite::Accepted(count) => {
+                self.input_blocked = None;
+                self.pending_input.drain(..count);
+                self.full = !self.pending_input.is_empty();
+                output.send_event(ConsoleEvent::Taken { bytes: count as u64 }).await
             }
-            Typed::Full => Ok(()),
-            Typed::Shut => self.deaf("the guest is paused: input waits", output).await,
+            ConsoleWrite::Full => Ok(()),
+            ConsoleWrite::Paused => self.input_blocked("the guest is paused: input waits", output).await,
         }
     }
 
-    async fn deaf(&mut self, why: &'static str, output: &mut Output<impl AsyncWrite + Unpin>) -> Result<(), Ended> {
-        if self.deaf.replace(why) == Some(why) {
+    async fn input_blocked(
+        &mut self,
+        why: &'static str,
+        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<(), ConsoleClosed> {
+        if self.input_blocked.replace(why) == Some(why) {
             return Ok(());
         }
-        output.say(News::Deaf { why: why.to_owned() }).await
+        output.send_event(ConsoleEvent::Deaf { why: why.to_owned() }).await
     }
 }

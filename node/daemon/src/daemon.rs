@@ -1,4 +1,4 @@
-//! The shared state of a running daemon. Its parts are made in `run`; everybody else finds them here.
+//! The shared state of a running daemon, built in `run`.
 
 use std::{
     net::SocketAddr,
@@ -9,56 +9,56 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
-use pollux_agent::{Minter, Vms, WallClock, platform::Platform};
-use pollux_home::dir::Dir;
-use pollux_image::Tool;
-use pollux_link::{Authority, Endpoint, Identity, Role};
-use pollux_pools::Volumes;
+use pollux_agent::{IdGenerator, VmRegistry, WallClock, platform::VmPlatform};
+use pollux_home::dir::StateDir;
+use pollux_image::QemuImg;
+use pollux_link::{ClusterCa, Endpoint, NodeIdentity, PeerRole};
+use pollux_pools::NodeStorage;
 use pollux_raft::Consensus;
 use pollux_state::{ClusterState, id::NodeId};
 use pollux_wire::fault::RemoteError;
 use tokio::sync::watch;
 
 use super::{
-    jobs::{Faults, Transfers, Uploads, Verifications},
-    past::Past,
-    question::Question,
+    jobs::{FaultSlot, Transfers, Uploads, Verifications},
+    rpc::Question,
+    usage_history::UsageHistory,
 };
 
-/// A function that answers a question about the daemon's node.
-pub(super) type Reply = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
+/// A function that handles an RPC to this node.
+pub(super) type RpcHandler = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
 
 /// The shared state of a running daemon.
 pub(super) struct Daemon {
     /// For tasks that outlive the request that started them.
-    pub(super) itself: Weak<Daemon>,
-    pub(super) identity: Identity,
+    pub(super) weak_self: Weak<Daemon>,
+    pub(super) identity: NodeIdentity,
     /// Its state directory.
-    pub(super) dir: Dir,
-    pub(super) authority: Option<Authority>,
+    pub(super) dir: StateDir,
+    pub(super) authority: Option<ClusterCa>,
     pub(super) consensus: Consensus,
     pub(super) endpoint: Endpoint,
-    pub(super) host: Arc<dyn Platform>,
+    pub(super) host: Arc<dyn VmPlatform>,
     pub(super) changes: watch::Sender<u64>,
     pub(super) metrics: PrometheusHandle,
-    pub(super) past: Mutex<Past>,
-    pub(super) image_tool: Tool,
+    pub(super) usage_history: Mutex<UsageHistory>,
+    pub(super) image_tool: QemuImg,
     pub(super) transfers: Transfers,
     pub(super) uploads: Uploads,
-    /// The address of its port for users, or the reason why that is shut.
+    /// The address of the HTTPS API, or why it is closed.
     pub(super) port: Mutex<Result<SocketAddr, RemoteError>>,
     pub(super) verifications: Verifications,
-    /// Its fault on purpose, if it has one.
-    pub(super) faults: Faults,
-    /// The file by which the kernel resets this host. `None`: no fault on purpose can do so.
+    /// The injected fault, if any.
+    pub(super) faults: FaultSlot,
+    /// The sysrq trigger file. `None`: fault injection cannot reset this host.
     pub(super) reset_by: Option<PathBuf>,
-    /// Answers a question about this node.
-    pub(super) reply: Reply,
-    pub(super) minter: Minter,
-    /// The time of day, for the log and for people.
+    /// Handles RPCs to this node.
+    pub(super) rpc_handler: RpcHandler,
+    pub(super) minter: IdGenerator,
+    /// The wall clock, for log entries and display.
     pub(super) wall: WallClock,
-    pub(super) vms: OnceLock<Vms>,
-    pub(super) volumes: OnceLock<Volumes>,
+    pub(super) vms: OnceLock<VmRegistry>,
+    pub(super) volumes: OnceLock<NodeStorage>,
 }
 
 impl Daemon {
@@ -67,7 +67,7 @@ impl Daemon {
         self.consensus.watch().borrow().state.clone()
     }
 
-    pub(super) fn minter(&self) -> &Minter {
+    pub(super) fn minter(&self) -> &IdGenerator {
         &self.minter
     }
 
@@ -78,16 +78,16 @@ impl Daemon {
 
     /// True if this node only votes.
     pub(super) fn is_witness(&self) -> bool {
-        self.identity.role() == Role::Witness
+        self.identity.role() == PeerRole::Witness
     }
 
     /// The volumes of this node. `None`: the daemon does not manage them yet.
-    pub(super) fn volumes(&self) -> Option<&Volumes> {
+    pub(super) fn volumes(&self) -> Option<&NodeStorage> {
         self.volumes.get()
     }
 
     /// The VMs of this node. `None`: the daemon does not manage them yet.
-    pub(super) fn vms(&self) -> Option<&Vms> {
+    pub(super) fn vms(&self) -> Option<&VmRegistry> {
         self.vms.get()
     }
 }

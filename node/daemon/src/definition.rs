@@ -9,19 +9,18 @@ use pollux_state::{ClusterState, Refusal, id::VolumeId, limits::NIC_MTU_DEFAULT,
 use serde_json::json;
 
 use crate::{
-    api::{Api, refused, try_out},
-    care,
-    lookup::vm_named,
-    views,
+    api::{Api, dry_run_commands, refusal_error},
+    lookup::find_vm,
+    views, vm_policy,
 };
 
 impl Api {
     pub(super) async fn apply_definition(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
         let state = self.state().await;
-        let vm = vm_named(&state, name)?;
+        let vm = find_vm(&state, name)?;
         let before = definition(&state, vm);
         if request.revision.as_ref().is_some_and(|revision| *revision != before.revision) {
-            return Err(refused(&Refusal::VmModified(name.to_owned())));
+            return Err(refusal_error(&Refusal::VmModified(name.to_owned())));
         }
         let settings = match (request.spec, request.set) {
             (Some(spec), None) => changed_settings(&before.spec, spec)?,
@@ -46,8 +45,8 @@ impl Api {
             boot_disk = Some(self.placeholder_disk(&state, &vm, pools).await?);
             vm.volumes.insert(0, name.clone());
         }
-        let new = Box::pin(self.check_new(&try_out(&self.0, &state, &boot_disk)?, vm)).await?;
-        let waits_for = self.lacking(&new).await?.unwrap_or_default();
+        let new = Box::pin(self.validate_new_vm(&dry_run_commands(&self.0, &state, &boot_disk)?, vm)).await?;
+        let waits_for = self.missing_prerequisites(&new).await?.unwrap_or_default();
         Ok(VmPlan { revision: None, waits_for, ..plan(&state, &new.result, &name)? })
     }
 }
@@ -56,7 +55,7 @@ impl Api {
 pub(super) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
     let next = vm.next.as_deref().unwrap_or(&vm.spec);
     let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
-    let mut isos: Vec<_> = next.discs().collect();
+    let mut isos: Vec<_> = next.isos().collect();
     isos.sort_by_key(|(_, drive)| *drive);
     let spec = CreateVm {
         name: next.name.clone(),
@@ -65,7 +64,7 @@ pub(super) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
         kernel: next.kernel.clone(),
         initrd: next.initrd.clone(),
         append: next.append.clone(),
-        nics: next.nics.iter().map(views::card).collect(),
+        nics: next.nics.iter().map(views::nic_request).collect(),
         volumes: next.data_disks().map(|disk| volume_name(disk.volume)).collect(),
         screen: next.screen,
         discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
@@ -78,11 +77,11 @@ pub(super) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
         machine: next.machine.clone(),
         cpu: next.cpu.clone(),
         hotplug: Some(next.ports.is_some()),
-        watchdog: care::shown_watchdog(next.watchdog),
-        priority: care::shown_priority(next.priority),
+        watchdog: vm_policy::watchdog_to_api(next.watchdog),
+        priority: vm_policy::priority_to_api(next.priority),
         autostart: next.autostart,
         start: true,
-        protection: care::shown_protection(vm.protection),
+        protection: vm_policy::protection_to_api(vm.protection),
         node: None,
         placement: views::affinity_rules(state, &vm.placement),
     };
@@ -93,7 +92,7 @@ pub(super) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
 
 /// Describes how the VM `name` of the state `after` differs from the same VM `before`.
 fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> Result<VmPlan, ApiError> {
-    let vm = vm_named(after, name)?;
+    let vm = find_vm(after, name)?;
     let VmDefinition { revision, spec } = definition(after, vm);
     let versions = [json!(before.vms.get(&vm.id).map(|vm| definition(before, vm).spec)), json!(spec)];
     let settings: BTreeSet<_> = versions.iter().filter_map(|it| it.as_object()).flat_map(|it| it.keys()).collect();

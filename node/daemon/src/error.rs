@@ -1,10 +1,10 @@
-//! Reasons for a daemon not to start, or to end by itself.
+//! Errors that prevent the daemon from starting, or make it exit.
 
 use std::path::PathBuf;
 
 use pollux_home::dir::DirError;
-use pollux_link::{AuthorityError, BindError, IdentityError};
-use pollux_raft::{FoundError, StartError};
+use pollux_link::{BindError, ClusterCaError, IdentityError};
+use pollux_raft::{BootstrapError, StartError};
 
 use crate::metrics::MetricsError;
 
@@ -22,7 +22,7 @@ pub enum RunError {
     Identity(#[from] IdentityError),
     /// The CA's key cannot be read.
     #[error("the cluster's CA key cannot be read: {0}")]
-    Authority(#[from] AuthorityError),
+    Authority(#[from] ClusterCaError),
     /// The node's address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
@@ -34,7 +34,7 @@ pub enum RunError {
     LogName(PathBuf),
     /// The first log entry could not be committed.
     #[error("the cluster could not be created: {0}")]
-    Found(#[from] FoundError),
+    Bootstrap(#[from] BootstrapError),
     /// The thread that starts QEMU cannot run.
     #[error("guests cannot be started here: {0}")]
     Host(String),
@@ -64,7 +64,7 @@ pub enum RunError {
          restored from an older copy. Its identity cannot be used again: on another node run `pollux node remove {name}` (with \
          --lost if it had VMs), delete this state directory, and let the host join as a new node"
     )]
-    Forgot {
+    LogEntriesLost {
         /// The node's name.
         name: String,
         /// The extent of the loss.

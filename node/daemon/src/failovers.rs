@@ -1,13 +1,13 @@
-//! The last failovers, as the API shows them.
+//! API views of the most recent failovers.
 
 use pollux_api::{FailoverView, FailoversView};
-use pollux_state::failover::{Failover, Failovers};
+use pollux_state::failover::{Failover, FailoverHistory};
 
-use crate::views::Sight;
+use crate::views::ViewBuilder;
 
-impl Sight<'_> {
+impl ViewBuilder<'_> {
     pub(super) fn failovers(&self) -> FailoversView {
-        let Failovers { lockstep, restart, outages: _ } = &self.state.failovers;
+        let FailoverHistory { lockstep, restart, outages: _ } = &self.state.failovers;
         let view = |failover: &Failover| {
             let Failover { vm, from, to, at, parts } = failover;
             FailoverView {

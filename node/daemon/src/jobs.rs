@@ -1,11 +1,11 @@
-//! Long work that this daemon does for users, and how far each has come. Some ended ones are remembered.
+//! Tracks this daemon's long-running jobs and their progress. Some finished ones are retained.
 
 mod faults;
 mod transfers;
 mod uploads;
 mod verifications;
 
-pub(crate) use faults::{Faults, Suffered};
-pub(crate) use transfers::{Teller, Transfers};
+pub(crate) use faults::{FaultSlot, LocalFault};
+pub(crate) use transfers::{TransferProgress, Transfers};
 pub(crate) use uploads::Uploads;
 pub(crate) use verifications::Verifications;

@@ -1,85 +1,84 @@
-//! The daemon: one per node, started by `pollux node run`, ended by a signal.
+//! The daemon: one per node, started by `pollux node run` and stopped by a signal.
 //!
-//! It opens the node's state directory ([`pollux_home`]), binds the [link](pollux_link), starts the consensus layer, commits
-//! its incarnation, and only then manages VMs. The API answers from the start, and reports which parts are not ready.
+//! It opens the node's state directory ([`pollux_home`]), binds the [link](pollux_link), starts consensus, commits its
+//! incarnation, and only then manages VMs. The API responds from the start, and reports which parts are not ready.
 //!
 //! ```text
 //!   start: dir, lock -> link -> consensus -> API -> incarnation committed -> linearizable read -> VMs
-//!   end:   VMs (machines end) -> API -> consensus -> link
+//!   stop:  VMs (machines exit) -> API -> consensus -> link
 //! ```
 //!
-//! **In:** requests of users ([`pollux_http::Backend`]) and questions of other daemons ([`answers`]). **Out:** proposals to the
-//! log, answers, and metrics. The VMs, the volumes and the leader's work are packages of their own, which the daemon starts and
-//! ends.
+//! **In:** user requests ([`pollux_http::Backend`]) and RPCs from other daemons. **Out:** proposals, responses and
+//! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops.
 //!
-//! It must never depend on the command line: whoever puts the two together hands the daemon its settings ([`RunConfig`]).
+//! It must never depend on the CLI: the binary passes in its settings ([`RunConfig`]).
 
 mod address;
 mod admission;
-mod answers;
 mod api;
 mod backend;
-mod beginning;
-mod beside;
 mod ca_key;
-mod care;
-mod changes;
+mod cdrom;
 mod chaos;
-mod check;
-mod clocks;
+mod clock_skew;
+mod clone_identity;
+mod cluster_log;
+mod collector;
 mod console;
-mod creating;
+mod cpu_baseline;
+mod create_vm;
 mod daemon;
 mod dead_hosts;
 mod definition;
-mod deleting;
-mod discs;
-mod ending;
+mod delete_vm;
 mod error;
-mod facts;
+mod explain;
 mod failovers;
-mod forward;
-mod hosts;
-mod identity;
+mod host_check;
+mod host_info;
+mod hotplug;
+mod https;
+mod https_ca;
 mod jobs;
-mod leading;
-mod log;
+mod leader_adapter;
 mod lookup;
-mod machines;
-mod measure;
 mod metrics;
-mod names;
-mod past;
-mod plugs;
-mod port;
+mod name_list;
+mod node_removal;
+mod peer_service;
 mod preflight;
 mod problems;
-mod question;
+mod reconfigure;
 mod recovery;
-mod remnants;
-mod removal;
+mod retained_memory;
+mod rpc;
+mod rpc_client;
+mod rpc_handlers;
 mod run;
+mod scheduling;
 mod screen;
-mod service;
+mod secondaries;
+mod shutdown;
 mod snapshots;
+mod startup;
 mod storage;
 mod systemd;
 mod usage;
+mod usage_history;
 mod users;
 mod views;
-mod web_authority;
-mod why;
-mod witness;
+mod vm_policy;
+mod witness_check;
 
 pub use crate::metrics::MetricsError;
-pub use beginning::{begin_incarnation, confirm, found};
-pub use check::check;
-pub use ending::Told;
+pub use cluster_log::ClusterLog;
 pub use error::RunError;
-pub use log::ClusterLog;
-pub use pollux_agent::qemu::Users;
+pub use host_check::check;
+pub use https::HttpsSettings;
+pub use pollux_agent::qemu::UidRange;
 pub use pollux_pools::ScrubSettings;
-pub use port::PortSettings;
-pub use recovery::{RecoverError, plan, recover, take};
+pub use recovery::{RecoverError, plan, recover, rejoin};
 pub use run::{RunConfig, run, run_with};
-pub use witness::check as check_witness;
+pub use shutdown::ShutdownSignal;
+pub use startup::{begin_incarnation, bootstrap_cluster, confirm_current};
+pub use witness_check::check as check_witness;

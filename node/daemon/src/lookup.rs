@@ -1,40 +1,40 @@
-//! Objects by the names that users give.
+//! Looks up objects by name.
 
 use pollux_api::{ApiError, ErrorCode};
 use pollux_state::{ClusterState, id::NodeId, node::Node, vm::Vm};
 
-/// The node of this name, unless it is to be empty.
-pub(super) fn takes_vms(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
-    let node = host_named(state, name)?;
+/// The host with this name, unless it is drained.
+pub(super) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
+    let node = find_host(state, name)?;
     if node.drain.is_some() {
-        return Err(ApiError::new(ErrorCode::NodeDrained, format!("node {name} is drained, and takes no VMs"))
+        return Err(ApiError::new(ErrorCode::NodeDrained, format!("node {name} is drained, and accepts no VMs"))
             .node(name)
-            .todo(format!("choose another node, or take it back: `pollux node undrain {name}`")));
+            .todo(format!("choose another node, or undrain it: `pollux node undrain {name}`")));
     }
     Ok(node.id)
 }
 
-pub(super) fn vm_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
+pub(super) fn find_vm<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
     let names = || state.vms.values().map(|vm| vm.spec.name.as_str());
     state
         .vms
         .values()
         .find(|vm| vm.spec.name == name)
-        .ok_or_else(|| no_such(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
+        .ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
 }
 
-pub(super) fn node_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
+pub(super) fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
     let names = || state.nodes.values().map(|node| node.name.as_str());
     state
         .nodes
         .values()
         .find(|node| node.name == name)
-        .ok_or_else(|| no_such(ErrorCode::NodeNotFound, "node", name, names(), "pollux node list").node(name))
+        .ok_or_else(|| not_found(ErrorCode::NodeNotFound, "node", name, names(), "pollux node list").node(name))
 }
 
 /// The node of this name, if it can have VMs and volumes.
-pub(super) fn host_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
-    let node = node_named(state, name)?;
+pub(super) fn find_host<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
+    let node = find_node(state, name)?;
     if node.witness {
         return Err(ApiError::new(
             ErrorCode::NodeIsWitness,
@@ -46,14 +46,14 @@ pub(super) fn host_named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a 
     Ok(node)
 }
 
-pub(super) fn no_such<'a>(
+pub(super) fn not_found<'a>(
     code: ErrorCode,
     what: &str,
     name: &str,
     names: impl Iterator<Item = &'a str>,
     list: &str,
 ) -> ApiError {
-    let near = names.filter(|known| distance(known, name) <= 2).min_by_key(|known| distance(known, name));
+    let near = names.filter(|known| edit_distance(known, name) <= 2).min_by_key(|known| edit_distance(known, name));
     let todo = match near {
         Some(near) => format!("did you mean {near}? See `{list}`"),
         None => format!("see `{list}` for the existing names"),
@@ -62,7 +62,7 @@ pub(super) fn no_such<'a>(
 }
 
 /// Edit distance (Levenshtein): how many letters two names differ by.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().enumerate() {
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn a_not_found_error_names_the_missing_object() {
         let state = ClusterState::default();
-        let (vm, node) = (vm_named(&state, "web").unwrap_err(), takes_vms(&state, "n9").unwrap_err());
+        let (vm, node) = (find_vm(&state, "web").unwrap_err(), find_schedulable_host(&state, "n9").unwrap_err());
         assert_eq!((vm.code, node.code), (ErrorCode::VmNotFound, ErrorCode::NodeNotFound));
         assert_eq!(vm.subjects.vms, ["web"]);
         assert_eq!(node.subjects.nodes, ["n9"]);

@@ -1,32 +1,31 @@
-//! Checks before a move: they find all obstacles at once, before anything starts, and forecast the costs where
-//! possible.
+//! Pre-migration checks. They find all blockers before anything starts, and estimate the cost where possible.
 //!
-//! The log answers some checks. Those that depend on the target's host are answered by its daemon, as of now.
+//! Some checks use the cluster state. Those that depend on the target host query its daemon.
 
 use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
 use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, ForecastView, Obstacle, TargetView};
-use pollux_leader::Health;
-use pollux_raft::{LogHealth, Verdict};
+use pollux_leader::NodeHealthMap;
+use pollux_raft::{LivenessVerdict, LogHealth};
 use pollux_state::{
     ClusterState,
     id::NodeId,
     node::Node,
-    operation::{Along, MoveWishes},
-    placement::{About, Misfit, Scheduler, live_misfits},
-    vm::{Desired, Phase, Vm, VmSpec},
+    operation::{AccompanyingVolume, MigrationOptions},
+    placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, live_blockers},
+    vm::{DesiredState, Phase, Vm, VmSpec},
 };
-use pollux_vm::convergence::{Sample, plan};
+use pollux_vm::convergence::{MigrationSample, estimate_migration};
 use pollux_wire::limits::PAGE_BYTES;
 
 use super::{
-    forward,
-    storage::{self, Wish},
+    rpc_client,
+    storage::{self, StorageOptions},
 };
 use crate::{
-    api::{Api, Down, down_in},
+    api::{Api, DownNodes, down_nodes},
     daemon::Daemon,
     problems::lost_host,
-    question::ask,
+    rpc::ask,
 };
 
 /// Most targets that are checked for one VM.
@@ -35,140 +34,152 @@ pub(super) const TARGETS_MAX: usize = 8;
 const SCREEN_MS: u64 = 18;
 const TPM_MS: u64 = 15;
 
-/// Checks of VMs on nodes, by the state of the cluster and the health of its nodes at one time.
+/// Checks VMs against nodes, using one snapshot of cluster state and node health.
 #[derive(Clone, Copy)]
-pub(super) struct Checker<'a> {
+pub(super) struct PreflightChecker<'a> {
     pub(super) daemon: &'a Daemon,
     pub(super) state: &'a ClusterState,
-    pub(super) health: &'a Health,
+    pub(super) health: &'a NodeHealthMap,
 }
 
 impl Api {
-    pub(super) fn checker<'a>(&'a self, state: &'a ClusterState, health: &'a Health) -> Checker<'a> {
-        Checker { daemon: &self.0, state, health }
+    pub(super) fn checker<'a>(&'a self, state: &'a ClusterState, health: &'a NodeHealthMap) -> PreflightChecker<'a> {
+        PreflightChecker { daemon: &self.0, state, health }
     }
 }
 
-impl Checker<'_> {
-    /// Refuses a move that cannot work. Otherwise returns the volumes that move along.
-    pub(super) async fn may_move(self, vm: &Vm, to: &Node, wish: &Wish) -> Result<Vec<Along>, ApiError> {
+impl PreflightChecker<'_> {
+    /// Rejects a migration that cannot work. Otherwise returns the volumes that migrate with the VM.
+    pub(super) async fn check_migration(
+        self,
+        vm: &Vm,
+        to: &Node,
+        wish: &StorageOptions,
+    ) -> Result<Vec<AccompanyingVolume>, ApiError> {
         let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
-        let (mut obstacles, plan) = futures::future::join(self.obstacles(vm, to), planning).await;
-        obstacles.extend(plan.obstacles);
+        let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
+        obstacles.extend(plan.blockers);
         if obstacles.is_empty() {
-            return Ok(plan.along);
+            return Ok(plan.migrations);
         }
-        let reasons: Vec<String> = obstacles.into_iter().map(|obstacle| obstacle.what).collect();
-        let message = format!("VM {} cannot move to {}: {}", vm.spec.name, to.name, reasons.join("; "));
+        let reasons: Vec<String> = obstacles.into_iter().map(|blocker| blocker.what).collect();
+        let message = format!("VM {} cannot migrate to {}: {}", vm.spec.name, to.name, reasons.join("; "));
         let name = &vm.spec.name;
-        let lost = lost_host(self.state, vm, &down_in(self.health.as_ref()));
+        let lost = lost_host(self.state, vm, &down_nodes(self.health.as_ref()));
         Err(ApiError::new(ErrorCode::MigrationBlocked, message).vm(name).node(&to.name).todo(match lost {
             Some(lost) => lost.todo,
             None => format!("nothing was started; list the possible targets with `pollux vm migrate {name} --dry-run`"),
         }))
     }
 
-    /// All obstacles to a move of `vm` to `to` now.
-    async fn obstacles(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
-        let mut found: Vec<Obstacle> = of_phase(self.state, vm, to).into_iter().collect();
-        let of_hosts = self.of_hosts(vm, to).await;
+    /// All current blockers for migrating `vm` to `to`.
+    async fn migration_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+        let mut found: Vec<Obstacle> = phase_blocker(self.state, vm, to).into_iter().collect();
+        let host_blockers = self.host_blockers(vm, to).await;
         // A VM that stays stopped needs no memory now, and its secondary has it already.
-        let needs_none = vm.phase.owner().is_none() || self.state.changes_places(vm, to.id);
-        found.extend(of_hosts.into_iter().filter(|it| !needs_none || it.about != "memory"));
+        let needs_none = vm.phase.owner().is_none() || self.state.swaps_roles(vm, to.id);
+        found.extend(host_blockers.into_iter().filter(|it| !needs_none || it.about != "memory"));
         found
     }
 
-    /// Obstacles of the two hosts to a guest of `vm` on `to`.
-    pub(super) async fn of_hosts(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+    /// Blockers on either host for running `vm` on `to`.
+    pub(super) async fn host_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
         let Self { daemon, state, health } = self;
         let mut found = Vec::new();
-        let reachable = of_peer(to, health);
-        let silent = reachable.is_some();
-        found.extend(reachable);
+        let peer_blocker = target_blocker(to, health);
+        let unresponsive = peer_blocker.is_some();
+        found.extend(peer_blocker);
         let owner = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
         if owner.is_none_or(|from| from.id != to.id) {
-            found.extend(wishes_against(state, vm, to));
+            found.extend(affinity_blockers(state, vm, to));
         }
         if let Some(from) = owner.filter(|from| from.id != to.id) {
-            found.extend(of_source(from, health));
-            let live = live_misfits(&vm.spec, from, to).into_iter();
-            found.extend(live.map(|misfit| Obstacle::new(misfit.about.into(), misfit.what)));
+            found.extend(source_blocker(from, health));
+            let live = live_blockers(&vm.spec, from, to).into_iter();
+            found.extend(live.map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)));
         }
         // The VM already fits on its owner's host.
-        if !silent && owner.is_none_or(|from| from.id != to.id) {
-            match forward::ask(daemon, to.id, ask::CanRun(vm.spec.clone())).await {
+        if !unresponsive && owner.is_none_or(|from| from.id != to.id) {
+            match rpc_client::query(daemon, to.id, ask::CanRun(vm.spec.clone())).await {
                 Some(there) => found.extend(there),
-                None => found.push(Obstacle::new("peer", format!("the daemon of {} does not answer", to.name))),
+                None => found.push(Obstacle::new("peer", format!("the daemon of {} does not respond", to.name))),
             }
             if let Some(from) = owner {
-                found.extend(unheard(daemon, &vm.spec, from, to).await);
+                found.extend(uplink_blockers(daemon, &vm.spec, from, to).await);
             }
         }
         found
     }
 
-    /// Checks one possible target of a move. The forecast needs `wishes`, the parameters of the move.
-    pub(super) async fn target(self, vm: &Vm, to: &Node, wish: &Wish, wishes: Option<&MoveWishes>) -> TargetView {
+    /// Checks one migration target. The forecast needs the migration's `options`.
+    pub(super) async fn check_target(
+        self,
+        vm: &Vm,
+        to: &Node,
+        wish: &StorageOptions,
+        options: Option<&MigrationOptions>,
+    ) -> TargetView {
         let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
-        let (mut obstacles, plan) = futures::future::join(self.obstacles(vm, to), planning).await;
-        obstacles.extend(plan.obstacles);
+        let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
+        obstacles.extend(plan.blockers);
         let (node, fits, disks) = (to.name.clone(), obstacles.is_empty(), plan.disks);
         let mut view =
             TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
-        if fits && vm.has_heir() && !self.state.stays_protected(vm, to.id) {
+        if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
             view.notes.push(Obstacle::new(
                 "protection",
                 "it leaves lockstep for this migration, and is unprotected until it has a new secondary".to_owned(),
             ));
         }
-        let (Some(wishes), Phase::Running { owner }) = (wishes, &vm.phase) else { return view };
+        let (Some(options), Phase::Running { owner }) = (options, &vm.phase) else { return view };
         if !view.fits {
             return view;
         }
-        if self.state.changes_places(vm, to.id) {
-            view.no_forecast = Some("it is the second node and has the guest already, so nothing is copied".into());
+        if self.state.swaps_roles(vm, to.id) {
+            view.no_forecast = Some("it is the secondary and already has the guest, so nothing is copied".into());
             return view;
         }
-        let held_back_ms = forward::reach(self.daemon, to.id, &vm.spec).await.held_back_ms;
+        let held_back_ms = rpc_client::check_uplinks(self.daemon, to.id, &vm.spec).await.held_back_ms;
         if held_back_ms > 0 {
             let what = format!(
-                "its bridge blocks new ports for {} s (spanning tree protocol); the move waits for that, and the guest keeps running meanwhile",
+                "its bridge blocks new ports for {} s (spanning tree protocol); the migration waits for that, and the \
+                 guest keeps running meanwhile",
                 held_back_ms.div_ceil(1000)
             );
             view.notes.push(Obstacle::new("network", what));
         }
-        let mut wishes = *wishes;
+        let mut options = *options;
         if self.state.stays_protected(vm, to.id) {
-            let blackout_ms_max = wishes.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
-            wishes = MoveWishes { blackout_ms_max, throttle: true, warm: false, ..wishes };
-            let what = "it stays protected; it is slowed down if it must be, and paused for as short as lockstep allows, whatever was asked for";
+            let blackout_ms_max = options.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
+            options = MigrationOptions { blackout_ms_max, throttle: true, warm: false, ..options };
+            let what = "it stays protected; it is throttled if necessary, and paused as briefly as lockstep allows, regardless of the options";
             view.notes.push(Obstacle::new("lockstep", what.to_owned()));
         }
-        match forward::ask_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
+        match rpc_client::query_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
-                let mut forecast = forecast(sample, &wishes);
+                let mut forecast = forecast(sample, &options);
                 let devices_ms = u64::from(vm.spec.screen) * SCREEN_MS + vm.spec.tpm().map_or(0, |_| TPM_MS);
                 forecast.blackout_ms += devices_ms;
                 forecast.total_ms += held_back_ms + devices_ms;
                 view.forecast = Some(forecast);
             }
-            Err(why) => view.no_forecast = Some(why.to_string()),
+            Err(reason) => view.no_forecast = Some(reason.to_string()),
         }
         view
     }
 }
 
-/// Obstacles to a start, by their keywords, each with its remedy.
+/// Categories of start blockers, each with its remedy.
 type Remedies = [(&'static str, &'static str)];
 
-/// Obstacles that no further attempt to start a VM overcomes: the VM would be retried for ever, or would run and lose its
-/// large frames. Other missing things, such as a bridge, may appear later, and the start waits for them.
-const HOPELESS: &Remedies = &[
-    ("cpu", "give another CPU model (`--cpu x86-64-v2` works on every host), or another node"),
-    ("machine", "give a machine type that its QEMU supports (`qemu-system-x86_64 -machine help`), or none"),
-    ("memory", "stop another VM there, or give a node with more memory (`pollux node list`)"),
-    (FIRMWARE, "give a node with UEFI firmware (`pollux node show NODE`), or install Debian's package ovmf there"),
-    (TPM, "install Debian's package swtpm there, or give another node"),
+/// Blockers that retries cannot overcome: the VM would be retried forever, or would run and drop large frames. Other
+/// prerequisites, such as a bridge, may appear later, and the start waits for them.
+const PERMANENT_BLOCKERS: &Remedies = &[
+    ("cpu", "choose another CPU model (`--cpu x86-64-v2` works on every host), or another node"),
+    ("machine", "choose a machine type that its QEMU supports (`qemu-system-x86_64 -machine help`), or omit it"),
+    ("memory", "stop another VM there, or choose a node with more memory (`pollux node list`)"),
+    (FIRMWARE, "choose a node with UEFI firmware (`pollux node show NODE`), or install Debian's package ovmf there"),
+    (TPM, "install Debian's package swtpm there, or choose another node"),
     (
         VLAN,
         "set the bridge and its uplink up for these VLANs (docs/hosts.md, \"VLANs\"), or use one bridge for each VLAN",
@@ -176,88 +187,111 @@ const HOPELESS: &Remedies = &[
     (MTU, "raise the MTU there, or create the VM with a smaller --mtu"),
 ];
 
-/// Obstacles that may go away by themselves. Before the long copy of an image they are taken for mistakes.
-const MISSING: &Remedies = &[
-    (
-        "files",
-        "copy the file to the same path there, or give another path or node; --no-start creates the VM all the same",
-    ),
+/// Blockers that may be transient. Before a slow image copy they are treated as mistakes.
+const TRANSIENT_BLOCKERS: &Remedies = &[
+    ("files", "copy the file to the same path there, or choose another path or node; --no-start creates the VM anyway"),
     (
         "network",
-        "create the bridge there, or give one that it has (`pollux node show NODE`), or another node; --no-start creates the VM all the same",
+        "create the bridge there, or choose an existing one (`pollux node show NODE`) or another node; --no-start creates the VM anyway",
     ),
 ];
 
 /// Refuses a start on a node that can never run such a VM.
-pub(super) async fn startable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
-    lacking(daemon, spec, on).await.map(drop)
+pub(super) async fn check_startable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    missing_prerequisites(daemon, spec, on).await.map(drop)
 }
 
-/// The things that a node lacks now for a VM that is to start there. Refuses one that the node can never run.
-pub(super) async fn lacking(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<Vec<Obstacle>, ApiError> {
-    let found = forward::ask(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
-    unless(daemon, spec, on, &found, &[HOPELESS])?;
+/// Prerequisites for starting a VM that a node currently lacks. Rejects a VM that it can never run.
+pub(super) async fn missing_prerequisites(
+    daemon: &Daemon,
+    spec: &VmSpec,
+    on: NodeId,
+) -> Result<Vec<Obstacle>, ApiError> {
+    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS])?;
     Ok(found)
 }
 
 /// Refuses a new VM that is to start on a node that lacks something for it now.
-pub(super) async fn creatable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
-    let found = forward::ask(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
-    unless(daemon, spec, on, &found, &[HOPELESS, MISSING])
+pub(super) async fn check_creatable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS, TRANSIENT_BLOCKERS])
 }
 
-/// Refuses a VM on a node if one of the obstacles that were `found` there is among those that `count`.
-fn unless(daemon: &Daemon, spec: &VmSpec, on: NodeId, found: &[Obstacle], count: &[&Remedies]) -> Result<(), ApiError> {
-    let todo =
-        |of: &Obstacle| count.iter().copied().flatten().find(|(about, _)| *about == of.about).map(|(_, todo)| *todo);
-    let against: Vec<(&str, &str)> = found.iter().filter_map(|of| Some((of.what.as_str(), todo(of)?))).collect();
-    let Some((_, todo)) = against.first() else { return Ok(()) };
-    let why = against.iter().map(|(what, _)| *what).collect::<Vec<_>>().join("; ");
+/// Rejects a VM if any of the blockers `found` on the node is in a category listed in `count`.
+fn reject_if_blocked(
+    daemon: &Daemon,
+    spec: &VmSpec,
+    on: NodeId,
+    found: &[Obstacle],
+    count: &[&Remedies],
+) -> Result<(), ApiError> {
+    let todo = |blocker: &Obstacle| {
+        count.iter().copied().flatten().find(|(about, _)| *about == blocker.about).map(|(_, todo)| *todo)
+    };
+    let fatal: Vec<(&str, &str)> =
+        found.iter().filter_map(|blocker| Some((blocker.what.as_str(), todo(blocker)?))).collect();
+    let Some((_, todo)) = fatal.first() else { return Ok(()) };
+    let reason = fatal.iter().map(|(what, _)| *what).collect::<Vec<_>>().join("; ");
     let (name, node) = (&spec.name, daemon.name_of(on));
-    Err(ApiError::new(ErrorCode::HostIncompatible, format!("VM {name} cannot run on {node}: {why}"))
+    Err(ApiError::new(ErrorCode::HostIncompatible, format!("VM {name} cannot run on {node}: {reason}"))
         .vm(name)
         .node(node)
         .todo(format!("nothing was changed; {todo}")))
 }
 
-/// The user's wishes that a move of `vm` to `to` would violate. Memory that is promised but not used does not prevent a
-/// manual move. Nor does a VM that `vm` has to be with, because one of them has to move first.
-fn wishes_against(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Obstacle> {
-    let about = [About::Witness, About::Drain, About::Wish, About::Label, About::Apart];
-    misfits_about(state, &Down::new(), vm, to, &about)
+/// The affinity rules that migrating `vm` to `to` would violate. Allocated but unused memory does not block a manual
+/// migration. Nor does a keep-together rule, because one of the VMs has to go first.
+fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+    let about = [
+        PlacementBlockerKind::Witness,
+        PlacementBlockerKind::Drain,
+        PlacementBlockerKind::Wish,
+        PlacementBlockerKind::Label,
+        PlacementBlockerKind::Apart,
+    ];
+    scheduler_blockers(state, &DownNodes::new(), vm, to, &about)
 }
 
-/// The scheduler's reasons of the kinds `about` against `vm` on `to`, while the nodes in `away` are silent.
-pub(super) fn misfits_about(state: &ClusterState, away: &Down, vm: &Vm, to: &Node, about: &[About]) -> Vec<Obstacle> {
-    let wish = |misfit: &Misfit| about.contains(&misfit.about);
-    let misfits = Scheduler::new(state, away.clone()).misfits(vm.into(), to);
-    misfits.into_iter().filter(wish).map(|misfit| Obstacle::new(misfit.about.into(), misfit.what)).collect()
+/// The scheduler's blockers of the kinds `about` for `vm` on `to`, given the unresponsive nodes in `down`.
+pub(super) fn scheduler_blockers(
+    state: &ClusterState,
+    down: &DownNodes,
+    vm: &Vm,
+    to: &Node,
+    about: &[PlacementBlockerKind],
+) -> Vec<Obstacle> {
+    let wish = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
+    let blockers = Scheduler::new(state, down.clone()).blockers(vm.into(), to);
+    blockers.into_iter().filter(wish).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
 }
 
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
 /// `from`. A guest that is connected on neither is so by intent.
-async fn unheard(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
-    let there = forward::reach(daemon, to.id, spec).await.cut_off;
+async fn uplink_blockers(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
+    let there = rpc_client::check_uplinks(daemon, to.id, spec).await.cut_off;
     if there.is_empty() {
         return Vec::new();
     }
-    let here = forward::reach(daemon, from.id, spec).await.cut_off;
+    let here = rpc_client::check_uplinks(daemon, from.id, spec).await.cut_off;
     let lost = there.into_iter().filter(|(bridge, _)| !here.contains_key(bridge));
-    lost.map(|(_, why)| Obstacle::new("network", why)).collect()
+    lost.map(|(_, reason)| Obstacle::new("network", reason)).collect()
 }
 
-pub(super) fn of_phase(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
-    let what = match (&vm.shown_phase(), state.waiting_move_of(vm.id)) {
-        (_, Some(waiting)) => format!("operation {waiting} waits to move it"),
-        (Phase::Stopped { .. }, None) if vm.desired == Desired::Running => "it is starting".into(),
+pub(super) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
+    let what = match (&vm.display_phase(), state.queued_migration(vm.id)) {
+        (_, Some(waiting)) => format!("operation {waiting} is waiting to migrate it"),
+        (Phase::Stopped { .. }, None) if vm.desired == DesiredState::Running => "it is starting".into(),
         (Phase::Stopped { .. }, None) if vm.home == to.id => "it is there already, stopped".into(),
         (Phase::Stopped { .. }, None) => return None,
-        (Phase::Moving { op, .. } | Phase::Arriving { op, .. }, None) => format!("operation {op} is moving it already"),
+        (Phase::Moving { op, .. } | Phase::Arriving { op, .. }, None) => {
+            format!("operation {op} is already migrating it")
+        }
         (Phase::Running { owner }, None) if owner.node == to.id => "it is there already".into(),
         (Phase::Running { owner }, None) => {
-            if !state.lives(*owner) {
+            if !state.is_current(*owner) {
                 "its node's daemon has restarted, and has not started it yet".into()
-            } else if vm.desired != Desired::Running {
+            } else if vm.desired != DesiredState::Running {
                 "it is stopping".into()
             } else {
                 return None;
@@ -267,46 +301,46 @@ pub(super) fn of_phase(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obsta
     Some(Obstacle::new("phase", what))
 }
 
-fn of_peer(to: &Node, health: &Health) -> Option<Obstacle> {
+fn target_blocker(to: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
     if to.incarnation.0 == 0 {
         return Some(Obstacle::new("peer", format!("the daemon of {} has never been started", to.name)));
     }
     let health = health.as_ref()?.get(&to.id)?;
-    if let LogHealth::Failed { why } = &health.log {
-        return Some(Obstacle::new("peer", format!("{} cannot write its log: {why}", to.name)));
+    if let LogHealth::Failed { why: reason } = &health.log {
+        return Some(Obstacle::new("peer", format!("{} cannot write its log: {reason}", to.name)));
     }
-    (health.verdict == Verdict::Down)
+    (health.verdict == LivenessVerdict::Down)
         .then(|| Obstacle::new("peer", format!("{} is down: no heartbeat for {} s", to.name, health.silent_ms / 1000)))
 }
 
-/// The obstacle to a move on the node that runs the VM: it must learn of the move, and log its own steps.
-fn of_source(from: &Node, health: &Health) -> Option<Obstacle> {
+/// A blocker on the source, which must learn of the migration and commit its own steps.
+fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
     let health = health.as_ref()?.get(&from.id)?;
-    let why = match (&health.log, health.verdict) {
+    let reason = match (&health.log, health.verdict) {
         (LogHealth::Failed { .. }, _) => "cannot write its log".to_owned(),
-        (_, Verdict::Down) => format!("is down: no heartbeat for {} s", health.silent_ms / 1000),
-        (LogHealth::Well | LogHealth::Low { .. }, Verdict::Alive | Verdict::Suspect) => return None,
+        (_, LivenessVerdict::Down) => format!("is down: no heartbeat for {} s", health.silent_ms / 1000),
+        (LogHealth::Well | LogHealth::Low { .. }, LivenessVerdict::Alive | LivenessVerdict::Suspect) => return None,
     };
-    Some(Obstacle::new("source", format!("{}, which runs the VM, {why}", from.name)))
+    Some(Obstacle::new("source", format!("{}, which runs the VM, {reason}", from.name)))
 }
 
-fn forecast(mut sample: Sample, wishes: &MoveWishes) -> ForecastView {
-    if let Some(bandwidth) = wishes.bandwidth {
+fn forecast(mut sample: MigrationSample, options: &MigrationOptions) -> ForecastView {
+    if let Some(bandwidth) = options.bandwidth {
         let copied = bandwidth.saturating_mul(1000) / sample.wire_permille.max(1);
         sample.bytes_per_s = sample.bytes_per_s.min(copied);
     }
-    if wishes.warm {
-        // The guest is paused: it writes nothing, and the whole copy is blackout.
+    if options.warm {
+        // The guest is paused: it writes nothing, and the entire copy is downtime.
         sample.dirty_pages_per_s = 0;
     }
-    let mut plan = plan(&sample, u64::from(wishes.blackout_ms_max), wishes.throttle);
-    if wishes.warm {
+    let mut plan = estimate_migration(&sample, u64::from(options.blackout_ms_max), options.throttle);
+    if options.warm {
         plan.blackout_ms = plan.total_ms;
     }
     let page = PAGE_BYTES as u64;
     ForecastView {
-        converges: plan.stalls.is_none(),
-        why_not: plan.stalls,
+        converges: plan.stall_reason.is_none(),
+        why_not: plan.stall_reason,
         rounds: plan.rounds,
         total_ms: plan.total_ms,
         wire_bytes: plan.wire_bytes,
@@ -324,7 +358,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use pollux_raft::NodeHealth;
-    use pollux_state::{UnixMs, id::Incarnation, node::Facts};
+    use pollux_state::{UnixMs, id::Incarnation, node::HostInfo};
 
     use super::*;
 
@@ -335,7 +369,7 @@ mod tests {
             address: "192.0.2.1:7700".parse().unwrap(),
             key: [0; 32],
             incarnation: Incarnation(1),
-            facts: Facts::default(),
+            facts: HostInfo::default(),
             joined: UnixMs::default(),
             authority: false,
             labels: Default::default(),
@@ -345,16 +379,28 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_hear_of_a_move_is_in_its_way() {
+    fn unhealthy_node_blocks_a_migration() {
         let health = |verdict, log| {
             let seen = NodeHealth { node: NodeId(1), verdict, silent_ms: 9000, incarnation: Some(Incarnation(1)), log };
             Some(BTreeMap::from([(NodeId(1), seen)]))
         };
         let failed = || LogHealth::Failed { why: "no space left".into() };
-        assert!(of_source(&node(1), &health(Verdict::Alive, LogHealth::Well)).is_none());
-        assert!(of_source(&node(1), &health(Verdict::Alive, failed())).unwrap().what.contains("cannot write its log"));
-        assert!(of_source(&node(1), &health(Verdict::Down, LogHealth::Well)).unwrap().what.contains("is down"));
-        assert!(of_peer(&node(1), &health(Verdict::Alive, failed())).unwrap().what.contains("no space left"));
-        assert!(of_source(&node(2), &health(Verdict::Down, LogHealth::Well)).is_none(), "nothing is known of it");
+        assert!(source_blocker(&node(1), &health(LivenessVerdict::Alive, LogHealth::Well)).is_none());
+        assert!(
+            source_blocker(&node(1), &health(LivenessVerdict::Alive, failed()))
+                .unwrap()
+                .what
+                .contains("cannot write its log")
+        );
+        assert!(
+            source_blocker(&node(1), &health(LivenessVerdict::Down, LogHealth::Well)).unwrap().what.contains("is down")
+        );
+        assert!(
+            target_blocker(&node(1), &health(LivenessVerdict::Alive, failed())).unwrap().what.contains("no space left")
+        );
+        assert!(
+            source_blocker(&node(2), &health(LivenessVerdict::Down, LogHealth::Well)).is_none(),
+            "nothing is known of it"
+        );
     }
 }

@@ -7,54 +7,61 @@ use std::{
 
 use pollux_agent::host_ms;
 use pollux_api::{Health, LogState, NodeRole, NodeView, Problem, ProblemCode};
-use pollux_leader::restarting::halts;
-use pollux_raft::Status;
+use pollux_leader::ha_restart::suspension;
+use pollux_raft::ConsensusStatus;
 use pollux_state::{
     ClusterState, UnixMs,
-    healing::Halt,
+    ha::HaSuspension,
     id::{NodeId, VmId},
-    placement::{Scheduler, has_replicas_beside},
-    vm::{Desired, Phase, Protection, StopCause, Vm},
+    placement::{Scheduler, candidate_has_replicas},
+    vm::{DesiredState, Phase, Protection, StopCause, Vm},
 };
 
-use super::{dead_hosts, names::named};
+use super::{dead_hosts, name_list::format_names};
 use crate::{
-    api::{Down, down_among},
-    question::Troubles,
+    api::{DownNodes, down_from_views},
+    rpc::Troubles,
 };
 
 /// The smallest number of voters that tolerates the loss of one.
 const SAFE_VOTERS: usize = 3;
 
 /// The remedy for a log that cannot be written.
-const MEND_LOG: &str = "free space on the file system of its state directory, or repair its disk; the node then rejoins by itself. Until \
-                        then its VMs keep running, but cannot be stopped or moved, and do not restart on other nodes";
+const LOG_REPAIR_ADVICE: &str = "free space on the file system of its state directory, or repair its disk; the node then \
+    rejoins automatically. Until then its VMs keep running, but cannot be stopped or migrated, and do not restart on \
+    other nodes";
 
-pub(super) fn of(state: &ClusterState, status: &Status, nodes: &[NodeView], quorum: bool) -> Vec<Problem> {
-    let down = down_among(nodes);
-    let mut problems = of_log(state, status, quorum);
-    problems.extend(of_nodes(state, nodes, &down));
-    problems.extend(of_vms(state, &down));
-    problems.extend(of_memory(state));
-    problems.extend(of_voters(nodes, quorum));
-    problems.extend(of_versions(nodes));
-    problems.extend(of_ca_key(state).filter(|_| quorum));
+pub(super) fn collect(
+    state: &ClusterState,
+    status: &ConsensusStatus,
+    nodes: &[NodeView],
+    quorum: bool,
+) -> Vec<Problem> {
+    let down = down_from_views(nodes);
+    let mut problems = log_problems(state, status, quorum);
+    problems.extend(node_problems(state, nodes, &down));
+    problems.extend(vm_problems(state, &down));
+    problems.extend(memory_problems(state));
+    problems.extend(voter_problem(nodes, quorum));
+    problems.extend(version_skew(nodes));
+    problems.extend(ca_key_problem(state).filter(|_| quorum));
     problems
 }
 
 /// The log of this node, and the quorum.
-fn of_log(state: &ClusterState, status: &Status, quorum: bool) -> Vec<Problem> {
+fn log_problems(state: &ClusterState, status: &ConsensusStatus, quorum: bool) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(failure) = &status.failure {
         let what = format!("this node cannot write its log: {failure}");
-        problems.push(Problem::new(ProblemCode::LogFailed, what, MEND_LOG).nodes(state.name_of(status.node)));
+        problems.push(Problem::new(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE).nodes(state.name_of(status.node)));
     }
     // A node that cannot write its log does not answer the others, so it cannot tell whether they have a quorum.
     if !quorum && status.failure.is_none() {
         let voters = status.voters.iter().filter_map(|voter| state.name_of(*voter));
         let todo = format!(
-            "bring voters back until a majority of {} is connected; meanwhile VMs keep running, except that those with restart protection are paused, and \
-             a VM in lockstep falls silent if it loses its secondary. If the hosts are lost for good: `pollux cluster recover --help`",
+            "bring voters back until a majority of {} is connected; meanwhile VMs keep running, except that those \
+             with restart protection are paused, and a lockstep VM stalls if it loses its secondary. If the hosts are \
+             permanently lost: `pollux cluster recover --help`",
             voters.collect::<Vec<_>>().join(", ")
         );
         problems.push(Problem::new(
@@ -66,22 +73,26 @@ fn of_log(state: &ClusterState, status: &Status, quorum: bool) -> Vec<Problem> {
     problems
 }
 
-fn of_nodes(state: &ClusterState, nodes: &[NodeView], down: &Down) -> Vec<Problem> {
+fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> Vec<Problem> {
     let mut problems = Vec::new();
     // For all VMs of dead hosts, if there are any.
     let scheduler = LazyCell::new(|| Scheduler::new(state, down.clone()));
     for node in nodes {
-        let silent = node.silent_ms.unwrap_or_default() / 1000;
+        let unresponsive = node.silent_ms.unwrap_or_default() / 1000;
         let name = &node.name;
         let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != Health::Down);
         problems.extend(fault.map(|fault| {
-            Problem::new(ProblemCode::FaultInjected, format!("node {name} is {}", fault.told()), dead_hosts::END_FAULT)
-                .nodes([name])
+            Problem::new(
+                ProblemCode::FaultInjected,
+                format!("node {name} is {}", fault.describe()),
+                dead_hosts::END_FAULT_ADVICE,
+            )
+            .nodes([name])
         }));
         match node.log {
             LogState::Failed => {
                 let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
-                problems.push(Problem::new(ProblemCode::LogFailed, what, MEND_LOG).nodes([name]));
+                problems.push(Problem::new(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE).nodes([name]));
                 continue;
             }
             LogState::Low => problems.push(Problem::new(
@@ -98,13 +109,13 @@ fn of_nodes(state: &ClusterState, nodes: &[NodeView], down: &Down) -> Vec<Proble
                 format!("start it with `systemctl start pollux` on that host, or remove the node: `pollux node remove {name}`"),
             ).nodes([name])),
             Health::Down => {
-                problems.push(dead_hosts::of(state, node, down, &scheduler));
+                problems.push(dead_hosts::node_down_problem(state, node, down, &scheduler));
                 // What else is wrong with it does not matter now.
                 continue;
             }
             Health::Suspect => problems.push(Problem::new(
                 ProblemCode::NodeSuspect,
-                format!("node {} is overdue: no heartbeat for {silent} s", node.name),
+                format!("node {} is overdue: no heartbeat for {unresponsive} s", node.name),
                 "wait a moment; if this persists, check its load and network",
             ).nodes([name])),
             Health::Alive | Health::Unknown => {}
@@ -113,15 +124,15 @@ fn of_nodes(state: &ClusterState, nodes: &[NodeView], down: &Down) -> Vec<Proble
             problems.push(
                 Problem::new(
                     ProblemCode::NoDirtyTracking,
-                    format!("VMs cannot be moved away from node {}: {}", node.name, node.tracking),
-                    "repair the cause, and restart the node's daemon",
+                    format!("VMs cannot migrate off node {}: {}", node.name, node.tracking),
+                    "fix the cause, and restart the node's daemon",
                 )
                 .nodes([name]),
             );
         }
         // `pollux node show` reports the lesser deficiencies.
-        if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.lack("fence")) {
-            let todo = "repair the cause, and restart the node's daemon";
+        if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.missing_reason("fence")) {
+            let todo = "fix the cause, and restart the node's daemon";
             problems
                 .push(Problem::new(ProblemCode::NoFence, format!("node {}: {lack}", node.name), todo).nodes([name]));
         }
@@ -130,11 +141,11 @@ fn of_nodes(state: &ClusterState, nodes: &[NodeView], down: &Down) -> Vec<Proble
 }
 
 /// VMs that do not start, wait for their target, or would not survive the loss of their host.
-fn of_vms(state: &ClusterState, down: &Down) -> Vec<Problem> {
-    let beside = |vm: &Vm| vm.pair.as_ref().is_some_and(|pair| down.contains(&pair.secondary.node));
+fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
+    let secondary_down = |vm: &Vm| vm.pair.as_ref().is_some_and(|pair| down.contains(&pair.secondary.node));
     let on = |vm: &Vm| down.iter().any(|node| dead_hosts::runs_on(vm, *node) || dead_hosts::starts_on(vm, *node));
-    // The problem of a host that is down names the others.
-    let vms: Vec<&Vm> = state.vms.values().filter(|vm| !beside(vm) && !on(vm)).collect();
+    // The others are listed in the problem of their down host.
+    let vms: Vec<&Vm> = state.vms.values().filter(|vm| !secondary_down(vm) && !on(vm)).collect();
     vms.iter().filter_map(|vm| not_running(vm)).chain(at_risk(state, &vms)).collect()
 }
 
@@ -142,10 +153,10 @@ fn of_vms(state: &ClusterState, down: &Down) -> Vec<Problem> {
 fn not_running(vm: &Vm) -> Option<Problem> {
     let name = &vm.spec.name;
     match (&vm.phase, vm.desired) {
-        (Phase::Stopped { cause: StopCause::StartFailed(why) }, Desired::Running) => Some(Problem::new(
+        (Phase::Stopped { cause: StopCause::StartFailed(detail) }, DesiredState::Running) => Some(Problem::new(
             ProblemCode::VmStartFailed,
-            format!("VM {name} does not start ({} attempts): {why}", vm.failed_starts),
-            "repair the cause; the next attempt follows automatically",
+            format!("VM {name} does not start ({} attempts): {detail}", vm.failed_starts),
+            "fix the cause; the next attempt follows automatically",
         ).vms([name])),
         (Phase::Arriving { .. }, _) => Some(Problem::new(
             ProblemCode::VmSwitchoverUnconfirmed,
@@ -163,15 +174,15 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     let mut by_reason: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
     for vm in vms.iter().filter(|vm| vm.is_at_risk() && vm.protection == Protection::Lockstep) {
         let copied = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node));
-        let moves = !matches!(vm.phase, Phase::Running { .. });
+        let is_migrating = !matches!(vm.phase, Phase::Running { .. });
         let reason = match copied {
-            _ if moves => ("it is being moved".to_owned(), "wait: it gets a second node again after the move"),
+            _ if is_migrating => ("it is migrating".to_owned(), "wait: it gets a new secondary after the migration"),
             Some(node) => {
                 (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete")
             }
-            None if !has_replicas_beside(state, vm) => (
+            None if !candidate_has_replicas(state, vm) => (
                 "no other node has a copy".to_owned(),
-                "a second node needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
+                "a secondary needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
             ),
             None => (
                 "no other node has a copy".to_owned(),
@@ -180,28 +191,28 @@ pub(super) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
         };
         by_reason.entry(reason).or_default().push(&vm.spec.name);
     }
-    let told = by_reason.into_iter().map(|((how, todo), vms)| {
+    let report = by_reason.into_iter().map(|((how, todo), vms)| {
         let host = if vms.len() == 1 { "its host" } else { "their hosts" };
         Problem::new(
             ProblemCode::VmUnprotected,
-            format!("{} would not survive the loss of {host} now: {how}", named("VM", vms.iter().copied())),
+            format!("{} would not survive the loss of {host} now: {how}", format_names("VM", vms.iter().copied())),
             todo,
         )
         .vms(vms)
     });
-    told.collect()
+    report.collect()
 }
 
 /// The problem of a VM whose restart protection lacks a second copy of a volume.
 pub(super) fn cannot_restart(state: &ClusterState, vm: &Vm) -> Option<Problem> {
-    let (name, volume) = (&vm.spec.name, &state.prevents_restart(vm)?.name);
+    let (name, volume) = (&vm.spec.name, &state.restart_blocker(vm)?.name);
     let what = format!("VM {name} is not protected: volume {volume} is in sync on one node only");
     let todo =
         format!("wait for a replica that is catching up, or add one: `pollux volume replica add {volume} NODE:POOL`");
     Some(Problem::new(ProblemCode::VmUnprotected, what, todo).vms([name]))
 }
 
-fn of_ca_key(state: &ClusterState) -> Option<Problem> {
+fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
     let todo =
         "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")";
     let what = "no node holds the cluster's CA key: no host can join";
@@ -209,13 +220,13 @@ fn of_ca_key(state: &ClusterState) -> Option<Problem> {
 }
 
 /// The problem of a VM whose host is down, and its remedy.
-pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Problem> {
+pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
     let host = vm.phase.owner().filter(|owner| down.contains(&owner.node))?.node;
     let (name, host_name) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
-    let what = format!("VM {name} was on node {host_name}, which is {}", dead_hosts::how(state, host));
+    let what = format!("VM {name} was on node {host_name}, which is {}", dead_hosts::down_state(state, host));
     if vm.leased && vm.needs_lease() {
         let scheduler = Scheduler::new(state, down.clone());
-        return Some(match scheduler.place(vm.into(), Some(host)) {
+        return Some(match scheduler.best_node(vm.into(), Some(host)) {
             Some(_) => Problem::new(
                 ProblemCode::VmHostDown,
                 what,
@@ -225,15 +236,18 @@ pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Pr
             .nodes([host_name]),
             None => Problem::new(
                 ProblemCode::VmHostDown,
-                format!("{what}, and no other node can start it: {}", scheduler.why_nowhere(vm.into(), Some(host))),
-                "repair the cause; the VM then starts automatically",
+                format!("{what}, and no other node can start it: {}", scheduler.explain_no_fit(vm.into(), Some(host))),
+                "fix the cause; the VM then starts automatically",
             )
             .vms([name])
             .nodes([host_name]),
         });
     }
-    let again =
-        if vm.comes_back() { "the VM boots afresh when the node's daemon is back" } else { "the VM then stays off" };
+    let again = if vm.restarts_with_daemon() {
+        "the VM reboots when the node's daemon is back"
+    } else {
+        "the VM then stays off"
+    };
     let todo = format!(
         "bring {host_name} back: {again}; if that host is permanently lost: `pollux vm release {name} --operator YOU`, then \
          `pollux vm start {name} --node NODE`"
@@ -241,46 +255,47 @@ pub(super) fn lost_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Pr
     Some(Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]))
 }
 
-/// The problem of a VM whose host lives, and has a fault on purpose.
-pub(super) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &Down) -> Option<Problem> {
+/// The problem of a VM whose host is up but has an injected fault.
+pub(super) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
     let host = vm.phase.owner().filter(|owner| !down.contains(&owner.node))?.node;
     let fault = state.chaos.fault_of(host, host_ms())?;
     let (name, host) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
     Some(
         Problem::new(
             ProblemCode::FaultInjected,
-            format!("VM {name} runs on node {host}, which is {}", fault.told()),
-            dead_hosts::END_FAULT,
+            format!("VM {name} runs on node {host}, which is {}", fault.describe()),
+            dead_hosts::END_FAULT_ADVICE,
         )
         .vms([name])
         .nodes([host]),
     )
 }
 
-/// Gaps in self-healing: users paused it, or no node could take the VMs of a dead host. Also the names of those VMs.
-pub(super) fn of_healing(state: &ClusterState, down: &Down, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
+/// Gaps in HA: restarts are suspended, or no node could take a failed host's VMs. Also returns those VMs' names.
+pub(super) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
     if !state.vms.values().any(|vm| vm.protection != Protection::None) {
         return Default::default();
     }
-    let (halt, (without_room, vms)) =
-        (halts(state, down, now).map(|halt| halted(halt, now)), without_room(state, down));
-    (halt.into_iter().chain(without_room).collect(), vms)
+    let (halt, (no_capacity, vms)) =
+        (suspension(state, down, now).map(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
+    (halt.into_iter().chain(no_capacity).collect(), vms)
 }
 
-fn halted(halt: Halt, now: UnixMs) -> Problem {
+fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
     match halt {
-        Halt::Paused(until) => Problem::new(
+        HaSuspension::Paused(until) => Problem::new(
             ProblemCode::HealingPaused,
             format!(
-                "a user has paused the automatic restart of VMs from silent hosts, for another {} min",
+                "a user has paused the automatic restart of VMs from unresponsive hosts, for another {} min",
                 until.saturating_sub(now).div_ceil(60_000)
             ),
-            "none, the pause ends by itself; or end it with `pollux cluster resume-healing`",
+            "none, the pause expires automatically; or end it with `pollux cluster resume-healing`",
         ),
-        Halt::Storm { silent, of } => Problem::new(
+        HaSuspension::Storm { unresponsive, total } => Problem::new(
             ProblemCode::FailureStorm,
             format!(
-                "{silent} of {of} nodes are silent at once: this may be a network failure, so their VMs do not restart on other nodes"
+                "{unresponsive} of {total} nodes are unresponsive at the same time: this may be a network failure, so \
+                 their VMs do not restart on other nodes"
             ),
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`",
         ),
@@ -288,38 +303,45 @@ fn halted(halt: Halt, now: UnixMs) -> Problem {
 }
 
 /// Nodes whose VMs could not restart elsewhere, and those VMs.
-fn without_room(state: &ClusterState, down: &Down) -> (Vec<Problem>, Vec<String>) {
+fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Vec<String>) {
     let scheduler = Scheduler::new(state, down.clone());
     // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
     let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
     for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {
-        let loss = scheduler.after_loss(node.id);
-        let Some((_, why)) = loss.down.first() else { continue };
+        let loss = scheduler.plan_failover(node.id);
+        let Some((_, detail)) = loss.down.first() else { continue };
         let vms = loss.down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());
         // While hosts are down the loss of any other is likely to be too much, for the same reason.
-        match losses.iter_mut().find(|(known, ..)| !down.is_empty() && known == why) {
+        match losses.iter_mut().find(|(known, ..)| !down.is_empty() && known == detail) {
             Some((_, nodes, all)) => {
                 nodes.push(&node.name);
                 all.extend(vms);
             }
-            None => losses.push((why.clone(), vec![node.name.as_str()], vms.collect())),
+            None => losses.push((detail.clone(), vec![node.name.as_str()], vms.collect())),
         }
     }
     let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
-    let told = losses.into_iter().map(|(why, nodes, vms)| {
+    let report = losses.into_iter().map(|(detail, nodes, vms)| {
         Problem::new(
             ProblemCode::NoRestartTarget,
-            format!("if node {} is lost, {} cannot restart: {why}", nodes.join(" or "), named("VM", vms.iter().copied())),
-            "depending on that reason, give the volumes a replica on another node (`pollux volume replica add`), free memory there, change the \
-             placement rules (`pollux vm place`), or end the protection of less important VMs (`pollux vm protect NAME none`)",
-        ).nodes(nodes).vms(vms)
+            format!(
+                "if node {} is lost, {} cannot restart: {detail}",
+                nodes.join(" or "),
+                format_names("VM", vms.iter().copied())
+            ),
+            "depending on that reason, give the volumes a replica on another node (`pollux volume replica add`), free \
+             memory there, change the affinity rules (`pollux vm place`), or disable the protection of less important \
+             VMs (`pollux vm protect NAME none`)",
+        )
+        .nodes(nodes)
+        .vms(vms)
     });
-    (told.collect(), all)
+    (report.collect(), all)
 }
 
 /// Hosts whose VMs may use more memory than there is. That is allowed, because few VMs use all of theirs at once; if
 /// they do, the host's kernel kills some.
-fn of_memory(state: &ClusterState) -> impl Iterator<Item = Problem> {
+fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.nodes.values().filter_map(move |node| {
         let there = state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node.id));
         let all = there.fold(0_u64, |sum, vm| sum.saturating_add(vm.spec.memory_mib));
@@ -332,64 +354,65 @@ fn of_memory(state: &ClusterState) -> impl Iterator<Item = Problem> {
     })
 }
 
-/// Problems of guests that their node reports: a disk error pauses them, their firmware's variables are not saved, or
-/// their network cards are cut off.
-pub(super) fn of_guests(state: &ClusterState, told: Troubles) -> Vec<Problem> {
-    let named = |(vm, why): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), why));
-    let waits = |(name, why): (&str, String)| {
-        let todo = if pollux_state::frozen::is_pool_full(&why) {
-            "make room in the pool, or move the volume to one that has some (`pollux pool list`, `pollux volume move --help`)"
+/// Guest problems that a node reports: disk errors, stalls, unsaved firmware variables and disconnected NICs.
+pub(super) fn guest_problems(state: &ClusterState, report: Troubles) -> Vec<Problem> {
+    let named = |(vm, detail): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), detail));
+    let waits = |(name, detail): (&str, String)| {
+        let todo = if pollux_state::frozen::is_pool_full(&detail) {
+            "free space in the pool, or migrate the volume to one that has some (`pollux pool list`, `pollux volume \
+             move --help`)"
         } else {
-            "repair the cause"
+            "fix the cause"
         };
         Problem::new(
             ProblemCode::VmDiskError,
-            format!("VM {name} is paused by a disk error: {why}"),
+            format!("VM {name} is paused by a disk error: {detail}"),
             format!("{todo}; no data is lost, and the VM then resumes automatically"),
         )
         .vms([name])
     };
-    let unsaved = |(name, why): (&str, String)| {
-        let what = format!("VM {name} runs, but its firmware's variables or its TPM's state are not saved: {why}");
+    let unsaved = |(name, detail): (&str, String)| {
+        let what = format!("VM {name} runs, but its firmware variables or TPM state are not saved: {detail}");
         Problem::new(
             ProblemCode::VmStateNotSaved,
             what,
-            "repair the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a fresh \
-             boot loses them",
-        ).vms([name])
-    };
-    let cut_off = |(name, why): (&str, String)| {
-        let what = format!("VM {name} runs, but has lost its network: {why}");
-        Problem::new(
-            ProblemCode::VmNetworkLost,
-            what,
-            "repair the cause, and the VM is connected again automatically; or move it to another node",
+            "fix the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a \
+             fresh boot loses them",
         )
         .vms([name])
     };
-    let waiting = told.waits.into_iter().filter_map(named).map(waits);
-    let not_saved = told.unsaved.into_iter().filter_map(named).map(unsaved);
-    let stalled = told.stalled.into_iter().filter_map(named).map(|(name, why)| {
+    let cut_off = |(name, detail): (&str, String)| {
+        let what = format!("VM {name} runs, but has lost its network: {detail}");
+        Problem::new(
+            ProblemCode::VmNetworkLost,
+            what,
+            "fix the cause, and the VM reconnects automatically; or migrate it to another node",
+        )
+        .vms([name])
+    };
+    let waiting = report.waits.into_iter().filter_map(named).map(waits);
+    let not_saved = report.unsaved.into_iter().filter_map(named).map(unsaved);
+    let stalled = report.stalled.into_iter().filter_map(named).map(|(name, detail)| {
         let todo = format!(
             "check the quorum, the link to its secondary, and the load of both hosts; see `pollux vm show {name}`"
         );
-        Problem::new(ProblemCode::VmStalled, format!("VM {name} is stalled: {why}"), todo).vms([name])
+        Problem::new(ProblemCode::VmStalled, format!("VM {name} is stalled: {detail}"), todo).vms([name])
     });
-    waiting.chain(stalled).chain(not_saved).chain(told.cut_off.into_iter().filter_map(named).map(cut_off)).collect()
+    waiting.chain(stalled).chain(not_saved).chain(report.cut_off.into_iter().filter_map(named).map(cut_off)).collect()
 }
 
 /// Number of voters whose loss still leaves a majority. `None`: there is no majority already, or the health of the
 /// nodes is unknown.
-pub(super) fn margin(nodes: &[NodeView]) -> Option<u64> {
+pub(super) fn failure_tolerance(nodes: &[NodeView]) -> Option<u64> {
     let voters = nodes.iter().filter(|node| node.role == NodeRole::Voter);
-    let (living, all) = voters.fold((0, 0), |(living, all), node| {
+    let (alive, all) = voters.fold((0, 0), |(alive, all), node| {
         let decides = matches!(node.health, Health::Alive | Health::Suspect) && node.log != LogState::Failed;
-        (living + u64::from(decides), all + 1)
+        (alive + u64::from(decides), all + 1)
     });
-    living.checked_sub(all / 2 + 1)
+    alive.checked_sub(all / 2 + 1)
 }
 
-fn of_voters(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
+fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
     let voters: Vec<&NodeView> = nodes.iter().filter(|node| node.role == NodeRole::Voter).collect();
     let started = nodes.iter().filter(|node| node.incarnation > 0).count();
     if !quorum {
@@ -400,7 +423,7 @@ fn of_voters(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
         .filter(|node| node.health == Health::Down || node.log == LogState::Failed)
         .map(|node| node.name.as_str())
         .collect();
-    if margin(nodes) == Some(0) && !dead.is_empty() {
+    if failure_tolerance(nodes) == Some(0) && !dead.is_empty() {
         return Some(
             Problem::new(
                 ProblemCode::NoSpareVoter,
@@ -434,7 +457,7 @@ fn of_voters(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
     None
 }
 
-fn of_versions(nodes: &[NodeView]) -> Option<Problem> {
+fn version_skew(nodes: &[NodeView]) -> Option<Problem> {
     let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.incarnation > 0) {
         by_version.entry(&node.version).or_default().push(&node.name);
@@ -465,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn how_many_more_may_be_lost_is_counted_from_those_that_live() {
+    fn failure_tolerance_counts_live_voters() {
         use Health::{Alive, Down, Suspect, Unknown};
         let cases: [(&[Health], Option<u64>); 6] = [
             (&[Alive], Some(0)),
@@ -476,27 +499,27 @@ mod tests {
             (&[Unknown, Unknown, Unknown], None),
         ];
         for (health, expected) in cases {
-            assert_eq!(margin(&nodes(health)), expected, "{health:?}");
+            assert_eq!(failure_tolerance(&nodes(health)), expected, "{health:?}");
         }
     }
 
     #[test]
-    fn what_is_wrong_with_the_voters_is_said_once_and_with_names() {
+    fn voter_problems_name_the_nodes() {
         use Health::{Alive, Down};
-        assert_eq!(of_voters(&nodes(&[Alive, Alive, Alive]), true), None);
-        assert_eq!(of_voters(&nodes(&[Alive]), true), None, "one node is what one node can be");
-        let no_margin = of_voters(&nodes(&[Alive, Alive, Down]), true).expect("a problem");
+        assert_eq!(voter_problem(&nodes(&[Alive, Alive, Alive]), true), None);
+        assert_eq!(voter_problem(&nodes(&[Alive]), true), None, "a single node is not a problem");
+        let no_margin = voter_problem(&nodes(&[Alive, Alive, Down]), true).expect("a problem");
         assert!(no_margin.what.starts_with("2 of 3 voters") && no_margin.todo.contains("n3"), "{no_margin:?}");
-        let even = of_voters(&nodes(&[Alive, Alive]), true).expect("a problem");
+        let even = voter_problem(&nodes(&[Alive, Alive]), true).expect("a problem");
         assert!(even.what.contains("even"), "{even:?}");
     }
 
     #[test]
     fn nodes_of_different_versions_are_named() {
         let mut nodes = nodes(&[Health::Alive, Health::Alive, Health::Alive]);
-        assert_eq!(of_versions(&nodes), None);
+        assert_eq!(version_skew(&nodes), None);
         nodes[2].version = "0.2.0".into();
-        let skew = of_versions(&nodes).expect("a problem").what;
+        let skew = version_skew(&nodes).expect("a problem").what;
         assert!(skew.contains("0.1.0 on n1, n2") && skew.contains("0.2.0 on n3"), "{skew}");
     }
 }

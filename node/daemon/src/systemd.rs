@@ -1,4 +1,4 @@
-//! The service manager: its reason for ending this daemon, a restart or a stop, and whether it starts it again after a crash.
+//! Asks systemd whether this daemon is being restarted or stopped, and whether it would be restarted after a crash.
 
 use std::{
     env, fs, io,
@@ -9,36 +9,36 @@ use std::{
 use tokio::process::Command;
 
 /// Time limit for systemd's answer: it may be reloading its units. The guests run meanwhile.
-const ANSWER_MAX: Duration = Duration::from_secs(15);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The same while a user waits.
-const PROMPT_MAX: Duration = Duration::from_secs(3);
+const INTERACTIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A process's place under systemd, by `/proc/self/cgroup`.
+/// A process's systemd unit, according to `/proc/self/cgroup`.
 #[derive(Debug, PartialEq, Eq)]
-enum Service<'a> {
+enum UnitMembership<'a> {
     /// It is not a service.
     None,
     /// It is this unit of systemd, which ends all processes in the unit's group.
     Unit(&'a str),
     /// The same on a host with the older hierarchies, where all processes that the daemon started are in that group.
-    Everything,
+    LegacyHierarchy,
 }
 
-fn service(groups: &str) -> Service<'_> {
+fn service(groups: &str) -> UnitMembership<'_> {
     let unit = |line: &str| {
         let path = groups.lines().find_map(|group| group.split_once(line).map(|(_, path)| path))?;
         path.rsplit('/').next().filter(|name| name.ends_with(".service"))
     };
     match (unit("::/"), unit(":name=systemd:/")) {
-        (_, Some(_)) => Service::Everything,
-        (Some(unit), None) => Service::Unit(unit),
-        (None, None) => Service::None,
+        (_, Some(_)) => UnitMembership::LegacyHierarchy,
+        (Some(unit), None) => UnitMembership::Unit(unit),
+        (None, None) => UnitMembership::None,
     }
 }
 
 /// True if `unit` is being restarted, according to `jobs` from `systemctl list-jobs`.
-fn is_restarted(jobs: &str, unit: &str) -> bool {
+fn is_restarting(jobs: &str, unit: &str) -> bool {
     jobs.lines()
         .any(|job| matches!(job.split_whitespace().collect::<Vec<_>>()[..], [_, of, "restart", _] if of == unit))
 }
@@ -48,65 +48,65 @@ fn is_service() -> bool {
     env::var("SYSTEMD_EXEC_PID").ok().and_then(|started| started.parse().ok()) == Some(process::id())
 }
 
-/// True if another daemon follows this one at once. An end without a service manager is assumed to mean that.
-pub(super) async fn starts_it_again() -> bool {
+/// True if another daemon starts right after this one. Without a service manager, that is assumed.
+pub(super) async fn restart_pending() -> bool {
     if !is_service() {
         return true;
     }
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let unit = match service(&groups) {
-        Service::None => return true,
-        Service::Unit(unit) => unit,
-        Service::Everything => {
+        UnitMembership::None => return true,
+        UnitMembership::Unit(unit) => unit,
+        UnitMembership::LegacyHierarchy => {
             tracing::warn!(
-                "guests cannot wait for the next daemon, because systemd ends all processes of this one on this host; boot with \
-                 systemd.unified_cgroup_hierarchy=1"
+                "guests cannot wait for the next daemon, because on this host systemd kills all of the daemon's \
+                 processes; boot with systemd.unified_cgroup_hierarchy=1"
             );
             return false;
         }
     };
-    match systemctl(&["list-jobs", "--plain", "--no-legend"], ANSWER_MAX).await {
-        Ok(jobs) => is_restarted(&jobs, unit),
+    match systemctl(&["list-jobs", "--plain", "--no-legend"], SYSTEMCTL_TIMEOUT).await {
+        Ok(jobs) => is_restarting(&jobs, unit),
         Err(error) => {
-            tracing::warn!(%error, "systemctl failed; assuming that this daemon stops for good and is not restarted");
+            tracing::warn!(%error, "systemctl failed; assuming that this daemon is being stopped, not restarted");
             false
         }
     }
 }
 
 /// The unit that systemd starts again after this daemon was killed. `None`: nothing would start it.
-pub(super) async fn reviver() -> Option<String> {
+pub(super) async fn auto_restart_unit() -> Option<String> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok().filter(|_| is_service())?;
-    let Service::Unit(unit) = service(&groups) else { return None };
-    let policy = systemctl(&["show", "--property=Restart", "--value", unit], PROMPT_MAX).await.ok()?;
-    revives(policy.trim()).then(|| unit.to_owned())
+    let UnitMembership::Unit(unit) = service(&groups) else { return None };
+    let policy = systemctl(&["show", "--property=Restart", "--value", unit], INTERACTIVE_TIMEOUT).await.ok()?;
+    restarts_after_kill(policy.trim()).then(|| unit.to_owned())
 }
 
 /// True if systemd starts this daemon when the host boots, too.
 pub(super) async fn starts_at_boot() -> bool {
-    let Some(unit) = reviver().await else { return false };
-    let told = systemctl(&["show", "--property=UnitFileState", "--value", &unit], PROMPT_MAX).await;
-    told.is_ok_and(|state| state.trim() == "enabled")
+    let Some(unit) = auto_restart_unit().await else { return false };
+    let output = systemctl(&["show", "--property=UnitFileState", "--value", &unit], INTERACTIVE_TIMEOUT).await;
+    output.is_ok_and(|state| state.trim() == "enabled")
 }
 
 /// True if systemd starts a service with this `Restart=` again after a SIGKILL.
-fn revives(policy: &str) -> bool {
+fn restarts_after_kill(policy: &str) -> bool {
     matches!(policy, "always" | "on-failure" | "on-abnormal" | "on-abort")
 }
 
 /// Has systemd restart this daemon's `unit`.
 pub(super) async fn restart(unit: &str) -> io::Result<()> {
-    systemctl(&["restart", "--no-block", unit], PROMPT_MAX).await.map(drop)
+    systemctl(&["restart", "--no-block", unit], INTERACTIVE_TIMEOUT).await.map(drop)
 }
 
-async fn systemctl(words: &[&str], limit: Duration) -> io::Result<String> {
-    let mut asked = Command::new("systemctl");
-    asked.args(words).stdin(Stdio::null()).kill_on_drop(true);
-    let told = tokio::time::timeout(limit, asked.output()).await??;
-    if told.status.success() {
-        Ok(String::from_utf8_lossy(&told.stdout).into_owned())
+async fn systemctl(args: &[&str], limit: Duration) -> io::Result<String> {
+    let mut command = Command::new("systemctl");
+    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(limit, command.output()).await??;
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(io::Error::other(String::from_utf8_lossy(&told.stderr).trim().to_owned()))
+        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
     }
 }
 
@@ -116,26 +116,26 @@ mod tests {
 
     #[test]
     fn a_service_is_known_by_its_group() {
-        assert_eq!(service("0::/system.slice/pollux.service\n"), Service::Unit("pollux.service"));
+        assert_eq!(service("0::/system.slice/pollux.service\n"), UnitMembership::Unit("pollux.service"));
         for alone in ["0::/\n", "0::/user.slice/user-0.slice/session-3.scope\n", ""] {
-            assert_eq!(service(alone), Service::None, "{alone:?}");
+            assert_eq!(service(alone), UnitMembership::None, "{alone:?}");
         }
         let hybrid = "1:name=systemd:/system.slice/pollux.service\n0::/system.slice/pollux.service\n";
-        assert_eq!(service(hybrid), Service::Everything);
+        assert_eq!(service(hybrid), UnitMembership::LegacyHierarchy);
     }
 
     #[test]
-    fn a_daemon_is_killed_on_purpose_only_where_it_is_started_again() {
-        assert!(revives("on-failure") && revives("always"), "as the package has it");
-        assert!(!revives("no") && !revives("on-success") && !revives(""));
+    fn kill_fault_needs_a_restart_policy() {
+        assert!(restarts_after_kill("on-failure") && restarts_after_kill("always"), "as the package has it");
+        assert!(!restarts_after_kill("no") && !restarts_after_kill("on-success") && !restarts_after_kill(""));
     }
 
     #[test]
-    fn a_restart_is_told_from_a_stop_and_from_the_restart_of_another() {
+    fn detects_only_own_restart_job() {
         let jobs = "31 pollux.service restart running\n32 other.service          stop  waiting\n";
-        assert!(is_restarted(jobs, "pollux.service"));
-        assert!(!is_restarted(jobs, "other.service"));
-        assert!(!is_restarted("46 pollux.service stop running\n", "pollux.service"));
-        assert!(!is_restarted("", "pollux.service"));
+        assert!(is_restarting(jobs, "pollux.service"));
+        assert!(!is_restarting(jobs, "other.service"));
+        assert!(!is_restarting("46 pollux.service stop running\n", "pollux.service"));
+        assert!(!is_restarting("", "pollux.service"));
     }
 }

@@ -1,9 +1,9 @@
-//! Usage: this host is read for its [past](crate::past), and the API asks all hosts for theirs.
+//! Samples this host's resource usage, and gathers that of all hosts for the API.
 
 use std::{collections::BTreeMap, fs, sync::PoisonError};
 
 use futures::future::join_all;
-use pollux_agent::host::Used;
+use pollux_agent::host::GuestUsage;
 use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
 use pollux_http::Figures;
 use pollux_state::{ClusterState, id::VmId, node::Node};
@@ -12,15 +12,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::{
     api::Api,
     daemon::Daemon,
-    forward,
-    lookup::{host_named, vm_named},
-    past::{EVERY, Reading},
-    question::ask,
+    lookup::{find_host, find_vm},
+    rpc::ask,
+    rpc_client,
+    usage_history::{SAMPLE_INTERVAL, UsageReading},
 };
 
-/// Reads this host and its guests. Never returns.
+/// Samples this host and its guests. Never returns.
 pub(super) async fn watch(daemon: &Daemon) {
-    let (first, mut every) = (Instant::now(), interval(EVERY));
+    let (first, mut every) = (Instant::now(), interval(SAMPLE_INTERVAL));
     every.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         every.tick().await;
@@ -28,17 +28,17 @@ pub(super) async fn watch(daemon: &Daemon) {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
         let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
-        let reading = Reading { at: daemon.wall.now(), after: first.elapsed(), ticks, memory_bytes, vms };
-        daemon.past.lock().unwrap_or_else(PoisonError::into_inner).add(reading);
+        let reading = UsageReading { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
+        daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).add(reading);
     }
 }
 
-/// The guests that this node runs, each with the number of its processors. The machine of a second node is none.
-async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (Used, u32)> {
+/// The guests that this node runs, each with its vCPU count. Standbys are excluded.
+async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (GuestUsage, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = daemon.vms() else { return guests };
     for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
-        guests.extend(vms.used(vm.id).await.map(|used| (vm.id, (used, vm.spec.vcpus))));
+        guests.extend(vms.usage(vm.id).await.map(|used| (vm.id, (used, vm.spec.vcpus))));
     }
     guests
 }
@@ -59,7 +59,7 @@ fn memory_bytes(meminfo: &str) -> Option<u64> {
 
 impl Api {
     /// The hosts that can be expected to answer.
-    async fn heard_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
+    async fn responsive_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
         let down = self.down().await;
         state.hosts().filter(|node| !down.contains(&node.id)).collect()
     }
@@ -68,10 +68,10 @@ impl Api {
 impl Figures for Api {
     async fn usage(&self) -> Result<UsageView, ApiError> {
         let state = self.applied();
-        let hosts = self.heard_hosts(&state).await;
-        let told = join_all(hosts.iter().map(|node| forward::ask(&self.0, node.id, ask::Usage))).await;
+        let hosts = self.responsive_hosts(&state).await;
+        let response = join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Usage))).await;
         let mut view = UsageView::default();
-        for (node, latest) in hosts.iter().zip(told).filter_map(|(node, told)| Some((node, told??))) {
+        for (node, latest) in hosts.iter().zip(response).filter_map(|(node, response)| Some((node, response??))) {
             view.nodes.insert(node.name.clone(), latest.host);
             view.vms.extend(latest.vms.into_iter().filter_map(|(vm, usage)| {
                 let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|it| it.node == node.id))?;
@@ -82,12 +82,12 @@ impl Figures for Api {
     }
 
     async fn node_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
-        let node = host_named(&self.applied(), name)?.id;
-        let told = forward::ask(&self.0, node, ask::Past(None)).await;
-        told.ok_or_else(|| {
+        let node = find_host(&self.applied(), name)?.id;
+        let response = rpc_client::query(&self.0, node, ask::Past(None)).await;
+        response.ok_or_else(|| {
             ApiError::new(
                 ErrorCode::NodeUnreachable,
-                format!("{name} does not tell its usage: it is down, or runs an older version"),
+                format!("{name} does not report its usage: it is down, or runs an older version"),
             )
             .node(name)
             .todo(format!("see `pollux node show {name}`"))
@@ -96,10 +96,11 @@ impl Figures for Api {
 
     async fn vm_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
         let state = self.applied();
-        let (vm, hosts) = (vm_named(&state, name)?.id, self.heard_hosts(&state).await);
+        let (vm, hosts) = (find_vm(&state, name)?.id, self.responsive_hosts(&state).await);
         // It may have run on any of them within the hour.
-        let told = join_all(hosts.iter().map(|node| forward::ask(&self.0, node.id, ask::Past(Some(vm))))).await;
-        let mut all: Vec<Usage> = told.into_iter().flatten().flatten().collect();
+        let response =
+            join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Past(Some(vm))))).await;
+        let mut all: Vec<Usage> = response.into_iter().flatten().flatten().collect();
         all.sort_by_key(|usage| usage.at);
         Ok(all)
     }
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_waiting_for_a_disk_nor_the_page_cache_is_use() {
+    fn iowait_and_page_cache_are_not_usage() {
         assert_eq!(ticks("cpu  10 1 5 80 4 0 0 0 3 0\ncpu0 10 1 5 80 4 0 0 0 3 0\n"), Some((16, 100)));
         assert_eq!(memory_bytes("MemTotal:  10 kB\nMemFree:  1 kB\nMemAvailable:  8 kB\n"), Some(2_048));
         assert_eq!((ticks("cpu 1 2"), memory_bytes("")), (None, None));

@@ -1,47 +1,47 @@
-//! Users, as the API sees them.
+//! API handlers for users.
 
 use futures::future::join_all;
 use pollux_api::{AccessView, AddUser, ApiError, KeyView, PortView, SetUser, UserRole, UserView};
 use pollux_http::{Users, caller};
 use pollux_state::{
     AccessCommand, ClusterState, Refusal,
-    access::{Role, User},
+    access::{AccessRole, User},
     level::USERS_SINCE,
     node::Node,
 };
-use pollux_trust::{Key, Secret};
+use pollux_trust::{ApiKey, Secret};
 
-use super::{forward, web_authority};
+use super::{https_ca, rpc_client};
 use crate::{
-    api::{Api, refused, try_out},
-    question::ask,
+    api::{Api, dry_run_commands, refusal_error},
+    rpc::ask,
 };
 
-const fn role(role: UserRole) -> Role {
+const fn role(role: UserRole) -> AccessRole {
     match role {
-        UserRole::Viewer => Role::Viewer,
-        UserRole::Operator => Role::Operator,
-        UserRole::Admin => Role::Admin,
+        UserRole::Viewer => AccessRole::Viewer,
+        UserRole::Operator => AccessRole::Operator,
+        UserRole::Admin => AccessRole::Admin,
     }
 }
 
 pub(super) fn view((name, user): (&String, &User)) -> UserView {
     let role = match user.role {
-        Role::Viewer => UserRole::Viewer,
-        Role::Operator => UserRole::Operator,
-        Role::Admin => UserRole::Admin,
+        AccessRole::Viewer => UserRole::Viewer,
+        AccessRole::Operator => UserRole::Operator,
+        AccessRole::Admin => UserRole::Admin,
     };
     UserView { name: name.clone(), role, key_since: user.since }
 }
 
-fn named(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
-    state.access.users.get_key_value(name).map(view).ok_or_else(|| refused(&Refusal::NoSuchUser(name.to_owned())))
+fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
+    state.access.users.get_key_value(name).map(view).ok_or_else(|| refusal_error(&Refusal::NoSuchUser(name.to_owned())))
 }
 
 impl Users for Api {
     async fn access(&self) -> Result<AccessView, ApiError> {
         let state = self.applied();
-        let mut ports = join_all(state.hosts().map(|node| self.port_of(&state, node))).await;
+        let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
         ports.sort_by(|one, other| one.node.cmp(&other.node));
         let authority = Some(&state.access.authority[..]).filter(|it| !it.is_empty());
         let (certificate, fingerprint) = (authority.map(pollux_trust::pem), authority.map(pollux_trust::fingerprint));
@@ -52,13 +52,13 @@ impl Users for Api {
         Ok(self.applied().access.users.iter().map(view).collect())
     }
 
-    async fn add_user(&self, AddUser { name, role: wished }: AddUser) -> Result<KeyView, ApiError> {
-        self.with_new_key(&name, |key| AccessCommand::AddUser { name: name.clone(), role: role(wished), key }).await
+    async fn add_user(&self, AddUser { name, role: requested }: AddUser) -> Result<KeyView, ApiError> {
+        self.with_new_key(&name, |key| AccessCommand::AddUser { name: name.clone(), role: role(requested), key }).await
     }
 
     async fn set_user(&self, name: &str, request: SetUser) -> Result<UserView, ApiError> {
         self.propose(AccessCommand::SetRole { name: name.to_owned(), role: role(request.role) }.into()).await?;
-        named(&self.applied(), name)
+        find_user(&self.applied(), name)
     }
 
     async fn replace_key(&self, name: &str) -> Result<KeyView, ApiError> {
@@ -66,31 +66,31 @@ impl Users for Api {
     }
 
     async fn remove_user(&self, name: &str) -> Result<UserView, ApiError> {
-        let user = named(&*self.state().await, name)?;
+        let user = find_user(&*self.state().await, name)?;
         self.propose(AccessCommand::RemoveUser { name: name.to_owned() }.into()).await?;
         Ok(user)
     }
 }
 
 impl Api {
-    /// Makes a key, of which only the caller learns more than the hash in this `command`.
+    /// Generates a key. `command` gets only its hash; only the caller sees the secret.
     async fn with_new_key(
         &self,
         name: &str,
         command: impl FnOnce([u8; 32]) -> AccessCommand,
     ) -> Result<KeyView, ApiError> {
-        let secret = Secret::random().ok_or_else(|| ApiError::internal("this host has no random numbers"))?;
+        let secret = Secret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
         let command = command(secret.hash()).into();
-        try_out(&self.0, &*self.state().await, [&command])?;
-        let authority = web_authority::certificate(&self.0).await?;
+        dry_run_commands(&self.0, &*self.state().await, [&command])?;
+        let authority = https_ca::certificate(&self.0).await?;
         self.propose(command).await?;
-        Ok(KeyView { user: named(&self.applied(), name)?, key: Key::new(secret, &authority).to_string() })
+        Ok(KeyView { user: find_user(&self.applied(), name)?, key: ApiKey::new(secret, &authority).to_string() })
     }
 
-    async fn port_of(&self, state: &ClusterState, node: &Node) -> PortView {
+    async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> PortView {
         let (address, shut) = match state.level {
-            ..USERS_SINCE => (None, Some("some nodes run a version that knows no users".to_owned())),
-            _ => match forward::ask(&self.0, node.id, ask::Port).await {
+            ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
+            _ => match rpc_client::query(&self.0, node.id, ask::Port).await {
                 Some(Ok(address)) => (Some(address), None),
                 Some(Err(error)) => (None, Some(error.0)),
                 None => (None, Some("the node does not respond".to_owned())),

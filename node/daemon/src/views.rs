@@ -1,45 +1,45 @@
-//! The cluster's state as the API shows it: names for numbers, one object at a time.
+//! Builds API views from the cluster state, replacing IDs with names.
 
 use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
-use pollux_agent::{Status, host_ms};
-use pollux_raft::{LogHealth, NodeHealth, Status as ConsensusStatus, Verdict};
-use pollux_replication::{Compared, Cost};
+use pollux_agent::{ActorStatus, host_ms};
+use pollux_raft::{ConsensusStatus, LivenessVerdict, LogHealth, NodeHealth};
+use pollux_replication::{EpochStats, VerifyProgress};
 use pollux_state::{
-    ClusterState, Replace, UnixMs,
+    ClusterState, ReplaceSecondaryReason, UnixMs,
     event::Event,
     id::{NodeId, VmId},
     node::Node,
-    operation::{CopyReport, MoveReport, Operation, OperationKind, OperationResult},
+    operation::{CopyReport, MigrationReport, Operation, OperationKind, OperationResult},
     vm::{self, Vm},
-    volume::{Stage, Volume},
+    volume::{StorageMigrationStage, Volume},
 };
 use pollux_vm::{
-    Activity,
-    event::{MovePhase, Progress},
+    VmActivity,
+    event::{MigrationProgress, MigrationStage},
 };
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::care;
-use crate::question::Doing;
+use super::vm_policy;
+use crate::rpc::Doing;
 
 /// The sources of a view.
-pub(super) struct Sight<'a> {
+pub(super) struct ViewBuilder<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) consensus: &'a ConsensusStatus,
     /// The leader's judgement of the nodes; `None`: it could not be asked.
     pub(super) health: Option<&'a BTreeMap<NodeId, NodeHealth>>,
 }
 
-/// The request for a card like this one.
-pub(super) fn card(card: &vm::Nic) -> pollux_api::CreateNic {
-    let pollux_api::NicView { mac, bridge, mtu, vlan, trunk } = nic(card);
+/// The request for an identical NIC.
+pub(super) fn nic_request(existing: &vm::Nic) -> pollux_api::CreateNic {
+    let pollux_api::NicView { mac, bridge, mtu, vlan, trunk } = nic(existing);
     pollux_api::CreateNic { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
 }
 
 /// Affinity rules with names instead of ids.
-pub(super) fn affinity_rules(state: &ClusterState, placement: &vm::Placement) -> pollux_api::PlaceVm {
+pub(super) fn affinity_rules(state: &ClusterState, placement: &vm::AffinityRules) -> pollux_api::PlaceVm {
     let vm_name = |id: &VmId| state.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone());
     pollux_api::PlaceVm {
         nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
@@ -50,7 +50,7 @@ pub(super) fn affinity_rules(state: &ClusterState, placement: &vm::Placement) ->
 }
 
 /// The settings that change at a VM's next start.
-fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
+fn pending_changes(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
     fn new<T: PartialEq + Clone>(now: &T, next: &T) -> Option<T> {
         (now != next).then(|| next.clone())
     }
@@ -62,13 +62,13 @@ fn differences(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
         kernel: new(&now.kernel, &next.kernel),
         initrd: new(&now.initrd, &next.initrd),
         append: new(&now.append, &next.append),
-        nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(card).collect()),
+        nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(nic_request).collect()),
         hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
-        watchdog: new(&now.watchdog, &next.watchdog).map(care::shown_watchdog),
+        watchdog: new(&now.watchdog, &next.watchdog).map(vm_policy::watchdog_to_api),
         screen: new(&now.screen, &next.screen),
         secure_boot: new(&now.secure_boot, &next.secure_boot),
         windows: new(&now.windows, &next.windows),
-        // The rest does not wait.
+        // Other settings are never pending.
         ..pollux_api::SetVm::default()
     }
 }
@@ -93,9 +93,9 @@ pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs
     Some(pollux_api::Unprotected { today_ms, total_ms })
 }
 
-impl Sight<'_> {
+impl ViewBuilder<'_> {
     pub(super) fn node(&self, node: &Node) -> pollux_api::NodeView {
-        let facts = &node.facts;
+        let info = &node.facts;
         let health = self.health.and_then(|health| health.get(&node.id));
         let voter = self.consensus.voters.contains(&node.id);
         let (log, log_trouble) = log(health);
@@ -108,45 +108,45 @@ impl Sight<'_> {
             leader: self.consensus.leader == Some(node.id),
             witness: node.witness,
             health: match health.map(|health| health.verdict) {
-                // It lives, and nobody should rely on it.
-                Some(Verdict::Alive) if log == pollux_api::LogState::Failed => pollux_api::Health::Suspect,
-                Some(Verdict::Alive) => pollux_api::Health::Alive,
-                Some(Verdict::Suspect) => pollux_api::Health::Suspect,
-                Some(Verdict::Down) => pollux_api::Health::Down,
+                // It is alive, but unreliable.
+                Some(LivenessVerdict::Alive) if log == pollux_api::LogState::Failed => pollux_api::Health::Suspect,
+                Some(LivenessVerdict::Alive) => pollux_api::Health::Alive,
+                Some(LivenessVerdict::Suspect) => pollux_api::Health::Suspect,
+                Some(LivenessVerdict::Down) => pollux_api::Health::Down,
                 None => pollux_api::Health::Unknown,
             },
             ca_key: node.authority,
             silent_ms: health.map(|health| health.silent_ms),
             log,
             log_trouble,
-            version: facts.version.clone(),
-            level: facts.level(),
-            qemu: facts.qemu.clone(),
-            accelerator: facts.accelerator.clone(),
-            memory_mib: facts.memory_mib,
-            uefi: facts.uefi().unwrap_or_default().to_owned(),
-            secure_boot: facts.firmware(true).unwrap_or_default().to_owned(),
-            tpm: facts.has_tpm(),
-            processors: facts.processors,
-            bridges: facts.bridges.clone(),
-            kernel: facts.kernel.clone(),
-            tracking: if facts.tracking_refused.is_empty() { "ok".into() } else { facts.tracking_refused.clone() },
-            lacks: facts.lacks().map(str::to_owned).collect(),
+            version: info.version.clone(),
+            level: info.level(),
+            qemu: info.qemu.clone(),
+            accelerator: info.accelerator.clone(),
+            memory_mib: info.memory_mib,
+            uefi: info.uefi().unwrap_or_default().to_owned(),
+            secure_boot: info.firmware(true).unwrap_or_default().to_owned(),
+            tpm: info.has_tpm(),
+            processors: info.processors,
+            bridges: info.bridges.clone(),
+            kernel: info.kernel.clone(),
+            tracking: if info.tracking_refused.is_empty() { "ok".into() } else { info.tracking_refused.clone() },
+            lacks: info.missing_reasons().map(str::to_owned).collect(),
             labels: node.labels.iter().cloned().collect(),
             drain: node.drain.as_ref().map(|drain| pollux_api::DrainView {
                 operation: drain.op.to_string(),
                 since: drain.since,
                 reason: drain.wish.reason.clone(),
                 deadline: drain.wish.deadline,
-                left: self.still_on(node.id),
+                left: self.remaining_vms(node.id),
             }),
             refused: None,
         }
     }
 
-    /// Names of the VMs without which a node would be empty.
-    fn still_on(&self, node: NodeId) -> Vec<String> {
-        self.state.still_on(node).map(|vm| vm.spec.name.clone()).collect()
+    /// Names of the VMs that keep a node from being drained.
+    fn remaining_vms(&self, node: NodeId) -> Vec<String> {
+        self.state.vms_blocking_drain(node).map(|vm| vm.spec.name.clone()).collect()
     }
 
     pub(super) fn node_name(&self, node: NodeId) -> String {
@@ -159,20 +159,20 @@ impl Sight<'_> {
 
     pub(super) fn vm(&self, vm: &Vm, doing: Doing) -> pollux_api::VmView {
         let spec = &vm.spec;
-        let shown = vm.shown_phase();
+        let shown = vm.display_phase();
         let (phase, peer, cause) = match &shown {
             vm::Phase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
             vm::Phase::Running { .. } => (pollux_api::Phase::Running, None, None),
             vm::Phase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
             vm::Phase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
         };
-        let operation = shown.moving().map(|(op, _, _)| op).or_else(|| self.state.waiting_move_of(vm.id));
+        let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         pollux_api::VmView {
             id: vm.id.0,
             name: spec.name.clone(),
             desired: match vm.desired {
-                vm::Desired::Running => pollux_api::Desired::Running,
-                vm::Desired::Stopped { .. } => pollux_api::Desired::Stopped,
+                vm::DesiredState::Running => pollux_api::Desired::Running,
+                vm::DesiredState::Stopped { .. } => pollux_api::Desired::Stopped,
             },
             phase,
             node: vm.phase.owner().map(|owner| self.node_name(owner.node)),
@@ -194,7 +194,7 @@ impl Sight<'_> {
             secure_boot: spec.secure_boot,
             windows: spec.windows,
             tpm: spec.tpm().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
-            discs: self.discs(spec),
+            discs: self.isos(spec),
             firmware: spec.firmware().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
             kernel: spec.kernel.clone(),
             initrd: spec.initrd.clone(),
@@ -203,16 +203,16 @@ impl Sight<'_> {
             cpu: spec.cpu.clone(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             hotplug: spec.ports.is_some(),
-            watchdog: care::shown_watchdog(spec.watchdog),
-            priority: care::shown_priority(spec.priority),
+            watchdog: vm_policy::watchdog_to_api(spec.watchdog),
+            priority: vm_policy::priority_to_api(spec.priority),
             autostart: spec.autostart,
             since: vm.since,
             created: vm.created,
-            stop_cause: cause.map(|cause| self.state.in_names(&stop_cause(cause))),
+            stop_cause: cause.map(|cause| self.state.resolve_ids(&stop_cause(cause))),
             failed_starts: vm.failed_starts,
             waits_for: None,
             operation: operation.map(|op| op.to_string()),
-            protection: care::shown_protection(vm.protection),
+            protection: vm_policy::protection_to_api(vm.protection),
             at_risk: self.state.is_unprotected(vm) || doing.output_held,
             unprotected: unprotected([vm], host_ms()),
             placement: affinity_rules(self.state, &vm.placement),
@@ -221,33 +221,33 @@ impl Sight<'_> {
             second_node: vm.terms.second_node.map(|node| self.node_name(node)),
             secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, doing.cost, doing.comparison)),
             restarting: vm.reboot.is_some(),
-            next: vm.next.as_deref().map(|next| differences(spec, next).into()),
+            next: vm.next.as_deref().map(|next| pending_changes(spec, next).into()),
         }
     }
 
     fn secondary(
         &self,
         vm: &Vm,
-        pair: &vm::Pair,
+        pair: &vm::LockstepPair,
         cost: Option<pollux_api::LockstepCost>,
         comparison: Option<pollux_api::ComparisonView>,
     ) -> pollux_api::SecondaryView {
-        let successor = vm.successor.filter(|successor| successor.of == vm::Part::Secondary);
-        let is_silent =
-            |node| self.health.and_then(|all| all.get(&node)).is_some_and(|it| it.verdict != Verdict::Alive);
-        let has_to_go = match self.state.why_replace(vm) {
+        let successor = vm.successor.filter(|successor| successor.of == vm::PairRole::Secondary);
+        let is_unresponsive =
+            |node| self.health.and_then(|all| all.get(&node)).is_some_and(|it| it.verdict != LivenessVerdict::Alive);
+        let must_replace = match self.state.replace_reason(vm) {
             // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
-            Some(Replace::Prefers(node)) => pair.since <= vm.protection_asked && !is_silent(node),
-            Some(Replace::Drained | Replace::LosesReplica) => true,
+            Some(ReplaceSecondaryReason::Prefers(node)) => pair.since <= vm.protection_asked && !is_unresponsive(node),
+            Some(ReplaceSecondaryReason::Drained | ReplaceSecondaryReason::LosesReplica) => true,
             None => false,
         };
         pollux_api::SecondaryView {
             node: self.node_name(pair.secondary.node),
             protects: pair.protects,
             since: pair.since,
-            leaves: self.state.unwanted_pair(vm).is_some() || successor.is_some() || has_to_go,
+            leaves: self.state.unwanted_pair(vm).is_some() || successor.is_some() || must_replace,
             successor: successor.map(|successor| self.node_name(successor.to.node)),
-            // One that is held back before that stands still for a reason, too.
+            // A guest can be throttled during the initial copy, which should be visible too.
             cost: cost.filter(|cost| pair.protects || cost.held_back_percent > 0),
             comparison: comparison.filter(|_| pair.protects),
         }
@@ -263,14 +263,14 @@ impl Sight<'_> {
         }
     }
 
-    fn discs(&self, spec: &vm::VmSpec) -> Vec<pollux_api::DiscView> {
+    fn isos(&self, spec: &vm::VmSpec) -> Vec<pollux_api::DiscView> {
         let view = |(volume, drive): (_, u8)| {
             let volume = self.state.volumes.get(&volume)?;
             Some(pollux_api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
         };
-        let mut discs: Vec<_> = spec.discs().filter_map(view).collect();
-        discs.sort_by_key(|disc| disc.drive);
-        discs
+        let mut isos: Vec<_> = spec.isos().filter_map(view).collect();
+        isos.sort_by_key(|iso| iso.drive);
+        isos
     }
 
     /// The operation's phase, according to the log.
@@ -279,24 +279,28 @@ impl Sight<'_> {
             return "ended";
         }
         match operation.kind {
-            OperationKind::Migrate { .. } if operation.waits() && self.mirrors(operation) => "mirroring",
-            OperationKind::Migrate { .. } if operation.waits() => "queued",
+            OperationKind::Migrate { .. } if operation.is_queued() && self.is_mirroring(operation) => "mirroring",
+            OperationKind::Migrate { .. } if operation.is_queued() => "queued",
             OperationKind::Migrate { vm, .. } => {
                 let arriving = self.state.vms.get(&vm).is_some_and(|vm| vm.has_switched_over(operation.id));
                 if arriving { "arriving" } else { "moving" }
             }
-            OperationKind::MoveVolume { volume, .. } => match self.state.volumes.get(&volume).and_then(Volume::stage) {
-                Some(Stage::Copying) | None => "copying",
-                Some(Stage::Comparing) => "comparing",
-                Some(Stage::Kept { .. }) => "kept",
-            },
+            OperationKind::MoveVolume { volume, .. } => {
+                match self.state.volumes.get(&volume).and_then(Volume::migration_stage) {
+                    Some(StorageMigrationStage::Copying) | None => "copying",
+                    Some(StorageMigrationStage::Comparing) => "comparing",
+                    Some(StorageMigrationStage::VerifiedCopy { .. }) => "kept",
+                }
+            }
             OperationKind::Drain { .. } => "emptying",
         }
     }
 
-    /// A volume that goes along with the VM is not at the target yet.
-    fn mirrors(&self, operation: &Operation) -> bool {
-        self.state.moved_by(operation.id).any(|it| !matches!(it.stage(), Some(Stage::Kept { .. })))
+    /// True if a volume that migrates with the VM is not at the target yet.
+    fn is_mirroring(&self, operation: &Operation) -> bool {
+        self.state
+            .migrating_volumes(operation.id)
+            .any(|it| !matches!(it.migration_stage(), Some(StorageMigrationStage::VerifiedCopy { .. })))
     }
 
     pub(super) fn operation(
@@ -304,9 +308,9 @@ impl Sight<'_> {
         operation: &Operation,
         progress: Option<pollux_api::ProgressView>,
     ) -> pollux_api::OperationView {
-        let (kind, from, to, wishes) = match &operation.kind {
-            OperationKind::Migrate { from, to, wishes, .. } => {
-                (pollux_api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(wishes))
+        let (kind, from, to, options) = match &operation.kind {
+            OperationKind::Migrate { from, to, wishes: options, .. } => {
+                (pollux_api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
             }
             OperationKind::MoveVolume { from_place, to_place, .. } => {
                 (pollux_api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
@@ -321,7 +325,7 @@ impl Sight<'_> {
                 (Some(pollux_api::OperationResult::Succeeded), None, Some(report_view(report)))
             }
             Some(OperationResult::Failed { reason }) => {
-                (Some(pollux_api::OperationResult::Failed), Some(self.state.in_names(reason)), None)
+                (Some(pollux_api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
             }
             Some(OperationResult::Cancelled) => (Some(pollux_api::OperationResult::Cancelled), None, None),
             Some(OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied) => {
@@ -334,9 +338,9 @@ impl Sight<'_> {
             vm: operation.subject().to_owned(),
             from,
             to,
-            blackout_ms_max: wishes.map_or(0, |wishes| wishes.blackout_ms_max),
+            blackout_ms_max: options.map_or(0, |options| options.blackout_ms_max),
             bandwidth: operation.kind.bandwidth(),
-            allow_throttle: wishes.is_some_and(|wishes| wishes.throttle),
+            allow_throttle: options.is_some_and(|options| options.throttle),
             phase: self.phase_of(operation).into(),
             cancel: operation.cancel,
             started: operation.started,
@@ -347,7 +351,7 @@ impl Sight<'_> {
             progress,
             copy: copy_view(operation),
             left: match operation.kind {
-                OperationKind::Drain { node, .. } if operation.ended.is_none() => self.still_on(node),
+                OperationKind::Drain { node, .. } if operation.ended.is_none() => self.remaining_vms(node),
                 OperationKind::Drain { node, .. } => {
                     let there = self.state.vms.values().filter(|vm| vm.is_on(node));
                     there.map(|vm| vm.spec.name.clone()).collect()
@@ -366,69 +370,69 @@ impl Sight<'_> {
             node: event.node.map(|node| self.node_name(node)),
             vm: event.vm.map(|vm| self.vm_name(vm)),
             operation: event.op.map(|op| op.to_string()),
-            text: self.state.in_names(&event.text),
+            text: self.state.resolve_ids(&event.text),
             user: event.user.clone(),
         }
     }
 }
 
-/// The activity of the owning node's actor, in the API's words. `waits`: a guest that may run stands still for its disk.
-pub(super) fn runtime(status: Option<&Status>, waits: bool) -> pollux_api::Runtime {
+/// Maps the owner's actor activity to the API. `waits`: the guest is paused by a disk error.
+pub(super) fn runtime(status: Option<&ActorStatus>, waits: bool) -> pollux_api::Runtime {
     let Some(status) = status else { return pollux_api::Runtime::None };
-    match status.doing {
-        Activity::Idle => pollux_api::Runtime::None,
-        Activity::Starting => pollux_api::Runtime::Starting,
-        Activity::Running if status.progress.is_some() => pollux_api::Runtime::Sending,
-        Activity::Running if waits => pollux_api::Runtime::Paused,
-        Activity::Running => pollux_api::Runtime::Running,
-        Activity::Fenced | Activity::OutputHeld => pollux_api::Runtime::Fenced,
-        Activity::WaitingForLease => pollux_api::Runtime::Waiting,
-        Activity::HandingOver => pollux_api::Runtime::Saving,
-        Activity::Suspended | Activity::HandedOver | Activity::Resuming | Activity::WaitingForDaemon => {
+    match status.activity {
+        VmActivity::Idle => pollux_api::Runtime::None,
+        VmActivity::Starting => pollux_api::Runtime::Starting,
+        VmActivity::Running if status.progress.is_some() => pollux_api::Runtime::Sending,
+        VmActivity::Running if waits => pollux_api::Runtime::Paused,
+        VmActivity::Running => pollux_api::Runtime::Running,
+        VmActivity::Fenced | VmActivity::OutputHeld => pollux_api::Runtime::Fenced,
+        VmActivity::WaitingForLease => pollux_api::Runtime::Waiting,
+        VmActivity::HandingOver => pollux_api::Runtime::Saving,
+        VmActivity::Suspended | VmActivity::HandedOver | VmActivity::Resuming | VmActivity::WaitingForDaemon => {
             pollux_api::Runtime::Paused
         }
-        // A second node owns the VM a moment before its copy goes on.
-        Activity::Preparing | Activity::Secondary | Activity::TakingOver => pollux_api::Runtime::Receiving,
-        Activity::Receiving | Activity::Loading | Activity::Deciding => pollux_api::Runtime::Receiving,
-        Activity::Stopping | Activity::Ending => pollux_api::Runtime::Stopping,
+        // A secondary owns the VM just before its copy resumes.
+        VmActivity::Preparing | VmActivity::Secondary | VmActivity::TakingOver => pollux_api::Runtime::Receiving,
+        VmActivity::Receiving | VmActivity::Loading | VmActivity::Deciding => pollux_api::Runtime::Receiving,
+        VmActivity::Stopping | VmActivity::Ending => pollux_api::Runtime::Stopping,
     }
 }
 
-/// `since`: when it became so. Not when it is looked at, or whoever waits for news would find some every time.
-pub(super) fn comparison_view(compared: &Compared) -> pollux_api::ComparisonView {
+/// Converts a comparison's page counts to bytes.
+pub(super) fn comparison_view(compared: &VerifyProgress) -> pollux_api::ComparisonView {
     let bytes = |pages: u64| pages * PAGE_BYTES as u64;
     pollux_api::ComparisonView {
         bytes: bytes(compared.pages),
-        of_bytes: bytes(compared.of),
+        of_bytes: bytes(compared.total),
         differed_bytes: bytes(compared.differed),
     }
 }
 
-pub(super) fn cost_view(cost: &Cost) -> pollux_api::LockstepCost {
+pub(super) fn cost_view(cost: &EpochStats) -> pollux_api::LockstepCost {
     pollux_api::LockstepCost {
         epochs_per_10_s: cost.epochs_per_10_s,
-        pause_us_p50: cost.halted_us_p50,
-        pause_us_p99: cost.halted_us_p99,
-        delay_us_p50: cost.waited_us_p50,
-        delay_us_p99: cost.waited_us_p99,
+        pause_us_p50: cost.pause_us_p50,
+        pause_us_p99: cost.pause_us_p99,
+        delay_us_p50: cost.delay_us_p50,
+        delay_us_p99: cost.delay_us_p99,
         stall_ms_max: cost.stall_ms_max,
         speed_percent: cost.runs_percent,
-        held_back_percent: cost.held_back_percent,
+        held_back_percent: cost.throttled_percent,
         held_bytes: cost.held_bytes,
         epoch_bytes: cost.wire_bytes,
-        clock_behind_ms: cost.halted_ms,
+        clock_behind_ms: cost.paused_ms,
     }
 }
 
-pub(super) fn progress_view(progress: &Progress, since: UnixMs) -> pollux_api::ProgressView {
-    #[expect(clippy::cast_precision_loss, reason = "a speed for people")]
+pub(super) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> pollux_api::ProgressView {
+    #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
     let mib_per_s = progress.bytes_per_s as f64 / f64::from(1 << 20);
     pollux_api::ProgressView {
         phase: match progress.phase {
-            MovePhase::Preparing => "preparing",
-            MovePhase::Copying => "copying",
-            MovePhase::SwitchingOver => "switching",
-            MovePhase::Deciding => "arriving",
+            MigrationStage::Preparing => "preparing",
+            MigrationStage::Copying => "copying",
+            MigrationStage::SwitchingOver => "switching",
+            MigrationStage::Deciding => "arriving",
         }
         .into(),
         round: progress.round,
@@ -445,7 +449,7 @@ pub(super) fn progress_view(progress: &Progress, since: UnixMs) -> pollux_api::P
 }
 
 /// Seconds until what is left has been copied, what the guest writes meanwhile included; `None`: it writes faster.
-fn eta_s(progress: &Progress) -> Option<u64> {
+fn eta_s(progress: &MigrationProgress) -> Option<u64> {
     let page = pollux_wire::limits::PAGE_BYTES as u64;
     let gains = progress.bytes_per_s.checked_sub(progress.dirty_pages_per_s.saturating_mul(page))?;
     progress.pending_pages.saturating_mul(page).checked_div(gains)
@@ -457,7 +461,7 @@ fn copy_view(operation: &Operation) -> Option<pollux_api::CopyView> {
     Some(pollux_api::CopyView { copied_bytes, copy_ms, compare_ms })
 }
 
-fn report_view(report: &MoveReport) -> pollux_api::ReportView {
+fn report_view(report: &MigrationReport) -> pollux_api::ReportView {
     pollux_api::ReportView {
         rounds: report.rounds,
         wire_bytes: report.wire_bytes,
@@ -486,10 +490,10 @@ fn nic(nic: &vm::Nic) -> pollux_api::NicView {
 fn stop_cause(cause: &vm::StopCause) -> String {
     match cause {
         vm::StopCause::New => "never started".into(),
-        vm::StopCause::GuestPowerOff => "the guest switched itself off".into(),
+        vm::StopCause::GuestPowerOff => "the guest powered off".into(),
         vm::StopCause::Operator => "stopped by a user".into(),
-        vm::StopCause::DaemonEnded => "its node's daemon ended".into(),
-        vm::StopCause::QemuEnded(why) => format!("QEMU ended: {why}"),
+        vm::StopCause::DaemonEnded => "its node's daemon exited".into(),
+        vm::StopCause::QemuEnded(why) => format!("QEMU exited: {why}"),
         vm::StopCause::StartFailed(why) => format!("it could not be started: {why}"),
         vm::StopCause::HostLost(who) => format!("its host was lost: {who}"),
     }
@@ -500,11 +504,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_that_waits_for_its_lease_is_told_apart_from_one_of_a_silent_node() {
-        let of = |doing| runtime(Some(&Status { doing, ..Status::default() }), false);
-        assert_eq!(of(Activity::WaitingForLease), pollux_api::Runtime::Waiting);
-        assert_eq!(of(Activity::WaitingForDaemon), pollux_api::Runtime::Paused);
-        assert_eq!(of(Activity::TakingOver), pollux_api::Runtime::Receiving);
+    fn waiting_for_lease_has_its_own_runtime_state() {
+        let of = |activity| runtime(Some(&ActorStatus { activity, ..ActorStatus::default() }), false);
+        assert_eq!(of(VmActivity::WaitingForLease), pollux_api::Runtime::Waiting);
+        assert_eq!(of(VmActivity::WaitingForDaemon), pollux_api::Runtime::Paused);
+        assert_eq!(of(VmActivity::TakingOver), pollux_api::Runtime::Receiving);
         assert_eq!(runtime(None, false), pollux_api::Runtime::None);
     }
 }

@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
 use crate::disk::TRANSFER_BYTES_MAX;
 
 /// Maximum size of unused buffers that are kept, in bytes: sixteen requests of 1 MiB, as many as QEMU has in flight.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+const CACHED_BYTES_MAX: usize = 16 << 20;
 /// Number of size classes: powers of two, from one page up to the largest transfer.
 const CLASSES: usize = (TRANSFER_BYTES_MAX / PAGE_BYTES_U32).ilog2() as usize + 1;
 const PAGE_BYTES: usize = 4096;
@@ -24,54 +24,54 @@ struct Page([u8; PAGE_BYTES]);
 
 /// A pool of buffers. Clones share it.
 #[derive(Clone, Default)]
-pub struct Buffers(Arc<Mutex<Kept>>);
+pub struct BufferPool(Arc<Mutex<FreeLists>>);
 
 #[derive(Default)]
-struct Kept {
+struct FreeLists {
     classes: [Vec<Vec<Page>>; CLASSES],
     bytes: usize,
 }
 
 /// Memory with a single owner. It initially has the content of its last use.
-pub struct Buffer {
+pub struct IoBuffer {
     pages: Vec<Page>,
     bytes: usize,
-    home: Buffers,
+    pool: BufferPool,
 }
 
-impl Buffers {
+impl BufferPool {
     /// A buffer of exactly `bytes` bytes.
     ///
     /// # Panics
     /// If `bytes` exceeds [`TRANSFER_BYTES_MAX`].
     #[must_use]
-    pub fn take(&self, bytes: usize) -> Buffer {
+    pub fn take(&self, bytes: usize) -> IoBuffer {
         let pages = bytes.div_ceil(PAGE_BYTES).next_power_of_two();
         let class = pages.ilog2() as usize;
-        assert!(class < CLASSES, "no transfer has {bytes} bytes");
-        let kept = {
-            let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let pages = kept.classes[class].pop();
+        assert!(class < CLASSES, "{bytes} bytes exceed the maximum transfer size");
+        let cached = {
+            let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let pages = cached.classes[class].pop();
             if let Some(pages) = &pages {
-                kept.bytes -= pages.len() * PAGE_BYTES;
+                cached.bytes -= pages.len() * PAGE_BYTES;
             }
             pages
         };
-        let pages = kept.unwrap_or_else(|| Page::new_vec_zeroed(pages).expect("memory for a transfer"));
-        Buffer { pages, bytes, home: self.clone() }
+        let pages = cached.unwrap_or_else(|| Page::new_vec_zeroed(pages).expect("memory for a transfer"));
+        IoBuffer { pages, bytes, pool: self.clone() }
     }
 
-    fn put_back(&self, pages: Vec<Page>) {
+    fn recycle(&self, pages: Vec<Page>) {
         let bytes = pages.len() * PAGE_BYTES;
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if bytes > 0 && kept.bytes + bytes <= KEPT_BYTES_MAX {
-            kept.bytes += bytes;
-            kept.classes[pages.len().ilog2() as usize].push(pages);
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if bytes > 0 && cached.bytes + bytes <= CACHED_BYTES_MAX {
+            cached.bytes += bytes;
+            cached.classes[pages.len().ilog2() as usize].push(pages);
         }
     }
 }
 
-impl Buffer {
+impl IoBuffer {
     /// Makes the buffer read-only, for any number of owners. It returns to the pool when the last one drops it.
     #[must_use]
     pub fn freeze(self) -> Bytes {
@@ -79,7 +79,7 @@ impl Buffer {
     }
 }
 
-impl Deref for Buffer {
+impl Deref for IoBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -87,33 +87,33 @@ impl Deref for Buffer {
     }
 }
 
-impl DerefMut for Buffer {
+impl DerefMut for IoBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.pages.as_mut_bytes()[..self.bytes]
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for IoBuffer {
     fn as_ref(&self) -> &[u8] {
         self
     }
 }
 
-impl Drop for Buffer {
+impl Drop for IoBuffer {
     fn drop(&mut self) {
-        self.home.put_back(std::mem::take(&mut self.pages));
+        self.pool.recycle(std::mem::take(&mut self.pages));
     }
 }
 
-impl std::fmt::Debug for Buffer {
+impl std::fmt::Debug for IoBuffer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Buffer({} bytes)", self.bytes)
+        write!(f, "IoBuffer({} bytes)", self.bytes)
     }
 }
 
-impl std::fmt::Debug for Buffers {
+impl std::fmt::Debug for BufferPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Buffers")
+        f.write_str("BufferPool")
     }
 }
 
@@ -121,13 +121,13 @@ impl std::fmt::Debug for Buffers {
 mod tests {
     use super::*;
 
-    fn kept(buffers: &Buffers) -> usize {
+    fn cached_bytes(buffers: &BufferPool) -> usize {
         buffers.0.lock().unwrap().bytes
     }
 
     #[test]
-    fn a_buffer_is_as_long_as_asked_for_aligned_and_used_again() {
-        let buffers = Buffers::default();
+    fn buffers_are_sized_aligned_and_reused() {
+        let buffers = BufferPool::default();
         for bytes in [512, 4096, 4097, 1 << 20, TRANSFER_BYTES_MAX as usize] {
             let buffer = buffers.take(bytes);
             assert_eq!(buffer.len(), bytes);
@@ -139,26 +139,26 @@ mod tests {
     }
 
     #[test]
-    fn frozen_it_comes_back_with_the_last_reader() {
-        let buffers = Buffers::default();
+    fn frozen_buffer_is_recycled_after_last_reader() {
+        let buffers = BufferPool::default();
         let mut buffer = buffers.take(8192);
         buffer.fill(7);
         let data = buffer.freeze();
         let part = data.slice(10..20);
         drop(data);
-        assert_eq!(kept(&buffers), 0);
+        assert_eq!(cached_bytes(&buffers), 0);
         assert_eq!(part[..], [7; 10]);
 
         drop(part);
 
-        assert_eq!(kept(&buffers), 8192);
+        assert_eq!(cached_bytes(&buffers), 8192);
     }
 
     #[test]
     fn no_more_is_kept_than_the_limit() {
-        let buffers = Buffers::default();
+        let buffers = BufferPool::default();
         let many: Vec<_> = (0..40).map(|_| buffers.take(1 << 20)).collect();
         drop(many);
-        assert_eq!(kept(&buffers), KEPT_BYTES_MAX);
+        assert_eq!(cached_bytes(&buffers), CACHED_BYTES_MAX);
     }
 }

@@ -1,14 +1,13 @@
-//! The interface of a volume, whether it is a single replica or several behind a mirror.
+//! The block device interface of a volume, whether a single replica or a mirror of several.
 //!
-//! A [`Disk`] is driven by completions. Its owner submits operations, each with a [`Tag`], polls, and gets the tags
-//! back in the order in which the operations end. There is no task and no lock per operation, operations submitted
-//! between two polls are started together, and data is passed by reference count: it goes from a socket to the file, or
-//! to several replicas, without being copied.
+//! A [`Disk`] is completion-driven. Its owner submits operations, each with a [`IoTag`], polls, and gets the tags back
+//! in completion order. There is no task or lock per operation, operations submitted between two polls start together,
+//! and data is reference-counted: it goes from a socket to the file, or to several replicas, without being copied.
 //!
 //! ```text
-//!   owner --- submit(tag, operation) ---> Disk        as often as it likes, nothing waits
-//!         --- poll(cx) ----------------->             starts what was submitted
-//!         <-- Completion{tag, result} ---             what has ended, any order
+//!   owner --- submit(tag, operation) ---> Disk        any number, never blocks
+//!         --- poll(cx) ----------------->             starts submitted operations
+//!         <-- completion{tag, result} ---             in any order
 //! ```
 
 use std::task::{Context, Poll};
@@ -27,12 +26,12 @@ pub const TRANSFER_BYTES_MAX: u32 = 32 << 20;
 
 /// Identifies an operation for its submitter; unique among those in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Tag(pub u64);
+pub struct IoTag(pub u64);
 
 /// An operation. Offsets and lengths are in bytes, multiples of [`SECTOR_BYTES`], within the disk, and not empty.
 #[derive(Debug, Clone)]
-pub enum Operation {
-    /// Read; ends in [`Outcome::Read`].
+pub enum DiskOp {
+    /// Read; ends in [`DiskOutput::Read`].
     Read {
         /// The offset, in bytes.
         offset: u64,
@@ -74,7 +73,7 @@ pub enum Operation {
     },
     /// Put every write that ended before this was submitted on stable storage.
     Flush,
-    /// Report data and holes. Ends with [`Outcome::Extents`].
+    /// Report data and holes. Ends with [`DiskOutput::Extents`].
     BlockStatus {
         /// The offset, in bytes.
         offset: u64,
@@ -85,7 +84,7 @@ pub enum Operation {
     },
 }
 
-impl Operation {
+impl DiskOp {
     /// Checks that the range is valid for a disk of `size` bytes.
     ///
     /// # Errors
@@ -105,25 +104,25 @@ impl Operation {
 
 /// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum DiskOutput {
     /// Done, without data.
     Done,
     /// The data of a read: in order, without gaps, of the requested length.
-    Read(Vec<Piece>),
+    Read(Vec<ReadSegment>),
     /// Extents in order, without gaps, from the requested offset on; at least one, and perhaps not up to the end.
     Extents(Vec<Extent>),
 }
 
 /// A part of the data of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
+pub enum ReadSegment {
     /// Bytes.
     Data(Bytes),
     /// This many zeros, from a hole.
     Zeroes(u32),
 }
 
-impl Piece {
+impl ReadSegment {
     /// Its length, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u32 {
@@ -152,20 +151,20 @@ pub struct Extent {
     pub data: bool,
 }
 
-/// The end of an operation.
+/// A completed operation.
 #[derive(Debug)]
-pub struct Completion {
+pub struct IoCompletion {
     /// The tag of the operation.
-    pub tag: Tag,
+    pub tag: IoTag,
     /// The result. If a write failed, any part of it may have been written.
-    pub result: Result<Outcome, DiskError>,
+    pub result: Result<DiskOutput, DiskError>,
 }
 
 /// The reason why an operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
     /// The pool is full.
-    #[error("the pool is full: writing {bytes} bytes at {offset} found no room; free some, or grow the pool")]
+    #[error("the pool is full: no space to write {bytes} bytes at {offset}; free some space, or grow the pool")]
     NoSpace {
         /// The offset in the volume, in bytes.
         offset: u64,
@@ -173,10 +172,10 @@ pub enum DiskError {
         bytes: u64,
     },
     /// The storage reported an error.
-    #[error("{doing} {bytes} bytes at {offset} failed")]
+    #[error("{action} {bytes} bytes at {offset} failed")]
     Io {
         /// The step that failed.
-        doing: &'static str,
+        action: &'static str,
         /// The offset in the volume, in bytes.
         offset: u64,
         /// The length, in bytes.
@@ -187,17 +186,17 @@ pub enum DiskError {
     },
     /// Putting earlier writes on stable storage failed once. Nobody can tell which of them were lost, so the replica is
     /// not used any more.
-    #[error("the replica is out of use: its storage lost writes that it had taken; replace it by a copy of another")]
+    #[error("the replica has failed: its storage lost accepted writes; replace it with a copy of another replica")]
     Failed {
         /// The error from the kernel.
         #[source]
         source: Errno,
     },
     /// Stale generation: another writer has taken over.
-    #[error("the VM of this disk runs elsewhere by now")]
+    #[error("this disk's VM now runs on another node")]
     Fenced,
     /// It would take as long as writing data.
-    #[error("zeros cannot be written fast here")]
+    #[error("fast zeroing is not supported")]
     NotFast,
     /// The range is invalid.
     #[error("{bytes} bytes at {offset} are outside a disk of {size} bytes")]
@@ -214,13 +213,13 @@ pub enum DiskError {
     Closed,
 }
 
-/// A volume, or one copy of it. See the module's text.
+/// An asynchronous block device: a volume, or one replica of it.
 pub trait Disk: Send {
     /// Its size, in bytes; constant.
     fn size(&self) -> u64;
 
-    /// Looks whether the disk has grown since it was opened, and returns its size, in bytes.
-    fn grown(&mut self) -> u64 {
+    /// Checks whether the disk has grown since it was opened, and returns its size, in bytes.
+    fn refresh_size(&mut self) -> u64 {
         self.size()
     }
 
@@ -231,12 +230,12 @@ pub trait Disk: Send {
     /// from a later poll.
     ///
     /// The owner limits the number of operations in flight and the bytes of their data.
-    fn submit(&mut self, tag: Tag, operation: Operation);
+    fn submit(&mut self, tag: IoTag, operation: DiskOp);
 
     /// Begins submitted operations and appends completions to `done`: `Ready` if there was at least one. `Pending`: the
     /// task is woken when there may be more, if anything is in flight. The server of a disk also polls it when nothing
     /// is in flight, so that the disk can do work of its own, and wake the task for that.
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()>;
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()>;
 }
 
 impl<D: Disk + ?Sized> Disk for Box<D> {
@@ -244,19 +243,19 @@ impl<D: Disk + ?Sized> Disk for Box<D> {
         (**self).size()
     }
 
-    fn grown(&mut self) -> u64 {
-        (**self).grown()
+    fn refresh_size(&mut self) -> u64 {
+        (**self).refresh_size()
     }
 
     fn fast_zeroes(&self) -> bool {
         (**self).fast_zeroes()
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         (**self).submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         (**self).poll(cx, done)
     }
 }
@@ -268,8 +267,8 @@ impl<D: Disk + ?Sized> Disk for Box<D> {
 ///
 /// # Panics
 /// If another operation ends meanwhile.
-pub async fn perform(disk: &mut (impl Disk + ?Sized), operation: Operation) -> Result<Outcome, DiskError> {
-    const ONLY: Tag = Tag(u64::MAX);
+pub async fn perform(disk: &mut (impl Disk + ?Sized), operation: DiskOp) -> Result<DiskOutput, DiskError> {
+    const ONLY: IoTag = IoTag(u64::MAX);
     disk.submit(ONLY, operation);
     let mut done = Vec::with_capacity(1);
     std::future::poll_fn(|cx| disk.poll(cx, &mut done)).await;

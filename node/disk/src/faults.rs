@@ -1,10 +1,10 @@
-//! Faults on purpose of a pool: operations that fail or wait, while the host's storage is as it was.
+//! Fault injection for a pool: operations fail or stall, while the host's storage is unaffected.
 //!
-//! [`Faults`] belongs to a pool, and each of its open replicas asks it about every job. A fault needs nobody to end it,
-//! because each job checks its deadline, and it ends with the process at the latest. While there is none, a job costs one
-//! look at a flag.
+//! Each pool has a [`PoolFaultInjector`], which its open replicas consult for every job. A fault expires by itself,
+//! because each job checks its deadline, and ends with the process at the latest. Without a fault, a job costs one flag
+//! check.
 //!
-//! Syncs never fail: a replica whose storage has lost writes is out of use for good, and nothing may be left of a fault.
+//! Syncs never fail: that would fail the replica permanently, and a fault must leave no trace.
 
 use std::{
     collections::VecDeque,
@@ -20,107 +20,108 @@ use std::{
 use rustix::io::Errno;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::engine::{Engine, Finished, Job, Work};
+use crate::engine::{FileOp, IoEngine, IoJob, JobResult};
 
 /// The effect of a fault on a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Harm {
-    /// Writes find no room.
+pub enum InjectedIoFault {
+    /// Writes fail with `ENOSPC`.
     Full,
     /// Reads and writes fail.
-    Fails,
-    /// Each operation waits so long before it begins.
+    IoError,
+    /// Each operation is delayed by this long.
     Slow(Duration),
 }
 
 /// The fault of one pool, if it has any.
 #[derive(Debug, Default)]
-pub struct Faults {
+pub struct PoolFaultInjector {
     /// False: there is none.
-    on: AtomicBool,
-    now: Mutex<Option<(Harm, Instant)>>,
+    active: AtomicBool,
+    current: Mutex<Option<(InjectedIoFault, Instant)>>,
 }
 
-impl Faults {
+impl PoolFaultInjector {
     /// Begins a fault that ends at a deadline. It replaces an earlier one.
-    pub fn begin(&self, harm: Harm, until: Instant) {
-        *self.lock() = Some((harm, until));
-        self.on.store(true, Ordering::Relaxed);
+    pub fn inject(&self, fault: InjectedIoFault, until: Instant) {
+        *self.lock() = Some((fault, until));
+        self.active.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the fault before its time.
-    pub fn end(&self) {
-        self.on.store(false, Ordering::Relaxed);
+    /// Ends the fault early.
+    pub fn clear(&self) {
+        self.active.store(false, Ordering::Relaxed);
         *self.lock() = None;
     }
 
-    fn is_on(&self) -> bool {
-        self.on.load(Ordering::Relaxed)
+    fn is_active(&self) -> bool {
+        self.active.load(Ordering::Relaxed)
     }
 
     /// The fault in force, with its deadline.
-    fn harm(&self) -> Option<(Harm, Instant)> {
-        if !self.is_on() {
+    fn current_fault(&self) -> Option<(InjectedIoFault, Instant)> {
+        if !self.is_active() {
             return None;
         }
-        let mut now = self.lock();
-        if now.is_none_or(|(_, until)| Instant::now() >= until) {
-            *now = None;
-            self.on.store(false, Ordering::Relaxed);
+        let mut current = self.lock();
+        if current.is_none_or(|(_, until)| Instant::now() >= until) {
+            *current = None;
+            self.active.store(false, Ordering::Relaxed);
         }
-        *now
+        *current
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Harm, Instant)>> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<(InjectedIoFault, Instant)>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Harm {
+impl InjectedIoFault {
     /// The error that a job gets.
-    fn error(self, work: &Work) -> Option<Errno> {
+    fn error(self, work: &FileOp) -> Option<Errno> {
         match (self, work) {
-            (Self::Full, Work::Write { .. } | Work::Zero { .. }) => Some(Errno::NOSPC),
-            (Self::Fails, Work::Read { .. } | Work::Write { .. } | Work::Zero { .. } | Work::Punch { .. }) => {
-                Some(Errno::IO)
-            }
-            (Self::Full | Self::Fails | Self::Slow(_), _) => None,
+            (Self::Full, FileOp::Write { .. } | FileOp::Zero { .. }) => Some(Errno::NOSPC),
+            (
+                Self::IoError,
+                FileOp::Read { .. } | FileOp::Write { .. } | FileOp::Zero { .. } | FileOp::Punch { .. },
+            ) => Some(Errno::IO),
+            (Self::Full | Self::IoError | Self::Slow(_), _) => None,
         }
     }
 }
 
-/// An engine whose jobs meet the pool's fault.
-pub(crate) struct Faulty {
-    engine: Box<dyn Engine>,
-    faults: Arc<Faults>,
+/// Wraps an engine and applies the pool's injected fault to its jobs.
+pub(crate) struct FaultyEngine {
+    engine: Box<dyn IoEngine>,
+    faults: Arc<PoolFaultInjector>,
     /// Jobs that wait, with the time at which they begin.
-    late: VecDeque<(Instant, Job)>,
+    delayed: VecDeque<(Instant, IoJob)>,
     timer: Option<Pin<Box<Sleep>>>,
-    failed: Vec<Finished>,
+    failed: Vec<JobResult>,
 }
 
-impl Faulty {
-    pub(crate) fn new(engine: Box<dyn Engine>, faults: Arc<Faults>) -> Self {
-        Self { engine, faults, late: VecDeque::new(), timer: None, failed: Vec::new() }
+impl FaultyEngine {
+    pub(crate) fn new(engine: Box<dyn IoEngine>, faults: Arc<PoolFaultInjector>) -> Self {
+        Self { engine, faults, delayed: VecDeque::new(), timer: None, failed: Vec::new() }
     }
 
-    /// True if nothing may be done without asking this engine.
-    pub(crate) fn is_on(&self) -> bool {
-        self.faults.is_on()
+    /// True if I/O must not bypass this engine.
+    pub(crate) fn is_active(&self) -> bool {
+        self.faults.is_active()
     }
 
     /// Begins the jobs that have waited long enough, or all once the fault is over.
-    fn begin_late(&mut self, cx: &mut Context<'_>) {
-        while let Some((due, _)) = self.late.front() {
+    fn start_delayed(&mut self, cx: &mut Context<'_>) {
+        while let Some((due, _)) = self.delayed.front() {
             let due = *due;
-            if Instant::now() < due && self.faults.harm().is_some() {
+            if Instant::now() < due && self.faults.current_fault().is_some() {
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
                 timer.as_mut().reset(due);
                 if timer.as_mut().poll(cx).is_pending() {
                     return;
                 }
             }
-            if let Some((_, job)) = self.late.pop_front() {
+            if let Some((_, job)) = self.delayed.pop_front() {
                 self.engine.push(job);
             }
         }
@@ -128,21 +129,21 @@ impl Faulty {
     }
 }
 
-impl Engine for Faulty {
-    fn push(&mut self, job: Job) {
-        let Some((harm, until)) = self.faults.harm() else { return self.engine.push(job) };
-        if let Some(errno) = harm.error(&job.work) {
-            self.failed.push(Finished { id: job.id, result: Err(errno), buffer: None });
-        } else if let Harm::Slow(time) = harm {
-            self.late.push_back((until.min(Instant::now() + time), job));
+impl IoEngine for FaultyEngine {
+    fn push(&mut self, job: IoJob) {
+        let Some((fault, until)) = self.faults.current_fault() else { return self.engine.push(job) };
+        if let Some(errno) = fault.error(&job.op) {
+            self.failed.push(JobResult { id: job.id, result: Err(errno), buffer: None });
+        } else if let InjectedIoFault::Slow(time) = fault {
+            self.delayed.push_back((until.min(Instant::now() + time), job));
         } else {
             self.engine.push(job);
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<Finished>) -> Poll<()> {
-        if !self.late.is_empty() {
-            self.begin_late(cx);
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+        if !self.delayed.is_empty() {
+            self.start_delayed(cx);
         }
         let failed = !self.failed.is_empty();
         finished.append(&mut self.failed);

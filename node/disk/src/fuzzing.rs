@@ -1,8 +1,8 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
 use crate::{
-    buffers::Buffers,
-    nbd::{Decoder, Event, Export, INBOX_BYTES},
+    buffers::BufferPool,
+    nbd::{ClientEvent, INBOX_BYTES, NbdDecoder, NbdExport},
 };
 
 /// Reads `bytes` as those of a client, in pieces of `piece` bytes.
@@ -10,13 +10,13 @@ use crate::{
 /// # Panics
 /// If the decoder waits without room for more bytes, requests something outside the disk, or produces too much output.
 pub fn nbd_client(piece: usize, bytes: &[u8]) {
-    let export = Export { name: "v".to_owned(), size: 1 << 20, read_only: false, fast_zeroes: true };
+    let export = NbdExport { name: "v".to_owned(), size: 1 << 20, read_only: false, fast_zeroes: true };
     let mut out = Vec::new();
-    let mut decoder = Decoder::new(Buffers::default(), &mut out);
+    let mut decoder = NbdDecoder::new(BufferPool::default(), &mut out);
     let mut rest = bytes;
     while !rest.is_empty() {
         let space = decoder.space();
-        assert!(!space.is_empty(), "a decoder that waits has room for what it waits for");
+        assert!(!space.is_empty(), "a waiting decoder has buffer space");
         let count = piece.max(1).min(space.len()).min(rest.len());
         space[..count].copy_from_slice(&rest[..count]);
         decoder.filled(count);
@@ -24,14 +24,19 @@ pub fn nbd_client(piece: usize, bytes: &[u8]) {
         loop {
             out.clear();
             match decoder.next(&export, &mut out) {
-                Ok(Some(Event::Request { operation, .. })) => {
+                Ok(Some(ClientEvent::Request { operation, .. })) => {
                     assert!(operation.check(export.size).is_ok(), "{operation:?}")
                 }
-                Ok(Some(Event::Agreed(_) | Event::Refused { .. } | Event::Disconnect | Event::Aborted)) => {}
+                Ok(Some(
+                    ClientEvent::Negotiated(_)
+                    | ClientEvent::Refused { .. }
+                    | ClientEvent::Disconnect
+                    | ClientEvent::Aborted,
+                )) => {}
                 Ok(None) => break,
                 Err(_) => return,
             }
-            assert!(out.len() < INBOX_BYTES, "few words make many");
+            assert!(out.len() < INBOX_BYTES, "too much output for the input");
         }
     }
 }

@@ -12,11 +12,11 @@
 //! Data is copied once on its way in, from the socket to the memory from which the file is written, and once on its way
 //! out.
 
+mod allocation_map;
 mod buffers;
 mod disk;
 mod engine;
 mod faults;
-mod map;
 pub mod nbd;
 mod replica;
 mod zeroes;
@@ -24,14 +24,14 @@ mod zeroes;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
-pub use buffers::{Buffer, Buffers};
+pub use buffers::{BufferPool, IoBuffer};
 pub use disk::{
-    BLOCK_BYTES, Completion, Disk, DiskError, Extent, Operation, Outcome, Piece, SECTOR_BYTES, TRANSFER_BYTES_MAX, Tag,
-    check_range, perform,
+    BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment, SECTOR_BYTES,
+    TRANSFER_BYTES_MAX, check_range, perform,
 };
 pub use engine::EngineKind;
-pub use faults::{Faults, Harm};
+pub use faults::{InjectedIoFault, PoolFaultInjector};
 pub use replica::{
-    Beside, CreateError, DeleteError, Found, GrowError, MEMORY_KINDS, OpenError, PointInTime, Pool, PoolError, Replica,
-    Usage, VOLUME_BYTES_MAX, is_full,
+    CreateError, DeleteError, GrowError, MEMORY_FS_TYPES, OpenError, PointInTimeClone, Pool, PoolError, PoolSpace,
+    Replica, ReplicaFileInfo, SidecarFiles, VOLUME_BYTES_MAX, is_full,
 };

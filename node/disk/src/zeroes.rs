@@ -10,7 +10,7 @@ const STRIDE: usize = 256;
 
 /// A part of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct BlockRun {
     /// The range in the data.
     pub(crate) range: Range<usize>,
     /// True for whole blocks of zeros.
@@ -18,20 +18,20 @@ pub(crate) struct Run {
 }
 
 /// Splits `data`, to be written at `offset`, into alternating runs of zero blocks and other data.
-pub(crate) fn runs(offset: u64, data: &[u8]) -> Runs<'_> {
+pub(crate) fn runs(offset: u64, data: &[u8]) -> BlockRuns<'_> {
     let into_block = usize::try_from(offset % u64::from(BLOCK_BYTES)).expect("less than a block");
-    Runs { data, at: 0, first: (BLOCK - into_block) % BLOCK }
+    BlockRuns { data, at: 0, first: (BLOCK - into_block) % BLOCK }
 }
 
 /// See [`runs`].
-pub(crate) struct Runs<'a> {
+pub(crate) struct BlockRuns<'a> {
     data: &'a [u8],
     at: usize,
     /// The offset of the first whole block in the data.
     first: usize,
 }
 
-impl Runs<'_> {
+impl BlockRuns<'_> {
     /// The block that begins at `at`, if it is complete.
     fn zero_at(&self, at: usize) -> bool {
         at >= self.first && self.data.get(at..at + BLOCK).is_some_and(all_zero)
@@ -43,10 +43,10 @@ impl Runs<'_> {
     }
 }
 
-impl Iterator for Runs<'_> {
-    type Item = Run;
+impl Iterator for BlockRuns<'_> {
+    type Item = BlockRun;
 
-    fn next(&mut self) -> Option<Run> {
+    fn next(&mut self) -> Option<BlockRun> {
         let start = self.at;
         if start >= self.data.len() {
             return None;
@@ -57,7 +57,7 @@ impl Iterator for Runs<'_> {
             end = self.end_of_block(end);
         }
         self.at = end;
-        Some(Run { range: start..end, zero })
+        Some(BlockRun { range: start..end, zero })
     }
 }
 
@@ -88,14 +88,14 @@ mod tests {
     #[test]
     fn only_whole_blocks_count_wherever_the_write_begins() {
         let data = vec![0; 3 * BLOCK];
-        assert_eq!(runs(8192, &data).collect::<Vec<_>>(), [Run { range: 0..3 * BLOCK, zero: true }]);
+        assert_eq!(runs(8192, &data).collect::<Vec<_>>(), [BlockRun { range: 0..3 * BLOCK, zero: true }]);
 
         let cut: Vec<_> = runs(512, &data).collect();
 
         let (head, tail) = (BLOCK - 512, 3 * BLOCK - 512);
-        assert_eq!(cut[0], Run { range: 0..head, zero: false });
-        assert_eq!(cut[1], Run { range: head..tail, zero: true });
-        assert_eq!(cut[2], Run { range: tail..3 * BLOCK, zero: false });
+        assert_eq!(cut[0], BlockRun { range: 0..head, zero: false });
+        assert_eq!(cut[1], BlockRun { range: head..tail, zero: true });
+        assert_eq!(cut[2], BlockRun { range: tail..3 * BLOCK, zero: false });
     }
 
     proptest! {

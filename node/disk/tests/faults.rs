@@ -1,35 +1,35 @@
-//! Faults on purpose: a pool that is full, fails or is slow, and is as before once the deadline has passed.
+//! Fault injection: a pool that is full, failing or slow, and recovers at the deadline.
 
 use std::time::Duration;
 
-use crate::world::*;
-use pollux_disk::{Disk, DiskError, Harm, Operation, Outcome, perform};
+use crate::fixture::*;
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, InjectedIoFault, perform};
 use tokio::time::{Instant, sleep_until};
 
 /// Longer than these operations take without a fault.
 const FAULT: Duration = Duration::from_millis(400);
 
-async fn write(disk: &mut impl Disk) -> Result<Outcome, DiskError> {
-    perform(disk, Operation::Write { offset: 0, data: vec![7; 4096].into(), durable: true }).await
+async fn write(disk: &mut impl Disk) -> Result<DiskOutput, DiskError> {
+    perform(disk, DiskOp::Write { offset: 0, data: vec![7; 4096].into(), durable: true }).await
 }
 
-async fn read(disk: &mut impl Disk) -> Result<Outcome, DiskError> {
-    perform(disk, Operation::Read { offset: 0, bytes: 4096 }).await
+async fn read(disk: &mut impl Disk) -> Result<DiskOutput, DiskError> {
+    perform(disk, DiskOp::Read { offset: 0, bytes: 4096 }).await
 }
 
 #[test]
 fn a_full_pool_takes_no_data_until_the_deadline() {
     with_each_engine(|kind| async move {
-        let place = Place::new();
-        let mut disk = place.replica(MIB, kind).await;
+        let fixture = TestPool::new();
+        let mut disk = fixture.replica(MIB, kind).await;
         write(&mut disk).await.unwrap();
 
         let until = Instant::now() + FAULT;
-        place.pool.faults().begin(Harm::Full, until);
+        fixture.pool.faults().inject(InjectedIoFault::Full, until);
         let full = write(&mut disk).await.unwrap_err();
         assert!(matches!(full, DiskError::NoSpace { .. }), "{full}");
         read(&mut disk).await.unwrap();
-        perform(&mut disk, Operation::Flush).await.unwrap();
+        perform(&mut disk, DiskOp::Flush).await.unwrap();
 
         sleep_until(until).await;
         write(&mut disk).await.unwrap();
@@ -37,38 +37,38 @@ fn a_full_pool_takes_no_data_until_the_deadline() {
 }
 
 #[test]
-fn a_pool_that_fails_is_sound_afterwards() {
+fn pool_recovers_after_injected_errors() {
     with_each_engine(|kind| async move {
-        let place = Place::new();
-        let mut disk = place.replica(MIB, kind).await;
+        let fixture = TestPool::new();
+        let mut disk = fixture.replica(MIB, kind).await;
         write(&mut disk).await.unwrap();
 
-        place.pool.faults().begin(Harm::Fails, Instant::now() + PATIENCE);
+        fixture.pool.faults().inject(InjectedIoFault::IoError, Instant::now() + TEST_TIMEOUT);
         for failed in [write(&mut disk).await, read(&mut disk).await] {
             assert!(matches!(failed, Err(DiskError::Io { .. })), "{failed:?}");
         }
-        perform(&mut disk, Operation::Flush).await.unwrap();
+        perform(&mut disk, DiskOp::Flush).await.unwrap();
 
-        place.pool.faults().end();
+        fixture.pool.faults().clear();
         write(&mut disk).await.unwrap();
-        assert!(!place.path("v/failed").exists(), "nothing is left of the fault");
+        assert!(!fixture.path("v/failed").exists(), "nothing is left of the fault");
     });
 }
 
 #[test]
-fn a_slow_pool_answers_late_until_the_deadline() {
+fn slow_pool_delays_io_until_the_deadline() {
     with_each_engine(|kind| async move {
-        let place = Place::new();
-        let mut disk = place.replica(MIB, kind).await;
+        let fixture = TestPool::new();
+        let mut disk = fixture.replica(MIB, kind).await;
         write(&mut disk).await.unwrap();
 
         let (begun, delay) = (Instant::now(), Duration::from_millis(50));
-        place.pool.faults().begin(Harm::Slow(delay), begun + FAULT);
+        fixture.pool.faults().inject(InjectedIoFault::Slow(delay), begun + FAULT);
         read(&mut disk).await.unwrap();
         assert!(begun.elapsed() >= delay);
 
-        // What waits then begins at once.
-        place.pool.faults().begin(Harm::Slow(PATIENCE), Instant::now() + FAULT);
+        // Jobs still delayed at the deadline start immediately.
+        fixture.pool.faults().inject(InjectedIoFault::Slow(TEST_TIMEOUT), Instant::now() + FAULT);
         let reading = read(&mut disk);
         assert!(tokio::time::timeout(FAULT * 3, reading).await.is_ok(), "it outlived the fault");
     });

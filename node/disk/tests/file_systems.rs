@@ -6,13 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::world::*;
-use pollux_disk::{CreateError, EngineKind, GrowError, Operation, Pool, VOLUME_BYTES_MAX, perform};
+use crate::fixture::*;
+use pollux_disk::{CreateError, DiskOp, EngineKind, GrowError, Pool, VOLUME_BYTES_MAX, perform};
 
 #[test]
-fn room_that_was_reserved_for_zeros_is_given_back_also_after_reopening() {
+fn trim_frees_preallocated_space_after_reopen() {
     for kind in ["ext4", "xfs"] {
-        on(kind, move |path| {
+        with_file_system(kind, move |path| {
             run(async {
                 let pool = Pool::open(path).unwrap();
                 pool.create("v", 64 * MIB).unwrap();
@@ -20,13 +20,13 @@ fn room_that_was_reserved_for_zeros_is_given_back_also_after_reopening() {
                 let empty = blocks();
                 let mut disk = pool.open_replica("v", 64 * MIB, EngineKind::Best).await.unwrap();
                 let (offset, bytes, durable) = (8 * MIB, 16 * MIB, true);
-                let zeroes = Operation::WriteZeroes { offset, bytes, may_punch: false, fast_only: false, durable };
+                let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: false, fast_only: false, durable };
                 perform(&mut disk, zeroes).await.unwrap();
-                assert!(blocks() >= empty + bytes / 512, "{kind} reserves room");
+                assert!(blocks() >= empty + bytes / 512, "{kind} preallocates space");
                 drop(disk);
 
                 let mut disk = pool.open_replica("v", 64 * MIB, EngineKind::Best).await.unwrap();
-                perform(&mut disk, Operation::Trim { offset, bytes, durable }).await.unwrap();
+                perform(&mut disk, DiskOp::Trim { offset, bytes, durable }).await.unwrap();
 
                 assert!(blocks() <= empty + 8, "{kind}: {} blocks of {bytes} bytes are left", blocks() - empty);
             });
@@ -35,8 +35,8 @@ fn room_that_was_reserved_for_zeros_is_given_back_also_after_reopening() {
 }
 
 #[test]
-fn blocks_that_copies_share_are_told_apart_from_their_own() {
-    on("xfs", |path| {
+fn blocks_shared_by_clones_are_counted() {
+    with_file_system("xfs", |path| {
         let pool = Pool::open(path).unwrap();
         pool.create("v", 64 * MIB).unwrap();
         let file = File::options().write(true).open(path.join("v/data")).unwrap();
@@ -45,25 +45,25 @@ fn blocks_that_copies_share_are_told_apart_from_their_own() {
             file.sync_all().unwrap();
         };
         write(1, 8 << 20);
-        let again = |names: &[&str]| {
-            pool.counted_again(names.iter().copied(), Instant::now() + Duration::from_secs(60)).unwrap()
+        let shared = |names: &[&str]| {
+            pool.double_counted_bytes(names.iter().copied(), Instant::now() + Duration::from_secs(60)).unwrap()
         };
-        assert_eq!(again(&["v"]), 0);
+        assert_eq!(shared(&["v"]), 0);
         for copy in ["a", "b"] {
             pool.create_from(copy, (&pool.point_in_time("v").unwrap(), 64 * MIB), &[], &|| true).unwrap();
         }
-        assert_eq!(again(&["v", "a", "b", "gone"]), 16 * MIB);
+        assert_eq!(shared(&["v", "a", "b", "gone"]), 16 * MIB);
         // From here on the volume has a mebibyte of its own.
         write(2, 1 << 20);
-        assert_eq!(again(&["v", "a", "b"]), 15 * MIB);
-        assert_eq!(pool.counted_again(["v"], Instant::now()), None, "there is no time");
+        assert_eq!(shared(&["v", "a", "b"]), 15 * MIB);
+        assert_eq!(pool.double_counted_bytes(["v"], Instant::now()), None, "the deadline has passed");
     });
 }
 
 #[test]
-fn a_volume_is_no_larger_than_its_file_system_takes_a_file() {
+fn volume_size_is_limited_by_maximum_file_size() {
     for (kind, max) in [("ext4", VOLUME_BYTES_MAX - 4096), ("xfs", VOLUME_BYTES_MAX)] {
-        on(kind, move |path| {
+        with_file_system(kind, move |path| {
             let pool = Pool::open(path).unwrap();
             assert_eq!(pool.usage().unwrap().file_max, max, "{kind}");
             pool.create("largest", max).unwrap();
@@ -73,7 +73,7 @@ fn a_volume_is_no_larger_than_its_file_system_takes_a_file() {
 
             let refused = pool.create("larger", VOLUME_BYTES_MAX).unwrap_err();
             assert!(matches!(refused, CreateError::TooLarge { .. }), "{refused:?}");
-            assert!(refused.to_string().ends_with(&format!("takes files of up to {max} bytes")), "{refused}");
+            assert!(refused.to_string().ends_with(&format!("supports files of up to {max} bytes")), "{refused}");
             let refused = pool.grow("largest", VOLUME_BYTES_MAX).unwrap_err();
             assert!(matches!(refused, GrowError::TooLarge { .. }), "{refused:?}");
         });
@@ -81,24 +81,24 @@ fn a_volume_is_no_larger_than_its_file_system_takes_a_file() {
 }
 
 #[test]
-fn a_clone_has_the_content_of_its_moment_whatever_is_written_meanwhile() {
+fn clone_is_unaffected_by_later_writes() {
     const BLOCK: u64 = 4096;
     // The last step is a short one.
     const SIZE: u64 = 16 * MIB + BLOCK;
-    on("xfs", |path| {
+    with_file_system("xfs", |path| {
         let pool = Pool::open(path).unwrap();
         pool.create("v", SIZE).unwrap();
         let read = |name: &str| fs::read(path.join(name).join("data")).unwrap();
-        let behind_its_back = File::options().write(true).open(path.join("v/data")).unwrap();
-        (0..SIZE).step_by(8192).for_each(|offset| behind_its_back.write_all_at(&[1; 4096], offset).unwrap());
-        behind_its_back.sync_all().unwrap();
+        let raw_file = File::options().write(true).open(path.join("v/data")).unwrap();
+        (0..SIZE).step_by(8192).for_each(|offset| raw_file.write_all_at(&[1; 4096], offset).unwrap());
+        raw_file.sync_all().unwrap();
         run(async {
             let mut disk = pool.open_replica("v", SIZE, EngineKind::Best).await.unwrap();
             let mut change = async |step: u64| {
                 let offset = step * 7_919 % (SIZE / BLOCK - 20) * BLOCK;
                 let operation = match step % 3 {
-                    0 => Operation::Trim { offset, bytes: 20 * BLOCK, durable: false },
-                    _ => Operation::Write { offset, data: step.to_le_bytes().repeat(1024).into(), durable: false },
+                    0 => DiskOp::Trim { offset, bytes: 20 * BLOCK, durable: false },
+                    _ => DiskOp::Write { offset, data: step.to_le_bytes().repeat(1024).into(), durable: false },
                 };
                 perform(&mut disk, operation).await.unwrap();
             };
@@ -125,7 +125,7 @@ fn a_clone_has_the_content_of_its_moment_whatever_is_written_meanwhile() {
 
             // Negative control: a write that does not wait for the clone.
             let (control, before) = (pool.point_in_time("v").unwrap(), read("v"));
-            behind_its_back.write_all_at(&[0xee; 4096], 0).unwrap();
+            raw_file.write_all_at(&[0xee; 4096], 0).unwrap();
             finish("control", control, true).await.unwrap().unwrap();
             assert!(read("control") != before);
         });

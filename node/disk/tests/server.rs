@@ -1,4 +1,4 @@
-//! The NBD server before a disk that does what the test says, and a client that does too.
+//! The NBD server with a mock disk and a scripted client.
 
 use std::{
     collections::BTreeMap,
@@ -6,9 +6,9 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use crate::world::*;
+use crate::fixture::*;
 use pollux_disk::{
-    nbd::{BYTES_IN_FLIGHT_MAX, End, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve},
+    nbd::{BYTES_IN_FLIGHT_MAX, NbdExit, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve},
     *,
 };
 use tokio::{
@@ -19,72 +19,73 @@ use tokio_util::sync::CancellationToken;
 
 const SIZE: u64 = 256 * MIB;
 
-/// A disk whose operations end when the test says so.
+/// A disk whose operations the test completes.
 #[derive(Clone, Default)]
-struct Puppet(Arc<Mutex<Strings>>);
+struct MockDisk(Arc<Mutex<MockState>>);
 
 #[derive(Default)]
-struct Strings {
+struct MockState {
     /// In the order in which they came.
     log: Vec<String>,
-    pending: BTreeMap<u64, Operation>,
-    done: Vec<Completion>,
+    pending: BTreeMap<u64, DiskOp>,
+    done: Vec<IoCompletion>,
     waker: Option<Waker>,
-    /// A lower layer that lies: it says that a flush is done before the writes that it covers are stable.
-    lies: bool,
+    /// Completes flushes without making the covered writes stable.
+    skips_flush: bool,
     /// Writes that were answered, and those of them that are stable.
-    answered: Vec<u64>,
+    acked: Vec<u64>,
     stable: Vec<u64>,
-    broken: Vec<String>,
+    violations: Vec<String>,
 }
 
-impl Puppet {
-    fn with<T>(&self, act: impl FnOnce(&mut Strings) -> T) -> T {
-        let mut strings = self.0.lock().unwrap();
-        let result = act(&mut strings);
-        if let Some(waker) = strings.waker.take() {
+impl MockDisk {
+    fn with<T>(&self, act: impl FnOnce(&mut MockState) -> T) -> T {
+        let mut state = self.0.lock().unwrap();
+        let result = act(&mut state);
+        if let Some(waker) = state.waker.take() {
             waker.wake();
         }
         result
     }
 
     fn log(&self) -> Vec<String> {
-        self.with(|strings| strings.log.clone())
+        self.with(|state| state.log.clone())
     }
 
-    /// Waits until so many operations have come.
-    async fn has_got(&self, count: usize) {
-        until(|| self.with(|strings| strings.log.len()) >= count).await;
+    /// Waits until `count` operations have been submitted.
+    async fn wait_for_ops(&self, count: usize) {
+        wait_until(|| self.with(|state| state.log.len()) >= count).await;
     }
 
     /// Ends the operation at `offset`.
-    fn ends(&self, at: u64, result: Result<Outcome, DiskError>) {
-        self.with(|strings| {
-            let tag = *strings.pending.iter().find(|(_, pending)| offset(pending) == at).expect("it has come").0;
-            strings.pending.remove(&tag);
-            strings.done.push(Completion { tag: Tag(tag), result });
+    fn complete(&self, at: u64, result: Result<DiskOutput, DiskError>) {
+        self.with(|state| {
+            let tag =
+                *state.pending.iter().find(|(_, pending)| offset(pending) == at).expect("the operation is pending").0;
+            state.pending.remove(&tag);
+            state.done.push(IoCompletion { tag: IoTag(tag), result });
         });
     }
 }
 
-fn offset(operation: &Operation) -> u64 {
+fn offset(operation: &DiskOp) -> u64 {
     match operation {
-        Operation::Read { offset, .. }
-        | Operation::Write { offset, .. }
-        | Operation::WriteZeroes { offset, .. }
-        | Operation::Trim { offset, .. }
-        | Operation::BlockStatus { offset, .. } => *offset,
-        Operation::Flush => u64::MAX,
+        DiskOp::Read { offset, .. }
+        | DiskOp::Write { offset, .. }
+        | DiskOp::WriteZeroes { offset, .. }
+        | DiskOp::Trim { offset, .. }
+        | DiskOp::BlockStatus { offset, .. } => *offset,
+        DiskOp::Flush => u64::MAX,
     }
 }
 
-async fn until(mut holds: impl FnMut() -> bool) {
-    while !holds() {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
+    while !condition() {
         tokio::task::yield_now().await;
     }
 }
 
-impl Disk for Puppet {
+impl Disk for MockDisk {
     fn size(&self) -> u64 {
         SIZE
     }
@@ -93,27 +94,27 @@ impl Disk for Puppet {
         true
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
-        self.with(|strings| {
-            let word = match &operation {
-                Operation::Read { offset, .. } => format!("read {offset}"),
-                Operation::Write { offset, durable, .. } => format!("write {offset} {durable}"),
-                Operation::WriteZeroes { offset, .. } => format!("zeroes {offset}"),
-                Operation::Trim { offset, .. } => format!("trim {offset}"),
-                Operation::Flush => "flush".to_owned(),
-                Operation::BlockStatus { offset, .. } => format!("status {offset}"),
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+        self.with(|state| {
+            let line = match &operation {
+                DiskOp::Read { offset, .. } => format!("read {offset}"),
+                DiskOp::Write { offset, durable, .. } => format!("write {offset} {durable}"),
+                DiskOp::WriteZeroes { offset, .. } => format!("zeroes {offset}"),
+                DiskOp::Trim { offset, .. } => format!("trim {offset}"),
+                DiskOp::Flush => "flush".to_owned(),
+                DiskOp::BlockStatus { offset, .. } => format!("status {offset}"),
             };
-            strings.log.push(word);
-            let before = strings.pending.insert(tag.0, operation);
-            assert!(before.is_none(), "{tag:?} is under way twice");
+            state.log.push(line);
+            let before = state.pending.insert(tag.0, operation);
+            assert!(before.is_none(), "{tag:?} is already in flight");
         });
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
-        let mut strings = self.0.lock().unwrap();
-        done.append(&mut strings.done);
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        let mut state = self.0.lock().unwrap();
+        done.append(&mut state.done);
         if done.is_empty() {
-            strings.waker = Some(cx.waker().clone());
+            state.waker = Some(cx.waker().clone());
             Poll::Pending
         } else {
             Poll::Ready(())
@@ -121,58 +122,58 @@ impl Disk for Puppet {
     }
 }
 
-/// Serves `disk` to the client of `story`; returns how the serving ended.
-async fn serving<D: Disk, F: Future<Output = ()>>(
+/// Serves `disk` to the client of `test`; returns why the server exited.
+async fn run_server<D: Disk, F: Future<Output = ()>>(
     mut disk: D,
-    story: impl FnOnce(Client, CancellationToken) -> F,
-) -> End {
+    test: impl FnOnce(NbdClient, CancellationToken) -> F,
+) -> NbdExit {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let stop = CancellationToken::new();
     let options = ServeOptions { name: "web-0".to_owned(), read_only: false };
-    let told = stop.clone();
+    let token = stop.clone();
     let (end, ()) = tokio::join!(serve(ours, &mut disk, &options, &stop), async {
-        story(Client::greet(theirs).await, told).await;
+        test(NbdClient::handshake(theirs).await, token).await;
     });
     end
 }
 
 fn io_error() -> DiskError {
-    DiskError::Io { doing: "reading", offset: 0, bytes: 512, source: rustix::io::Errno::IO }
+    DiskError::Io { action: "reading", offset: 0, bytes: 512, source: rustix::io::Errno::IO }
 }
 
-fn data(byte: u8, bytes: u32) -> Result<Outcome, DiskError> {
-    Ok(Outcome::Read(vec![Piece::Data(vec![byte; bytes as usize].into())]))
+fn data(byte: u8, bytes: u32) -> Result<DiskOutput, DiskError> {
+    Ok(DiskOutput::Read(vec![ReadSegment::Data(vec![byte; bytes as usize].into())]))
 }
 
 #[test]
-fn answers_come_in_the_order_in_which_the_disk_ends_things() {
+fn replies_follow_completion_order() {
     run(async {
-        let puppet = Puppet::default();
-        let end = serving(puppet.clone(), async |mut client, _| {
-            client.asks(READ, 0, 1, 0, 512).await;
-            client.writes(FUA, 2, 4096, &[7; 512]).await;
-            client.asks(READ, 0, 3, 8192, 1024).await;
-            puppet.has_got(3).await;
-            assert_eq!(puppet.log(), ["read 0", "write 4096 true", "read 8192"]);
+        let mock = MockDisk::default();
+        let end = run_server(mock.clone(), async |mut client, _| {
+            client.send(READ, 0, 1, 0, 512).await;
+            client.write(FUA, 2, 4096, &[7; 512]).await;
+            client.send(READ, 0, 3, 8192, 1024).await;
+            mock.wait_for_ops(3).await;
+            assert_eq!(mock.log(), ["read 0", "write 4096 true", "read 8192"]);
 
-            puppet.ends(8192, data(3, 1024));
-            assert_eq!(client.hears().await, Answer { cookie: 3, error: 0, data: vec![3; 1024] });
-            puppet.ends(4096, Ok(Outcome::Done));
-            assert_eq!(client.hears_of(2).await, 0);
-            puppet.ends(0, data(1, 512));
-            assert_eq!(client.hears().await, Answer { cookie: 1, error: 0, data: vec![1; 512] });
-            client.asks(DISCONNECT, 0, 0, 0, 0).await;
+            mock.complete(8192, data(3, 1024));
+            assert_eq!(client.recv().await, NbdReply { cookie: 3, error: 0, data: vec![3; 1024] });
+            mock.complete(4096, Ok(DiskOutput::Done));
+            assert_eq!(client.recv_status(2).await, 0);
+            mock.complete(0, data(1, 512));
+            assert_eq!(client.recv().await, NbdReply { cookie: 1, error: 0, data: vec![1; 512] });
+            client.send(DISCONNECT, 0, 0, 0, 0).await;
         })
         .await;
-        assert!(matches!(end, End::Left), "{end}");
+        assert!(matches!(end, NbdExit::Disconnected), "{end}");
     });
 }
 
 #[test]
 fn each_error_has_its_number_and_none_ends_the_connection() {
     run(async {
-        let puppet = Puppet::default();
-        serving(puppet.clone(), async |mut client, _| {
+        let mock = MockDisk::default();
+        run_server(mock.clone(), async |mut client, _| {
             let errors = [
                 (DiskError::NoSpace { offset: 0, bytes: 512 }, 28),
                 (io_error(), 5),
@@ -182,144 +183,144 @@ fn each_error_has_its_number_and_none_ends_the_connection() {
                 (DiskError::Closed, 108),
             ];
             for (cookie, (error, number)) in errors.into_iter().enumerate() {
-                client.writes(0, cookie as u64, 0, &[1; 512]).await;
-                puppet.has_got(cookie + 1).await;
-                puppet.ends(0, Err(error));
-                assert_eq!(client.hears_of(cookie as u64).await, number);
+                client.write(0, cookie as u64, 0, &[1; 512]).await;
+                mock.wait_for_ops(cookie + 1).await;
+                mock.complete(0, Err(error));
+                assert_eq!(client.recv_status(cookie as u64).await, number);
             }
-            // Badly asked: a write beyond the end, whose data is skipped; half a sector; an unknown command.
-            client.writes(0, 90, SIZE, &[1; 4096]).await;
-            assert_eq!(client.hears_of(90).await, 28);
-            client.asks(READ, 0, 91, 0, 100).await;
-            assert_eq!(client.hears_of(91).await, 22);
-            client.asks(77, 0, 92, 0, 512).await;
-            assert_eq!(client.hears_of(92).await, 22);
-            client.asks(READ, 0, 93, 0, 512).await;
-            puppet.has_got(7).await;
-            puppet.ends(0, data(5, 512));
-            assert_eq!(client.hears().await.data, [5; 512]);
-            client.asks(DISCONNECT, 0, 0, 0, 0).await;
+            // Invalid requests: a write past the end, whose data is skipped; a partial sector; an unknown command.
+            client.write(0, 90, SIZE, &[1; 4096]).await;
+            assert_eq!(client.recv_status(90).await, 28);
+            client.send(READ, 0, 91, 0, 100).await;
+            assert_eq!(client.recv_status(91).await, 22);
+            client.send(77, 0, 92, 0, 512).await;
+            assert_eq!(client.recv_status(92).await, 22);
+            client.send(READ, 0, 93, 0, 512).await;
+            mock.wait_for_ops(7).await;
+            mock.complete(0, data(5, 512));
+            assert_eq!(client.recv().await.data, [5; 512]);
+            client.send(DISCONNECT, 0, 0, 0, 0).await;
         })
         .await;
     });
 }
 
 #[test]
-fn no_more_is_under_way_than_the_limits() {
+fn in_flight_limits_are_enforced() {
     run(async {
-        let puppet = Puppet::default();
-        serving(puppet.clone(), async |mut client, _| {
+        let mock = MockDisk::default();
+        run_server(mock.clone(), async |mut client, _| {
             for cookie in 0..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
-                client.asks(READ, 0, cookie, cookie * 512, 512).await;
+                client.send(READ, 0, cookie, cookie * 512, 512).await;
             }
-            puppet.has_got(REQUESTS_IN_FLIGHT_MAX).await;
+            mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX).await;
             for _ in 0..1000 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(puppet.log().len(), REQUESTS_IN_FLIGHT_MAX);
+            assert_eq!(mock.log().len(), REQUESTS_IN_FLIGHT_MAX);
 
             // One ends, one more is taken.
-            puppet.ends(0, data(0, 512));
-            client.hears().await;
-            puppet.has_got(REQUESTS_IN_FLIGHT_MAX + 1).await;
+            mock.complete(0, data(0, 512));
+            client.recv().await;
+            mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX + 1).await;
             for at in 1..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
-                puppet.has_got(usize::try_from(at).unwrap() + 1).await;
-                puppet.ends(at * 512, data(0, 512));
-                client.hears().await;
+                mock.wait_for_ops(usize::try_from(at).unwrap() + 1).await;
+                mock.complete(at * 512, data(0, 512));
+                client.recv().await;
             }
 
             // By bytes: the largest reads.
             let fit = BYTES_IN_FLIGHT_MAX / TRANSFER_BYTES_MAX as usize;
-            let before = puppet.log().len();
+            let before = mock.log().len();
             for cookie in 0..fit as u64 + 2 {
-                client.asks(READ, 0, cookie, cookie * 512, TRANSFER_BYTES_MAX).await;
+                client.send(READ, 0, cookie, cookie * 512, TRANSFER_BYTES_MAX).await;
             }
-            puppet.has_got(before + fit).await;
+            mock.wait_for_ops(before + fit).await;
             for _ in 0..1000 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(puppet.log().len(), before + fit);
+            assert_eq!(mock.log().len(), before + fit);
             for at in 0..fit as u64 + 2 {
-                puppet.has_got(before + usize::try_from(at).unwrap() + 1).await;
-                let zeroes = Outcome::Read(vec![Piece::Zeroes(TRANSFER_BYTES_MAX)]);
-                puppet.ends(at * 512, Ok(zeroes));
-                assert_eq!(client.hears().await.data.len(), TRANSFER_BYTES_MAX as usize);
+                mock.wait_for_ops(before + usize::try_from(at).unwrap() + 1).await;
+                let zeroes = DiskOutput::Read(vec![ReadSegment::Zeroes(TRANSFER_BYTES_MAX)]);
+                mock.complete(at * 512, Ok(zeroes));
+                assert_eq!(client.recv().await.data.len(), TRANSFER_BYTES_MAX as usize);
             }
-            client.asks(DISCONNECT, 0, 0, 0, 0).await;
+            client.send(DISCONNECT, 0, 0, 0, 0).await;
         })
         .await;
     });
 }
 
 #[test]
-fn what_is_under_way_is_answered_before_the_end() {
+fn in_flight_requests_complete_before_exit() {
     run(async {
-        let puppet = Puppet::default();
-        let end = serving(puppet.clone(), async |mut client, stop| {
-            client.writes(0, 1, 0, &[1; 512]).await;
-            puppet.has_got(1).await;
+        let mock = MockDisk::default();
+        let end = run_server(mock.clone(), async |mut client, stop| {
+            client.write(0, 1, 0, &[1; 512]).await;
+            mock.wait_for_ops(1).await;
             stop.cancel();
-            client.writes(0, 2, 512, &[1; 512]).await;
+            client.write(0, 2, 512, &[1; 512]).await;
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(puppet.log().len(), 1, "nothing new is taken");
-            puppet.ends(0, Ok(Outcome::Done));
-            assert_eq!(client.hears_of(1).await, 0);
-            // Nothing more comes: the end, or a reset for what was not read.
+            assert_eq!(mock.log().len(), 1, "nothing new is taken");
+            mock.complete(0, Ok(DiskOutput::Done));
+            assert_eq!(client.recv_status(1).await, 0);
+            // Nothing follows but EOF, or a reset because of unread data.
             let mut rest = Vec::new();
             let _ = client.stream.read_to_end(&mut rest).await;
             assert!(rest.is_empty());
         })
         .await;
-        assert!(matches!(end, End::Stopped), "{end}");
+        assert!(matches!(end, NbdExit::Stopped), "{end}");
 
-        // Goodbye with something under way.
-        let puppet = Puppet::default();
-        let end = serving(puppet.clone(), async |mut client, _| {
-            client.writes(0, 1, 0, &[1; 512]).await;
-            client.asks(DISCONNECT, 0, 0, 0, 0).await;
-            puppet.has_got(1).await;
-            puppet.ends(0, Ok(Outcome::Done));
-            assert_eq!(client.hears_of(1).await, 0);
+        // Disconnect with a request in flight.
+        let mock = MockDisk::default();
+        let end = run_server(mock.clone(), async |mut client, _| {
+            client.write(0, 1, 0, &[1; 512]).await;
+            client.send(DISCONNECT, 0, 0, 0, 0).await;
+            mock.wait_for_ops(1).await;
+            mock.complete(0, Ok(DiskOutput::Done));
+            assert_eq!(client.recv_status(1).await, 0);
         })
         .await;
-        assert!(matches!(end, End::Left), "{end}");
+        assert!(matches!(end, NbdExit::Disconnected), "{end}");
 
-        // Gone without a word: the disk is not left with anything under way.
-        let puppet = Puppet::default();
-        let end = serving(puppet.clone(), async |mut client, _| {
-            client.writes(0, 1, 0, &[1; 512]).await;
-            puppet.has_got(1).await;
+        // Abrupt close: the disk is left with nothing in flight.
+        let mock = MockDisk::default();
+        let end = run_server(mock.clone(), async |mut client, _| {
+            client.write(0, 1, 0, &[1; 512]).await;
+            mock.wait_for_ops(1).await;
             drop(client);
-            puppet.ends(0, Ok(Outcome::Done));
+            mock.complete(0, Ok(DiskOutput::Done));
         })
         .await;
-        assert!(matches!(end, End::Closed), "{end}");
-        assert!(puppet.with(|strings| strings.pending.is_empty()));
+        assert!(matches!(end, NbdExit::Closed), "{end}");
+        assert!(mock.with(|state| state.pending.is_empty()));
     });
 }
 
 #[test]
-fn nonsense_ends_the_connection_and_says_why() {
+fn garbage_input_is_a_protocol_error() {
     run(async {
-        let end = serving(Puppet::default(), async |mut client, _| {
+        let end = run_server(MockDisk::default(), async |mut client, _| {
             client.stream.write_all(&[0x42; 64]).await.unwrap();
             let mut rest = Vec::new();
             let _ = client.stream.read_to_end(&mut rest).await;
         })
         .await;
-        assert!(matches!(&end, End::Broken(_)), "{end}");
+        assert!(matches!(&end, NbdExit::Protocol(_)), "{end}");
     });
 }
 
-/// A disk over the puppet's strings that keeps the promise of a flush, or does not, and a client that knows what it was told.
-struct Cached {
-    puppet: Puppet,
+/// A mock disk with a write cache, which may or may not honour flushes.
+struct CachingDisk {
+    mock: MockDisk,
     cache: Vec<u64>,
 }
 
-impl Disk for Cached {
+impl Disk for CachingDisk {
     fn size(&self) -> u64 {
         SIZE
     }
@@ -328,66 +329,66 @@ impl Disk for Cached {
         true
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         let cache = &mut self.cache;
-        self.puppet.with(|strings| {
+        self.mock.with(|state| {
             match &operation {
-                Operation::Write { offset, durable, .. } => {
+                DiskOp::Write { offset, durable, .. } => {
                     cache.push(*offset);
-                    if *durable && !strings.lies {
-                        strings.stable.push(*offset);
+                    if *durable && !state.skips_flush {
+                        state.stable.push(*offset);
                     }
                 }
-                Operation::Flush if !strings.lies => strings.stable.append(cache),
-                Operation::Flush
-                | Operation::Read { .. }
-                | Operation::WriteZeroes { .. }
-                | Operation::Trim { .. }
-                | Operation::BlockStatus { .. } => {}
+                DiskOp::Flush if !state.skips_flush => state.stable.append(cache),
+                DiskOp::Flush
+                | DiskOp::Read { .. }
+                | DiskOp::WriteZeroes { .. }
+                | DiskOp::Trim { .. }
+                | DiskOp::BlockStatus { .. } => {}
             }
-            strings.done.push(Completion { tag, result: Ok(Outcome::Done) });
+            state.done.push(IoCompletion { tag, result: Ok(DiskOutput::Done) });
         });
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
-        self.puppet.poll(cx, done)
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        self.mock.poll(cx, done)
     }
 }
 
-/// Writes and flushes in a stream without waiting; what was answered before a flush was sent must be stable when that is answered.
-async fn promises_broken(lies: bool) -> usize {
-    let puppet = Puppet::default();
-    puppet.with(|strings| strings.lies = lies);
-    let disk = Cached { puppet: puppet.clone(), cache: Vec::new() };
-    serving(disk, async |mut client, _| {
+/// Pipelines writes and flushes. Writes acknowledged before a flush was sent must be stable when it completes.
+async fn count_violations(skips_flush: bool) -> usize {
+    let mock = MockDisk::default();
+    mock.with(|state| state.skips_flush = skips_flush);
+    let disk = CachingDisk { mock: mock.clone(), cache: Vec::new() };
+    run_server(disk, async |mut client, _| {
         for round in 0..50u64 {
             for write in 0..4 {
                 client
-                    .writes(if write == 3 { FUA } else { 0 }, round * 10 + write, (round * 4 + write) * 512, &[1; 512])
+                    .write(if write == 3 { FUA } else { 0 }, round * 10 + write, (round * 4 + write) * 512, &[1; 512])
                     .await;
             }
             for write in 0..4 {
-                assert_eq!(client.hears_of(round * 10 + write).await, 0);
-                puppet.with(|strings| strings.answered.push((round * 4 + write) * 512));
+                assert_eq!(client.recv_status(round * 10 + write).await, 0);
+                mock.with(|state| state.acked.push((round * 4 + write) * 512));
                 if write == 3 {
-                    puppet.with(|strings| strings.check("a durable write", &[(round * 4 + 3) * 512]));
+                    mock.with(|state| state.check("a durable write", &[(round * 4 + 3) * 512]));
                 }
             }
-            let covered = puppet.with(|strings| strings.answered.clone());
-            client.asks(FLUSH, 0, 1_000_000 + round, 0, 0).await;
-            assert_eq!(client.hears_of(1_000_000 + round).await, 0);
-            puppet.with(|strings| strings.check("a flush", &covered));
+            let covered = mock.with(|state| state.acked.clone());
+            client.send(FLUSH, 0, 1_000_000 + round, 0, 0).await;
+            assert_eq!(client.recv_status(1_000_000 + round).await, 0);
+            mock.with(|state| state.check("a flush", &covered));
         }
-        client.asks(DISCONNECT, 0, 0, 0, 0).await;
+        client.send(DISCONNECT, 0, 0, 0, 0).await;
     })
     .await;
-    puppet.with(|strings| strings.broken.len())
+    mock.with(|state| state.violations.len())
 }
 
-impl Strings {
+impl MockState {
     fn check(&mut self, what: &str, covered: &[u64]) {
         if let Some(missing) = covered.iter().find(|offset| !self.stable.contains(offset)) {
-            self.broken.push(format!("{what} was answered, and the write at {missing} is not stable"));
+            self.violations.push(format!("{what} was answered, and the write at {missing} is not stable"));
         }
     }
 }
@@ -395,8 +396,8 @@ impl Strings {
 #[test]
 fn a_flush_that_answers_before_the_write_it_covers_is_caught() {
     run(async {
-        assert_eq!(promises_broken(false).await, 0);
-        assert_eq!(promises_broken(true).await, 100, "the check notices nothing");
+        assert_eq!(count_violations(false).await, 0);
+        assert_eq!(count_violations(true).await, 100, "the check notices nothing");
     });
 }
 
@@ -405,19 +406,19 @@ fn a_read_only_export_refuses_writes() {
     run(async {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let options = ServeOptions { name: String::new(), read_only: true };
-        let (mut puppet, stop) = (Puppet::default(), CancellationToken::new());
-        let (_, ()) = tokio::join!(serve(ours, &mut puppet, &options, &stop), async {
-            let mut client = Client::greet(theirs).await;
-            client.writes(0, 1, 0, &[1; 512]).await;
-            assert_eq!(client.hears_of(1).await, 1);
+        let (mut mock, stop) = (MockDisk::default(), CancellationToken::new());
+        let (_, ()) = tokio::join!(serve(ours, &mut mock, &options, &stop), async {
+            let mut client = NbdClient::handshake(theirs).await;
+            client.write(0, 1, 0, &[1; 512]).await;
+            assert_eq!(client.recv_status(1).await, 1);
             for (cookie, command) in [(2, TRIM), (3, ZEROES)] {
-                client.asks(command, 0, cookie, 0, 4096).await;
-                assert_eq!(client.hears_of(cookie).await, 1);
+                client.send(command, 0, cookie, 0, 4096).await;
+                assert_eq!(client.recv_status(cookie).await, 1);
             }
-            // Not agreed on: no structured replies, no context.
-            client.asks(STATUS, 0, 4, 0, 4096).await;
-            assert_eq!(client.hears_of(4).await, 22);
-            client.asks(DISCONNECT, 0, 0, 0, 0).await;
+            // Neither structured replies nor a context were negotiated.
+            client.send(STATUS, 0, 4, 0, 4096).await;
+            assert_eq!(client.recv_status(4).await, 22);
+            client.send(DISCONNECT, 0, 0, 0, 0).await;
         });
     });
 }

@@ -1,18 +1,18 @@
 //! A node's state directory.
 //!
 //! ```text
-//!   identity/    this node's certificate and key, and the cluster's CA certificate
-//!   authority/   the CA's key; on the founder, and on nodes that have received a copy
-//!   node.json    the node's address, and the rest of `NodeFile`
-//!   founding.json  the first log entry; only on the founder, until the entry is committed
-//!   joining-*.pem  the key of a node whose request to join has not been answered yet
-//!   log/         the consensus layer's store
-//!   away.json    the time until which a daemon that was killed on purpose stays away; only until then
-//!   making/      notes of what is being made for new VMs (see `storage::transfers::note`)
-//!   standby/     marks of standbys that have not acted (see `agent::Marks`)
-//!   succession/  identity, authority and log for another cluster, until they replace those above
-//!   former/      the replaced ones, by cluster
-//!   lock         held by the running daemon
+//!   identity/      this node's certificate and key, and the cluster's CA certificate
+//!   authority/     the CA key; on the first node, and on nodes that have received a copy
+//!   node.json      the node's address, and the rest of `NodeFile`
+//!   founding.json  the bootstrap log entry; only on the first node, until it is committed
+//!   joining-*.pem  the key of a pending join request
+//!   log/           the Raft store
+//!   away.json      the end of an injected kill; exists only until then
+//!   making/        journals of VMs that are being created
+//!   standby/       markers of standbys that have never run
+//!   succession/    identity, authority and log for another cluster, until they replace those above
+//!   former/        the replaced ones, by cluster
+//!   lock           held by the running daemon
 //! ```
 
 use std::{
@@ -24,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_link::Token;
+use pollux_link::JoinToken;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -40,7 +40,7 @@ pub enum DirError {
         source: io::Error,
     },
     /// A file in it is malformed.
-    #[error("{path} does not decode: {source}")]
+    #[error("{path} is malformed: {source}")]
     Malformed {
         /// Its path.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum DirError {
 
 /// A state directory.
 #[derive(Debug, Clone)]
-pub struct Dir(PathBuf);
+pub struct StateDir(PathBuf);
 
 /// The content of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,16 +90,16 @@ impl NodeFile {
 /// The version of `node.json` that this program writes.
 const NODE_FILE_VERSION: u8 = 1;
 
-/// Prefix of the names of keys for unanswered requests to join.
+/// File name prefix of the keys of pending join requests.
 const JOINING: &str = "joining-";
 
-impl Dir {
+impl StateDir {
     /// Opens the directory, or creates it, accessible to root only.
     ///
     /// # Errors
     /// [`DirError`].
-    pub fn make(path: &Path) -> Result<Self, DirError> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|source| at(path, source))?;
+    pub fn create(path: &Path) -> Result<Self, DirError> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|source| io_error(path, source))?;
         Ok(Self(path.to_owned()))
     }
 
@@ -135,28 +135,28 @@ impl Dir {
 
     /// Path of the log's first entry.
     #[must_use]
-    pub fn founding(&self) -> PathBuf {
+    pub fn bootstrap_file(&self) -> PathBuf {
         self.0.join("founding.json")
     }
 
-    /// Path of the note of a daemon that is killed on purpose: the next one waits.
+    /// Path of the marker that delays the next daemon after an injected kill.
     #[must_use]
-    pub fn away(&self) -> PathBuf {
+    pub fn restart_delay_file(&self) -> PathBuf {
         self.0.join("away.json")
     }
 
-    /// Deletes the entry that founds the cluster: it is in the log, and is not needed again.
+    /// Deletes the bootstrap entry's file once it is in the log.
     ///
     /// # Errors
     /// [`DirError`].
-    pub fn forget_founding(&self) -> Result<(), DirError> {
-        let path = self.founding();
-        gone(fs::remove_file(&path)).map_err(|source| at(&path, source))
+    pub fn remove_bootstrap_file(&self) -> Result<(), DirError> {
+        let path = self.bootstrap_file();
+        ignore_not_found(fs::remove_file(&path)).map_err(|source| io_error(&path, source))
     }
 
     /// Path of the key with which the holder of this token asks to join.
     #[must_use]
-    pub(crate) fn joining_key(&self, token: &Token) -> PathBuf {
+    pub(crate) fn joining_key(&self, token: &JoinToken) -> PathBuf {
         let name: String = token.secret_hash().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
         self.0.join(format!("{JOINING}{name}.pem"))
     }
@@ -165,36 +165,36 @@ impl Dir {
     ///
     /// # Errors
     /// [`DirError`].
-    pub(crate) fn forget_joining(&self) -> Result<(), DirError> {
-        let entries = fs::read_dir(&self.0).map_err(|source| at(&self.0, source))?;
+    pub(crate) fn remove_join_keys(&self) -> Result<(), DirError> {
+        let entries = fs::read_dir(&self.0).map_err(|source| io_error(&self.0, source))?;
         for entry in entries {
-            let path = entry.map_err(|source| at(&self.0, source))?.path();
+            let path = entry.map_err(|source| io_error(&self.0, source))?.path();
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
             if name.starts_with(JOINING) {
-                gone(fs::remove_file(&path)).map_err(|source| at(&path, source))?;
+                ignore_not_found(fs::remove_file(&path)).map_err(|source| io_error(&path, source))?;
             }
         }
         Ok(())
     }
 
-    /// Removes the remains of an unfinished founding, recognised by the CA, which only a founder has. No daemon has run
-    /// on them, and no other node knows their cluster.
+    /// Removes the remains of an unfinished bootstrap, recognised by the CA, which only the first node has. No daemon
+    /// has run on them, and no other node knows their cluster.
     ///
     /// # Errors
     /// [`DirError`].
-    pub(crate) fn clear_unfinished_founding(&self) -> Result<(), DirError> {
-        if self.authority().exists() && !self.is_used() {
+    pub(crate) fn clear_unfinished_bootstrap(&self) -> Result<(), DirError> {
+        if self.authority().exists() && !self.is_initialized() {
             for path in [self.identity(), self.authority()] {
-                gone(fs::remove_dir_all(&path)).map_err(|source| at(&path, source))?;
+                ignore_not_found(fs::remove_dir_all(&path)).map_err(|source| io_error(&path, source))?;
             }
-            self.forget_founding()?;
+            self.remove_bootstrap_file()?;
         }
         Ok(())
     }
 
-    /// Directory for the parts for another cluster.
+    /// Staging directory for a switch to another cluster.
     #[must_use]
-    pub(crate) fn succession(&self) -> PathBuf {
+    pub(crate) fn staging(&self) -> PathBuf {
         self.0.join("succession")
     }
 
@@ -216,13 +216,13 @@ impl Dir {
         self.0.join("log")
     }
 
-    /// Directory for notes of what is being made for new VMs.
+    /// Directory for the journals of VMs that are being created.
     #[must_use]
-    pub fn making(&self) -> PathBuf {
+    pub fn creation_journals(&self) -> PathBuf {
         self.0.join("making")
     }
 
-    /// Directory for the marks of standbys that have not acted.
+    /// Directory for the markers of standbys that have never run.
     #[must_use]
     pub fn standby(&self) -> PathBuf {
         self.0.join("standby")
@@ -240,7 +240,7 @@ impl Dir {
         self.0.join("pools")
     }
 
-    /// The key and the certificate of its port for users.
+    /// The HTTPS key and certificate.
     #[must_use]
     pub fn credential(&self) -> PathBuf {
         self.join("port.json")
@@ -254,7 +254,7 @@ impl Dir {
 
     /// True if the directory belongs to a node. A log alone is enough, because its node has voted.
     #[must_use]
-    pub fn is_used(&self) -> bool {
+    pub fn is_initialized(&self) -> bool {
         self.node_file().exists() || self.log().exists()
     }
 
@@ -270,19 +270,19 @@ impl Dir {
             .truncate(false)
             .mode(0o600)
             .open(&path)
-            .map_err(|source| at(&path, source))?;
+            .map_err(|source| io_error(&path, source))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(DirError::InUse(self.0.clone())),
-            Err(error) => Err(at(&path, error.into())),
+            Err(error) => Err(io_error(&path, error.into())),
         }
     }
 }
 
-/// Writes a file whole or not at all, readable by root only.
+/// Writes a file atomically, readable only by root.
 ///
 /// # Errors
-/// [`DirError`]; the file is as it was.
+/// [`DirError`]; the file is unchanged.
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), DirError> {
     let text = serde_json::to_vec_pretty(value).map_err(|source| DirError::Malformed { path: path.into(), source })?;
     let fresh = path.with_extension("new");
@@ -296,7 +296,7 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), DirError> 
             None => Ok(()),
         }
     };
-    write().map_err(|source| at(path, source))
+    write().map_err(|source| io_error(path, source))
 }
 
 /// Reads a file that [`write_json`] has written.
@@ -304,7 +304,7 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), DirError> 
 /// # Errors
 /// [`DirError`]: it is not there, or malformed.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, DirError> {
-    let text = fs::read(path).map_err(|source| at(path, source))?;
+    let text = fs::read(path).map_err(|source| io_error(path, source))?;
     serde_json::from_slice(&text).map_err(|source| DirError::Malformed { path: path.into(), source })
 }
 
@@ -312,7 +312,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, DirError> {
 ///
 /// # Errors
 /// All others.
-pub fn gone(removed: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -321,7 +321,7 @@ pub fn gone(removed: io::Result<()>) -> io::Result<()> {
 
 /// The error for a failed access to `path`.
 #[must_use]
-pub fn at(path: &Path, source: io::Error) -> DirError {
+pub fn io_error(path: &Path, source: io::Error) -> DirError {
     DirError::Io { path: path.to_owned(), source }
 }
 
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn a_directory_serves_one_daemon_at_a_time() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
-        let dir = Dir::make(&temporary.path().join("state")).expect("made");
+        let dir = StateDir::create(&temporary.path().join("state")).expect("made");
         let held = dir.lock().expect("the first daemon has it");
         assert!(matches!(dir.lock(), Err(DirError::InUse(_))));
         drop(held);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_anything_else_is_named() {
+    fn json_round_trips_and_errors_name_the_file() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let path = temporary.path().join("node.json");
         let node = NodeFile::new("10.0.0.1:7700".parse().expect("an address"));

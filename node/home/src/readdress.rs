@@ -1,8 +1,8 @@
-//! New addresses for a host, or for a whole cluster.
+//! Changes the address of a host, or of a whole cluster.
 //!
-//! The log holds the address of each node, and each node updates its own when its daemon starts. That takes a majority:
-//! if all nodes have moved at once, they cannot find each other by the log. So the operator records, on each host, the
-//! new addresses of the others. These count until the log has them.
+//! The cluster state holds each node's address, which the node updates at startup. That needs a quorum, so if all
+//! addresses change together, the nodes cannot find each other. The operator therefore records the peers' new addresses
+//! on each host; they apply until the log has them.
 
 use std::{
     collections::BTreeMap,
@@ -12,11 +12,11 @@ use std::{
 
 use serde::Serialize;
 
-use crate::dir::{self, Dir, DirError, NodeFile};
+use crate::dir::{self, DirError, NodeFile, StateDir};
 
 /// The new address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MoveReport {
+pub struct ReaddressReport {
     /// The address at which it will listen.
     pub listen: SocketAddr,
     /// Its previous address.
@@ -29,7 +29,7 @@ pub struct MoveReport {
 
 /// The address was not changed.
 #[derive(Debug, thiserror::Error)]
-pub enum MoveError {
+pub enum ReaddressError {
     /// The directory belongs to no node.
     #[error("{0} is not the state directory of a node; give the right one with --dir")]
     NoNode(PathBuf),
@@ -44,19 +44,19 @@ pub enum MoveError {
 /// Gives the node in `path` another address, and records the new addresses of others. Its daemon must not run.
 ///
 /// # Errors
-/// [`MoveError`]; nothing has changed.
+/// [`ReaddressError`]; nothing has changed.
 pub fn readdress(
     path: &Path,
     listen: SocketAddr,
     moved: &BTreeMap<SocketAddr, SocketAddr>,
-) -> Result<MoveReport, MoveError> {
-    let dir = Dir::open(path);
-    if !dir.is_used() {
-        return Err(MoveError::NoNode(path.to_owned()));
+) -> Result<ReaddressReport, ReaddressError> {
+    let dir = StateDir::open(path);
+    if !dir.is_initialized() {
+        return Err(ReaddressError::NoNode(path.to_owned()));
     }
     let unusable = |address: &&SocketAddr| address.ip().is_unspecified() || address.port() == 0;
     if let Some(address) = moved.values().chain([&listen]).find(unusable) {
-        return Err(MoveError::Address(*address));
+        return Err(ReaddressError::Address(*address));
     }
     let _lock = dir.lock()?;
     let mut node: NodeFile = dir::read_json(&dir.node_file())?;
@@ -64,7 +64,7 @@ pub fn readdress(
     // The same list can be used on all hosts, so this node may be in it.
     node.moved = moved.iter().filter(|(_, now)| **now != listen).map(|(was, now)| (*was, *now)).collect();
     dir::write_json(&dir.node_file(), &node)?;
-    Ok(MoveReport { listen, before, moved: node.moved, dir: path.to_owned() })
+    Ok(ReaddressReport { listen, before, moved: node.moved, dir: path.to_owned() })
 }
 
 #[cfg(test)]
@@ -77,21 +77,21 @@ mod tests {
 
     #[test]
     fn a_node_gets_another_address_while_its_daemon_is_off() {
-        let place = tempfile::tempdir().expect("a directory");
-        let path = place.path().join("n1");
+        let temp = tempfile::tempdir().expect("a directory");
+        let path = temp.path().join("n1");
         let (old, new) = (address("10.0.0.1:7700"), address("10.1.0.1:7700"));
-        assert!(matches!(readdress(&path, new, &BTreeMap::new()), Err(MoveError::NoNode(_))));
-        crate::founding::init(&path, "n1", old).expect("it is founded");
-        assert!(matches!(readdress(&path, address("0.0.0.0:7700"), &BTreeMap::new()), Err(MoveError::Address(_))));
+        assert!(matches!(readdress(&path, new, &BTreeMap::new()), Err(ReaddressError::NoNode(_))));
+        crate::bootstrap::init(&path, "n1", old).expect("it is bootstrapped");
+        assert!(matches!(readdress(&path, address("0.0.0.0:7700"), &BTreeMap::new()), Err(ReaddressError::Address(_))));
 
         let other = (address("10.0.0.2:7700"), address("10.1.0.2:7700"));
         let report = readdress(&path, new, &[(old, new), other].into()).expect("nobody uses it");
         assert_eq!((report.before, report.listen, &report.moved), (old, new, &[other].into()));
-        let kept: NodeFile = dir::read_json(&Dir::open(&path).node_file()).expect("it is there");
+        let kept: NodeFile = dir::read_json(&StateDir::open(&path).node_file()).expect("it is there");
         assert_eq!((kept.listen, kept.moved), (new, [other].into()));
 
-        let lock = Dir::open(&path).lock().expect("nobody has it");
-        assert!(matches!(readdress(&path, old, &BTreeMap::new()), Err(MoveError::Dir(_))), "its daemon runs");
+        let lock = StateDir::open(&path).lock().expect("nobody has it");
+        assert!(matches!(readdress(&path, old, &BTreeMap::new()), Err(ReaddressError::Dir(_))), "its daemon runs");
         drop(lock);
     }
 }

@@ -1,15 +1,15 @@
-//! The plan of a recovery and its reports, as people and programs see them (docs/adr/0027). The daemon's code recovers: it
-//! takes a log to do that.
+//! The plan and reports of a disaster recovery (docs/adr/0027). The recovery itself needs the log, so it is in the
+//! daemon's crate.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// A node's part in a recovery.
+/// A node's role in a recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fate {
-    /// The node whose log counts.
+pub enum RecoveryRole {
+    /// The node whose log seeds the new cluster.
     Founder,
     /// It moves to the new cluster.
     Survivor,
@@ -30,15 +30,15 @@ pub struct PlannedNode {
     pub answers: bool,
     /// Its log is newer than the founder's, or it has a leader.
     pub knows_more: bool,
-    /// Its daemon runs, and knows no more than the founder.
+    /// Its daemon runs, and its log is no newer than the founder's.
     pub agrees: bool,
     /// Its part in the recovery.
-    pub fate: Fate,
+    pub fate: RecoveryRole,
 }
 
 /// A VM or a volume that suffers a loss.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct RecoveryLoss {
     /// Its name.
     pub name: String,
     /// The nodes on which it ran, or the pools of its newest copies.
@@ -62,17 +62,17 @@ pub struct RecoveryPlan {
     pub until: u64,
     /// All nodes.
     pub nodes: Vec<PlannedNode>,
-    /// VMs that lost nodes had the right to run.
-    pub vms: Vec<Loss>,
+    /// VMs that lost nodes owned.
+    pub vms: Vec<RecoveryLoss>,
     /// Volumes of which no survivor has everything that was written.
-    pub volumes: Vec<Loss>,
+    pub volumes: Vec<RecoveryLoss>,
     /// The survivors include a majority: there is nothing to recover.
     pub needless: bool,
 }
 
 impl RecoveryPlan {
-    /// Names of the nodes with this fate.
-    pub fn of(&self, fate: Fate) -> impl Iterator<Item = &str> {
+    /// Names of the nodes with this role.
+    pub fn nodes_with(&self, fate: RecoveryRole) -> impl Iterator<Item = &str> {
         self.nodes.iter().filter(move |node| node.fate == fate).map(|node| node.name.as_str())
     }
 }
@@ -96,7 +96,7 @@ pub struct RecoveryReport {
 
 /// A survivor that moved to a recovered cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakeReport {
+pub struct RejoinReport {
     /// The new cluster's identity.
     pub cluster: String,
     /// This node's name.

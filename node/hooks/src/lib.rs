@@ -1,7 +1,7 @@
-//! Hooks by which tests reach into a real daemon: points at which they hold it, protections that they switch off, and words that come late.
+//! Test hooks in a real daemon: failpoints, safeguards that can be disabled, and replayed proposals.
 //!
-//! All of that is only in builds with the feature `for-tests`, which the system tests switch on. In a released program each function here does nothing.
+//! They need the feature `for-tests`, which the system tests enable. In a release build every function here is a no-op.
 
-pub mod fault_points;
-pub mod late_words;
-pub mod protections;
+pub mod failpoints;
+pub mod replayed_proposals;
+pub mod safeguards;

@@ -2,7 +2,7 @@
 
 use axum::body::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
-use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::Start};
+use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::ConsoleStart};
 use tokio::sync::watch;
 
 use super::{
@@ -10,9 +10,10 @@ use super::{
     verbs::{types::*, verbs},
 };
 
-/// Makes a trait of each part of the table, with a method for each verb.
+/// Generates a trait for each section of the verb table, with a method per verb.
 ///
-/// They avoid `async_trait`: its lifetime bounds make the compiler prove again in each method that the whole daemon is `Sync` (ADR 0044).
+/// They avoid `async_trait`: its lifetime bounds make the compiler prove again in each method that the whole daemon is
+/// `Sync` (ADR 0044).
 macro_rules! parts {
     ($($about:literal $part:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
@@ -41,43 +42,43 @@ macro_rules! parts {
 
 verbs!(parts);
 
-/// The daemon, as the API server sees it: the table's verbs, and those that are not like others. Each returns within
-/// [`pollux_api::REQUEST_MS_MAX`]: a change returns when it is committed, not when its effect is there. Waiting is the server's
-/// business: it calls a read again whenever [`Backend::changes`] moves.
+/// The daemon's interface to the API server: the table's verbs and the special cases. Each returns within
+/// [`pollux_api::REQUEST_MS_MAX`]; a write returns once committed, not once it takes effect. The server implements long
+/// polls by repeating a read whenever [`Backend::changes`] fires.
 pub trait Backend: Verbs {
-    /// Moves whenever something that a view shows may have changed on this node: the applied state, a VM's runtime, progress.
-    /// Changes on other nodes are found by looking again, every [`super::REREAD_MS`] milliseconds of a wait.
+    /// Fires whenever a view may have changed on this node: the applied state, a VM's runtime, progress. Changes on
+    /// other nodes are polled every [`super::REREAD_MS`] milliseconds.
     fn changes(&self) -> watch::Receiver<u64>;
 
-    /// Makes sure that what reads of nodes, VMs and operations show from here on is not older than this call.
-    fn current(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Ensures that later reads of nodes, VMs and operations are no older than this call.
+    fn ensure_current(&self) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// The greatest possible age of this node's knowledge, in milliseconds: since it was last in touch with whoever leads. `None`: not since
-    /// its daemon was started.
+    /// Milliseconds since the last contact with a leader, which bounds the age of this node's state. `None`: no contact
+    /// since the daemon started.
     fn age_ms(&self) -> Option<u64>;
 
-    /// Events with a number above `after`, or all that are kept. A number that no event has had yet is of another cluster, and
-    /// refused as soon as that is certain.
+    /// Events with a number above `after`, or all retained ones. A number beyond the latest belongs to another cluster,
+    /// and is rejected once that is certain.
     fn events(&self, after: Option<u64>) -> BoxFuture<'_, Result<EventsView, ApiError>>;
 
-    /// Forget a stopped VM, with its volumes if the request names them. Answers with what it was.
+    /// Deletes a stopped VM, and its volumes if the request names them. Returns its last view.
     fn delete_vm<'a>(&'a self, name: &'a str, request: DeleteVm) -> BoxFuture<'a, Result<VmView, ApiError>>;
 
-    /// Forget a volume that nobody uses. Answers with what it was.
+    /// Deletes an unused volume. Returns its last view.
     fn delete_volume<'a>(&'a self, name: &'a str, request: DeleteVolume)
     -> BoxFuture<'a, Result<VolumeView, ApiError>>;
 
-    /// The output of the VM on its serial console, from position `from` on or from the oldest byte kept (the last 64 KiB). A
-    /// `from` beyond the end means that the log began anew: all of it.
+    /// The VM's serial console output, starting at `from` or the oldest retained byte (the last 64 KiB). A `from`
+    /// beyond the end means that the log restarted, and returns all of it.
     fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>>;
 
-    /// Attaches to the VM's serial console, which then speaks as [`super::console`] says, for as long as both sides like.
-    fn console<'a>(&'a self, name: &'a str, start: Start) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
+    /// Attaches to the VM's serial console ([`super::console`]) until either side closes.
+    fn console<'a>(&'a self, name: &'a str, start: ConsoleStart) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
 
-    /// Attaches to the VM's screen, which then speaks RFB for as long as the client likes, whether or not the VM runs.
+    /// Attaches to the VM's screen over RFB until the client closes, whether or not the VM runs.
     fn screen<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
 
-    /// Takes the content of an upload, however long that takes.
+    /// Receives the content of an upload, without an overall timeout.
     fn fill_upload<'a>(
         &'a self,
         id: &'a str,
@@ -85,7 +86,7 @@ pub trait Backend: Verbs {
     ) -> BoxFuture<'a, Result<UploadView, ApiError>>;
 
     /// The user whose key has this hash, as far as this node knows.
-    fn user_with(&self, key: &[u8; 32]) -> Option<UserView>;
+    fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView>;
 
     /// The revoked certificates, as far as this node knows.
     fn revocations(&self) -> pollux_trust::Revocations;

@@ -1,11 +1,11 @@
-//! The user for whom a task works. Whoever asks at the socket is none, and may do everything.
+//! The user on whose behalf a task runs. Callers on the Unix socket have no user, and may do everything.
 
 use std::{sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
 
-/// Interval at which the rights behind an open console are looked at.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval at which the permissions of an open console are rechecked.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 tokio::task_local! {
     static CALLER: Option<UserView>;
@@ -17,44 +17,48 @@ pub fn current() -> Option<UserView> {
     CALLER.try_with(Clone::clone).ok().flatten()
 }
 
-/// Does work for a user.
-pub fn work_for<F: Future>(user: Option<UserView>, work: F) -> impl Future<Output = F::Output> {
+/// Runs `work` as `user`.
+pub fn run_as<F: Future>(user: Option<UserView>, work: F) -> impl Future<Output = F::Output> {
     CALLER.scope(user, work)
 }
 
-/// Work for the user of this task that another task is to do.
-pub fn carry<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    work_for(current(), work)
+/// Propagates this task's user to work that runs in another task.
+pub fn with_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    run_as(current(), work)
 }
 
-/// Refuses a user with less than this role, who wants to do `what`.
+/// Requires at least this role for `what`.
 ///
 /// # Errors
 /// [`ErrorCode::PermissionDenied`].
-pub fn needs(least: UserRole, what: &str) -> Result<(), ApiError> {
-    current().map_or(Ok(()), |user| may(&user, least, what))
+pub fn require_role(min_role: UserRole, what: &str) -> Result<(), ApiError> {
+    current().map_or(Ok(()), |user| check_role(&user, min_role, what))
 }
 
-pub(crate) fn may(UserView { name, role, .. }: &UserView, least: UserRole, what: &str) -> Result<(), ApiError> {
-    if *role >= least {
+pub(crate) fn check_role(
+    UserView { name, role, .. }: &UserView,
+    min_role: UserRole,
+    what: &str,
+) -> Result<(), ApiError> {
+    if *role >= min_role {
         return Ok(());
     }
     Err(ApiError::new(
         ErrorCode::PermissionDenied,
-        format!("user {name} has the role {role}, and needs {least} to {what}"),
+        format!("user {name} has the role {role}, and needs {min_role} to {what}"),
     )
-    .todo(format!("an admin can change that: `pollux user set {name} --role {least}`")))
+    .todo(format!("an admin can change that: `pollux user set {name} --role {min_role}`")))
 }
 
-/// Tells whether the user of a connection that lasts has lost the right to it. By default that never happens.
+/// Checks whether the user of a long-lived connection has lost access. By default, never.
 #[derive(Clone, Default)]
-pub(crate) struct Revoked(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+pub(crate) struct RevocationCheck(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
 
-impl Revoked {
+impl RevocationCheck {
     pub(crate) async fn wait(self) {
         let Some(is_revoked) = self.0 else { return std::future::pending().await };
         while !is_revoked() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The other end of the API's socket or port: typed calls for the CLI, the lab and tests.
+//! The typed API client for the CLI, the lab and tests, over the Unix socket or HTTPS.
 //!
-//! One connection per request, so that a daemon that was started again in between is nothing special. A call ends with an
-//! answer, or with an [`ApiError`] that says whether the change can have happened.
+//! Each request uses a new connection, so daemon restarts need no special handling. A failed call's [`ApiError`] says
+//! whether the change may have happened.
 
 use std::{
     io,
@@ -19,9 +19,9 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    AGE_HEADER, ANSWER_BYTES_MAX, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER,
-    REQUEST_MS_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
-    console::{Heard, PROTOCOL, Start},
+    AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
+    RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
+    console::{ConsoleFrame, ConsoleStart, PROTOCOL},
     request::segment,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -37,58 +37,58 @@ use tokio_util::{
 
 use super::{
     console::{self, Duplex},
-    remote::Remote,
+    remote::RemoteCluster,
     verbs::{types::*, verbs},
 };
 
 /// Time beyond the server's own limit after which the client gives up on a request, in milliseconds.
-const PATIENCE_MS: u64 = 5_000;
-/// Advice for a user whom no daemon answers.
-pub const START: &str = "start it with `systemctl start pollux` or `pollux node run`, or give another socket with --socket (or POLLUX_SOCKET)";
+const TIMEOUT_MARGIN_MS: u64 = 5_000;
+/// Advice when no daemon responds.
+pub const START_ADVICE: &str = "start it with `systemctl start pollux` or `pollux node run`, or give another socket with --socket (or POLLUX_SOCKET)";
 /// Name of the host in requests; a Unix socket has none.
 const HOST: &str = "pollux";
 
-/// Speaks to the daemon on one socket, or to a cluster from afar.
+/// A client of a local daemon's socket, or of a remote cluster.
 #[derive(Debug, Clone)]
 pub struct Client {
     socket: PathBuf,
-    /// If it is there, the socket is not used.
-    remote: Option<Arc<Remote>>,
-    /// Reads are content with what the node knew last.
+    /// If set, the socket is not used.
+    remote: Option<Arc<RemoteCluster>>,
+    /// Allows stale reads.
     stale: bool,
-    age: Arc<Mutex<Option<Age>>>,
-    /// Says what to do where no daemon answers.
+    age: Arc<Mutex<Option<DataAge>>>,
+    /// Returns the advice when no daemon responds.
     advice: fn() -> String,
 }
 
-/// Greatest possible age of a node's answer.
+/// Upper bound on the age of a node's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Age {
+pub enum DataAge {
     /// At most so many milliseconds.
     Ms(u64),
     /// The node has not been in touch with a leader since its daemon was started.
     Unknown,
 }
 
-/// A view and the tag by which the server recognises it.
+/// A view with its `ETag`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Tagged<T> {
+pub struct ETagged<T> {
     /// The view.
     pub view: T,
     tag: Option<header::HeaderValue>,
 }
 
 /// A request.
-struct Ask {
+struct ApiRequest {
     method: Method,
     path: String,
     body: Vec<u8>,
     tag: Option<header::HeaderValue>,
-    /// Longest time for which the server waits for news.
+    /// How long the server waits for a change.
     wait: Duration,
 }
 
-impl Ask {
+impl ApiRequest {
     fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), body: Vec::new(), tag: None, wait: Duration::ZERO }
     }
@@ -104,29 +104,29 @@ impl Ask {
     }
 }
 
-struct Reply {
+struct ApiResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
 }
 
-/// Makes the second call of a verb that has one.
+/// Generates a verb's long-poll method, if it has one.
 macro_rules! after {
     (($($name:ident),*) $path:literal -> $answer:ty) => {};
     ($after:ident ($($name:ident),*) $path:literal -> $answer:ty) => {
-        /// The same, once it differs from `seen` or `wait` is over, whichever comes first.
+        /// Long-polls until the view differs from `seen` or `wait` expires.
         pub async fn $after(
             &self,
             $($name: &str,)*
-            seen: Option<&Tagged<$answer>>,
+            seen: Option<&ETagged<$answer>>,
             wait: Duration,
-        ) -> Result<Tagged<$answer>, ApiError> {
-            self.news(Ask::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
+        ) -> Result<ETagged<$answer>, ApiError> {
+            self.long_poll(ApiRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
         }
     };
 }
 
-/// Makes a call of each line of the table.
+/// Generates a method for each row of the verb table.
 macro_rules! calls {
     ($($about:literal $part:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
@@ -135,9 +135,9 @@ macro_rules! calls {
         impl Client { $($(
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
-                let ask = Ask::new(Method::$method, format!($path, $($name = segment($name)),*));
-                let ask = Ask { wait: crate::answering::Role::$role.extra_time(), ..ask };
-                parse(&self.ask(ask$(.with::<$takes>(request)?)?).await?)
+                let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let call = ApiRequest { wait: crate::dispatch::VerbKind::$role.extra_time(), ..call };
+                parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
         )*)* }
@@ -150,44 +150,50 @@ impl Client {
     /// A client of the daemon that serves `socket`. Connects with each call, not now.
     #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), remote: None, stale: false, age: Arc::default(), advice: || START.to_owned() }
+        Self {
+            socket: socket.into(),
+            remote: None,
+            stale: false,
+            age: Arc::default(),
+            advice: || START_ADVICE.to_owned(),
+        }
     }
 
-    /// The same, which speaks to a cluster from afar instead.
+    /// Connects to a remote cluster instead.
     #[must_use]
-    pub fn from_afar(self, remote: Remote) -> Self {
+    pub fn with_remote(self, remote: RemoteCluster) -> Self {
         Self { remote: Some(Arc::new(remote)), ..self }
     }
 
-    /// True if it does that: the daemon then has other files than this program.
+    /// True for a remote cluster, whose daemons cannot see this program's files.
     #[must_use]
-    pub fn is_afar(&self) -> bool {
+    pub fn is_remote(&self) -> bool {
         self.remote.is_some()
     }
 
-    /// The same, with other advice than [`START`] where no daemon answers.
+    /// Replaces [`START_ADVICE`] as the advice when no daemon responds.
     #[must_use]
-    pub fn advising(mut self, advice: fn() -> String) -> Self {
+    pub fn with_advice(mut self, advice: fn() -> String) -> Self {
         self.advice = advice;
         self
     }
 
-    /// The same, whose reads show what the node knew last, also without a quorum. [`Self::age`] says how old that may be.
+    /// Allows stale reads, which work without a quorum. [`Self::age`] gives their age.
     #[must_use]
     pub fn stale(mut self) -> Self {
         self.stale = true;
-        // How old its answers are is no news of the client that it was made of.
+        // Do not share the age with the client that this was cloned from.
         self.age = Arc::default();
         self
     }
 
-    /// The greatest possible age of the last answer to a read of a [stale](Self::stale) client.
+    /// Upper bound on the age of a [stale](Self::stale) client's last read.
     #[must_use]
-    pub fn age(&self) -> Option<Age> {
+    pub fn age(&self) -> Option<DataAge> {
         *self.age.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The socket it speaks to.
+    /// The socket path.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
@@ -199,34 +205,34 @@ impl Client {
     /// As [`Self::cluster`].
     pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
         let path = after.map_or_else(|| "/v1/events".to_owned(), |after| format!("/v1/events?after={after}"));
-        parse(&self.ask(Ask::new(Method::GET, path).waiting(wait)).await?)
+        parse(&self.call(ApiRequest::new(Method::GET, path).waiting(wait)).await?)
     }
 
-    /// Forget a stopped VM.
+    /// Deletes a stopped VM.
     ///
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
-        parse(&self.ask(Ask::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+        parse(&self.call(ApiRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
     }
 
-    /// Forget a stopped VM, and delete its volumes with all their data. They must be exactly these.
+    /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
     ///
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
         let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
         let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
-        parse(&self.ask(Ask::new(Method::DELETE, path)).await?)
+        parse(&self.call(ApiRequest::new(Method::DELETE, path)).await?)
     }
 
-    /// Forget a volume.
+    /// Deletes a volume.
     ///
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_volume(&self, name: &str, request: &DeleteVolume) -> Result<VolumeView, ApiError> {
-        let ask = Ask::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
-        parse(&self.ask(ask).await?)
+        let call = ApiRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
+        parse(&self.call(call).await?)
     }
 
     /// The output of a VM on its console from position `from` on, waiting up to `wait` for something to be there.
@@ -234,10 +240,10 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmLog, ApiError> {
-        let ask = Ask::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
-        let reply = self.ask(ask.waiting(wait)).await?;
+        let call = ApiRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
+        let reply = self.call(call.waiting(wait)).await?;
         let next = reply.headers.get(LOG_NEXT_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let next = next.ok_or_else(|| not_ours(&format!("no {LOG_NEXT_HEADER} header")))?;
+        let next = next.ok_or_else(|| malformed_response(&format!("no {LOG_NEXT_HEADER} header")))?;
         Ok(VmLog { next, bytes: reply.body.to_vec() })
     }
 
@@ -245,13 +251,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::cluster`].
-    pub async fn console(&self, name: &str, start: Start) -> Result<Attachment, ApiError> {
+    pub async fn console(&self, name: &str, start: ConsoleStart) -> Result<ConsoleConnection, ApiError> {
         let from = match start {
-            Start::Last(bytes) => format!("last={bytes}"),
-            Start::At(place) => format!("at={place}"),
+            ConsoleStart::Last(bytes) => format!("last={bytes}"),
+            ConsoleStart::At(offset) => format!("at={offset}"),
         };
         let path = format!("/v1/vms/{}/console?{from}", segment(name));
-        self.attach(&path, PROTOCOL).await.map(Attachment::new)
+        self.attach(&path, PROTOCOL).await.map(ConsoleConnection::new)
     }
 
     /// Attaches to a VM's screen, which speaks RFB.
@@ -270,13 +276,13 @@ impl Client {
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, protocol)
             .body(Body::empty())
-            .map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
-        let patience = Duration::from_millis(REQUEST_MS_MAX + PATIENCE_MS);
-        let upgraded = time::timeout(patience, upgrade(stream, request))
+            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let limit = Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
+        let upgraded = time::timeout(limit, upgrade(stream, request))
             .await
-            .map_err(|_| self.no_answer(false, "no answer in time"))?
-            .map_err(|error| self.no_answer(false, error))?;
-        upgraded.map_err(|reply| self.refusal(path, &reply))
+            .map_err(|_| self.no_response(false, "timed out"))?
+            .map_err(|error| self.no_response(false, error))?;
+        upgraded.map_err(|reply| self.response_error(path, &reply))
     }
 
     /// Sends the content of an upload, however long that takes.
@@ -292,9 +298,9 @@ impl Client {
         let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
         let request = request.body(Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)));
         let request =
-            request.map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
-        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_answer(false, error))?;
-        if reply.status.is_success() { parse(&reply) } else { Err(self.refusal(&path, &reply)) }
+            request.map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_response(false, error))?;
+        if reply.status.is_success() { parse(&reply) } else { Err(self.response_error(&path, &reply)) }
     }
 
     /// The node's metrics, in the text form of Prometheus.
@@ -302,35 +308,35 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn metrics(&self) -> Result<String, ApiError> {
-        let reply = self.ask(Ask::new(Method::GET, "/metrics")).await?;
-        String::from_utf8(reply.body.to_vec()).map_err(|error| not_ours(&error.to_string()))
+        let reply = self.call(ApiRequest::new(Method::GET, "/metrics")).await?;
+        String::from_utf8(reply.body.to_vec()).map_err(|error| malformed_response(&error.to_string()))
     }
 
-    /// The view that `ask` reads, once it differs from `seen` or `wait` is over.
-    async fn news<T: DeserializeOwned + Clone>(
+    /// Long-polls until the view differs from `seen` or `wait` expires.
+    async fn long_poll<T: DeserializeOwned + Clone>(
         &self,
-        ask: Ask,
-        seen: Option<&Tagged<T>>,
+        call: ApiRequest,
+        seen: Option<&ETagged<T>>,
         wait: Duration,
-    ) -> Result<Tagged<T>, ApiError> {
+    ) -> Result<ETagged<T>, ApiError> {
         let tag = seen.and_then(|seen| seen.tag.clone());
-        let reply = self.ask(Ask { tag, ..ask.waiting(wait) }).await?;
+        let reply = self.call(ApiRequest { tag, ..call.waiting(wait) }).await?;
         match seen {
             Some(seen) if reply.status == StatusCode::NOT_MODIFIED => Ok(seen.clone()),
-            _ => Ok(Tagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
+            _ => Ok(ETagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
         }
     }
 
-    /// One request, one answer. Boxed, because the future of each call would otherwise contain a whole HTTP connection.
-    fn ask(&self, ask: Ask) -> BoxFuture<'_, Result<Reply, ApiError>> {
-        Box::pin(self.send(ask))
+    /// Sends one request. Boxed, because each call's future would otherwise contain a whole HTTP connection.
+    fn call(&self, call: ApiRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
+        Box::pin(self.send(call))
     }
 
-    /// Sends a request, and turns an answer that is not a success into the error in its body.
-    async fn send(&self, ask: Ask) -> Result<Reply, ApiError> {
-        let Ask { method, path, body, tag, wait } = ask;
-        let changes = method != Method::GET;
-        let content = self.stale && !changes;
+    /// Sends a request, and converts an error response into the error in its body.
+    async fn send(&self, call: ApiRequest) -> Result<ApiResponse, ApiError> {
+        let ApiRequest { method, path, body, tag, wait } = call;
+        let is_write = method != Method::GET;
+        let content = self.stale && !is_write;
         let path = if content { with_query(&path, "stale=true") } else { path };
         let stream = self.connect().await?;
         let mut request = self.request(method, &path);
@@ -342,20 +348,20 @@ impl Client {
         }
         let request = request
             .body(Body::from(body))
-            .map_err(|error| ApiError::invalid(format!("the request {path} cannot be made: {error}")))?;
+            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
 
-        let patience = wait + Duration::from_millis(REQUEST_MS_MAX + PATIENCE_MS);
-        let reply = time::timeout(patience, exchange(stream, request))
+        let limit = wait + Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
+        let reply = time::timeout(limit, exchange(stream, request))
             .await
-            .map_err(|_| self.no_answer(changes, "no answer in time"))?
-            .map_err(|error| self.no_answer(changes, error))?;
+            .map_err(|_| self.no_response(is_write, "timed out"))?
+            .map_err(|error| self.no_response(is_write, error))?;
         if content {
             *self.age.lock().unwrap_or_else(PoisonError::into_inner) = age_of(&reply.headers);
         }
         if reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED {
             return Ok(reply);
         }
-        Err(self.refusal(&path, &reply))
+        Err(self.response_error(&path, &reply))
     }
 
     async fn connect(&self) -> Result<Box<dyn Duplex>, ApiError> {
@@ -372,19 +378,19 @@ impl Client {
         request.method(method).uri(path)
     }
 
-    /// That daemon, for people.
-    fn place(&self) -> String {
+    /// That daemon's address, for messages.
+    fn endpoint(&self) -> String {
         self.remote.as_ref().map_or_else(|| self.socket.display().to_string(), |remote| remote.address().to_string())
     }
 
-    fn refusal(&self, path: &str, reply: &Reply) -> ApiError {
+    fn response_error(&self, path: &str, reply: &ApiResponse) -> ApiError {
         if let Some(remote) = self.remote.as_ref().filter(|_| reply.status.is_server_error()) {
             remote.probe_again();
         }
         serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
             let kind = ErrorKind::from_status(reply.status.as_u16());
-            let message = format!("{} answered {path} with {}", self.place(), reply.status);
-            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(if self.is_afar() {
+            let message = format!("{} answered {path} with {}", self.endpoint(), reply.status);
+            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(if self.is_remote() {
                 proxy_advice(reply.status)
             } else {
                 ""
@@ -401,14 +407,14 @@ impl Client {
             )
             .todo("run this as root, or as a member of the group `pollux`");
         }
-        ApiError::new(ErrorCode::DaemonUnreachable, format!("no daemon answers on {socket}: {error}"))
+        ApiError::new(ErrorCode::DaemonUnreachable, format!("no daemon responds on {socket}: {error}"))
             .todo((self.advice)())
     }
 
-    /// The request went out, the answer did not come.
-    fn no_answer(&self, changes: bool, why: impl std::fmt::Display) -> ApiError {
-        let message = format!("the daemon on {} accepted the request, but did not respond: {why}", self.place());
-        if changes {
+    /// The error for a request that was sent but got no response.
+    fn no_response(&self, is_write: bool, reason: impl std::fmt::Display) -> ApiError {
+        let message = format!("the daemon on {} accepted the request, but did not respond: {reason}", self.endpoint());
+        if is_write {
             ApiError::unknown(format!("{message}; the change may or may not have happened"))
                 .todo("check the state (`pollux vm show`, `pollux op list`) before you try again")
         } else {
@@ -418,8 +424,9 @@ impl Client {
     }
 }
 
-/// Asks all nodes of `remote` which nodes were removed, so that none of those gets the key. Returns all that it knows of then.
-pub async fn update_revocations(remote: &mut Remote) -> &pollux_trust::Revocations {
+/// Fetches the revocation lists of all nodes of `remote`, so that no removed node gets the key. Returns the merged
+/// list.
+pub async fn update_revocations(remote: &mut RemoteCluster) -> &pollux_trust::Revocations {
     let fetch = |stream, request: Builder| async {
         let reply = exchange(stream, request.body(Body::empty()).ok()?).await.ok();
         parse(&reply.filter(|reply| reply.status.is_success())?).ok()
@@ -440,47 +447,47 @@ fn proxy_advice(status: StatusCode) -> &'static str {
             "a proxy limits uploads; for nginx set `client_max_body_size 0` (docs/users.md, \"Behind a reverse proxy\")"
         }
         StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => {
-            "a proxy got no answer from the node, which needs TLS 1.3; for nginx set `proxy_ssl_protocols TLSv1.3` (docs/users.md, \
-             \"Behind a reverse proxy\"). Check the state before you repeat a change"
+            "a proxy got no response from the node, which needs TLS 1.3; for nginx set `proxy_ssl_protocols TLSv1.3` \
+             (docs/users.md, \"Behind a reverse proxy\"). Check the state before you repeat a change"
         }
         _ => "",
     }
 }
 
 fn with_query(path: &str, more: &str) -> String {
-    let joint = if path.contains('?') { '&' } else { '?' };
-    format!("{path}{joint}{more}")
+    let separator = if path.contains('?') { '&' } else { '?' };
+    format!("{path}{separator}{more}")
 }
 
-fn age_of(headers: &HeaderMap) -> Option<Age> {
+fn age_of(headers: &HeaderMap) -> Option<DataAge> {
     let text = headers.get(AGE_HEADER)?.to_str().ok()?;
-    Some(text.parse().map_or(Age::Unknown, Age::Ms))
+    Some(text.parse().map_or(DataAge::Unknown, DataAge::Ms))
 }
 
 /// A console that is attached.
-pub struct Attachment {
-    heard: FramedRead<ReadHalf<TokioIo<Upgraded>>, LengthDelimitedCodec>,
-    typed: WriteHalf<TokioIo<Upgraded>>,
+pub struct ConsoleConnection {
+    frames: FramedRead<ReadHalf<TokioIo<Upgraded>>, LengthDelimitedCodec>,
+    input: WriteHalf<TokioIo<Upgraded>>,
 }
 
-impl Attachment {
+impl ConsoleConnection {
     fn new(upgraded: Upgraded) -> Self {
-        let (read, typed) = tokio::io::split(TokioIo::new(upgraded));
-        Self { heard: FramedRead::new(read, console::codec()), typed }
+        let (read, input) = tokio::io::split(TokioIo::new(upgraded));
+        Self { frames: FramedRead::new(read, console::codec()), input }
     }
 
-    /// Waits for the next message; `None`: the connection is gone. Nothing is lost when this is given up half-way.
-    pub async fn hear(&mut self) -> Option<Heard> {
-        let frame = self.heard.next().await?.ok()?;
-        Heard::decode(&frame).ok()
+    /// Waits for the next frame; `None`: the connection is closed. Cancel-safe.
+    pub async fn recv(&mut self) -> Option<ConsoleFrame> {
+        let frame = self.frames.next().await?.ok()?;
+        ConsoleFrame::decode(&frame).ok()
     }
 
-    /// Type.
+    /// Sends input.
     ///
     /// # Errors
-    /// The connection is gone.
-    pub async fn type_in(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.typed.write_all(bytes).await
+    /// The connection is closed.
+    pub async fn send_input(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.input.write_all(bytes).await
     }
 }
 
@@ -493,46 +500,46 @@ enum HttpError {
     Body(axum::BoxError),
 }
 
-/// A request that turns the connection into something else; the answer if the server would not.
-async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, Reply>, HttpError> {
+/// Sends an upgrade request. Returns the response if the server declines.
+async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, ApiResponse>, HttpError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut answer = pin!(async move {
-        let answer = sender.send_request(request).await?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(answer).await.map(Ok).map_err(HttpError::Connection);
+    let mut response = pin!(async move {
+        let response = sender.send_request(request).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(response).await.map(Ok).map_err(HttpError::Connection);
         }
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
-        Ok(Err(Reply { status: head.status, headers: head.headers, body: body.to_bytes() }))
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        Ok(Err(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() }))
     });
     tokio::select! {
         biased;
-        answer = &mut answer => answer,
-        _ = connection.with_upgrades() => answer.await,
+        response = &mut response => response,
+        _ = connection.with_upgrades() => response.await,
     }
 }
 
-/// Drive the connection and the request on it together: there is nothing to leave behind when the answer is there.
-async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Reply, HttpError> {
+/// Drives the connection and its request together, so that no task outlives the response.
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<ApiResponse, HttpError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut answer = pin!(async move {
+    let mut response = pin!(async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
-        Ok(Reply { status: head.status, headers: head.headers, body: body.to_bytes() })
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        Ok(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
     });
     tokio::select! {
         biased;
-        reply = &mut answer => reply,
-        // The connection may end before its last bytes are taken out of it; what it ended with, the answer tells.
-        _ = connection => answer.await,
+        reply = &mut response => reply,
+        // The connection may finish before its last bytes are read; the response reports any error.
+        _ = connection => response.await,
     }
 }
 
-fn parse<T: DeserializeOwned>(reply: &Reply) -> Result<T, ApiError> {
-    serde_json::from_slice(&reply.body).map_err(|error| not_ours(&error.to_string()))
+fn parse<T: DeserializeOwned>(reply: &ApiResponse) -> Result<T, ApiError> {
+    serde_json::from_slice(&reply.body).map_err(|error| malformed_response(&error.to_string()))
 }
 
-fn not_ours(why: &str) -> ApiError {
-    ApiError::internal(format!("the daemon's answer does not match this version of `pollux`: {why}"))
+fn malformed_response(reason: &str) -> ApiError {
+    ApiError::internal(format!("the daemon's response does not match this version of `pollux`: {reason}"))
         .todo("use the `pollux` of the same version as the daemon")
 }

@@ -1,10 +1,10 @@
-//! A console's connection once its HTTP request was answered: [`pollux_api::console`] says what travels on it.
+//! The upgraded connection of a console; [`pollux_api::console`] defines the protocol.
 
 use pollux_api::console::FRAME_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::LengthDelimitedCodec;
 
-/// A connection's bytes, wherever they come from.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 

@@ -1,7 +1,7 @@
-//! The API on the wire: HTTP/JSON on the daemon's Unix socket, its server and its client.
+//! The API's transport: HTTP/JSON server and client for the daemon's Unix socket.
 //!
-//! Any node answers. The daemon implements [`Backend`], which speaks in types of the API's own: the cluster's state can
-//! change its shape without a user's script noticing. They are in [`pollux_api`], and `verbs.rs` has the table of what can be asked.
+//! Any node serves requests. The daemon implements [`Backend`] with the types of [`pollux_api`], so that the cluster
+//! state can change shape without breaking scripts. `verbs.rs` lists the endpoints.
 //!
 //! ```text
 //!   pollux vm list                                                            the daemon
@@ -9,35 +9,35 @@
 //!      <- VmView | ApiError ---------- JSON, or {kind, message, todo} ----------- Result<_, ApiError>
 //! ```
 //!
-//! Access to it is decided by the socket's mode and group. The same routes are served to users from afar on a [`port`], with the web page.
+//! The socket's mode and group control access. Remote users get the same routes, and the web UI, over HTTPS.
 //!
-//! **In:** requests of people and programs. **Out:** calls of a [`Backend`], and its answers as JSON; the OpenAPI document.
+//! **In:** requests. **Out:** calls of a [`Backend`], its responses as JSON, and the OpenAPI document.
 //!
-//! It must never depend on the daemon, nor on the cluster's log and state: whoever links the client gets no more than HTTP.
+//! It must never depend on the daemon, the Raft log or the cluster state: linking the client pulls in only HTTP.
 
-mod answering;
-mod attach;
 mod backend;
 pub mod caller;
 pub mod client;
 pub mod console;
+mod dispatch;
+pub mod https;
 mod listener;
 mod openapi;
-pub mod port;
 pub mod remote;
 mod routes;
 pub mod server;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod verbs;
 
 pub use backend::{Backend, Changes, Chaos, Cluster, Figures, Hosts, Snapshots, Storage, Users, Verbs};
-pub use routes::{described, rights, table};
+pub use routes::{documented_routes, required_roles, table};
 
 /// Default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/pollux/api.sock";
 
-/// Time after which a waiting request looks again even though nothing changed on this node, in milliseconds.
+/// Interval at which a long poll rereads even without a local change, in milliseconds.
 pub const REREAD_MS: u64 = 250;
-/// The type of what Prometheus reads.
-const METRICS_TYPE: &str = "text/plain; version=0.0.4";
+/// Content type of the Prometheus text format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";

@@ -1,44 +1,44 @@
-//! The API's description for programs that make clients of it: OpenAPI 3.0, from the same types that it takes and answers.
+//! Generates the OpenAPI 3.0 document from the API's request and response types.
 
 use axum::routing::MethodRouter;
 use pollux_api::{ApiError, UserRole, request::ReadQuery};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::answering::{Context, Role};
+use super::dispatch::{ServerContext, VerbKind};
 
-/// Makes the description of a type, and remembers it.
-type Describe = fn(&mut SchemaGenerator) -> Schema;
+/// Generates and registers a type's schema.
+type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 /// A verb as it is served and described.
 pub(crate) struct Route {
     pub(crate) method: &'static str,
     pub(crate) path: &'static str,
-    /// The least user who may call it from afar.
-    pub(crate) least: UserRole,
-    /// Its purpose, in the words of whoever calls it.
-    pub(crate) what: &'static str,
-    pub(crate) query: Option<Describe>,
+    /// The minimum role of a remote caller.
+    pub(crate) min_role: UserRole,
+    /// Its summary.
+    pub(crate) summary: &'static str,
+    pub(crate) query: Option<SchemaFn>,
     /// The type of its body, if it has one.
-    pub(crate) takes: &'static [Describe],
-    pub(crate) answers: Answers,
-    pub(crate) serve: fn() -> MethodRouter<Context>,
+    pub(crate) body: &'static [SchemaFn],
+    pub(crate) response: ResponseKind,
+    pub(crate) serve: fn() -> MethodRouter<ServerContext>,
 }
 
-pub(crate) enum Answers {
-    Json(Describe),
+pub(crate) enum ResponseKind {
+    Json(SchemaFn),
     Text,
-    /// Bytes both ways, as [`pollux_api::console`] says, or those of a screen.
+    /// A bidirectional stream: a screen, or a [`pollux_api::console`].
     Console,
 }
 
-pub(crate) fn of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
+pub(crate) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
     generator.subschema_for::<T>()
 }
 
-/// The query that a verb in this role takes.
-pub(crate) const fn query(role: Role) -> Option<Describe> {
-    if role.reads() { Some(of::<ReadQuery>) } else { None }
+/// The query type for this kind of verb.
+pub(crate) const fn query(kind: VerbKind) -> Option<SchemaFn> {
+    if kind.reads() { Some(schema_of::<ReadQuery>) } else { None }
 }
 
 /// The whole document.
@@ -73,27 +73,27 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }))
         .collect();
     if let Some(query) = route.query {
-        parameters.extend(in_query(query));
+        parameters.extend(query_parameters(query));
     }
     let failure = json!({
         "description": "The request failed: cause and next step",
-        "content": { "application/json": { "schema": of::<ApiError>(generator) } },
+        "content": { "application/json": { "schema": schema_of::<ApiError>(generator) } },
     });
-    let (status, good) = match route.answers {
-        Answers::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
-        Answers::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
-        Answers::Console => ("101", json!({})),
+    let (status, good) = match route.response {
+        ResponseKind::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
+        ResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
+        ResponseKind::Console => ("101", json!({})),
     };
     let mut operation = json!({
-        "operationId": id(route.method, route.path),
-        "summary": route.what,
-        "x-pollux-role": route.least,
+        "operationId": operation_id(route.method, route.path),
+        "summary": route.summary,
+        "x-pollux-role": route.min_role,
         "parameters": parameters,
         "responses": { status: { "description": "Done, or accepted", "content": good }, "4XX": failure, "5XX": failure },
     });
-    for takes in route.takes {
+    for body in route.body {
         operation["requestBody"] =
-            json!({ "required": true, "content": { "application/json": { "schema": takes(generator) } } });
+            json!({ "required": true, "content": { "application/json": { "schema": body(generator) } } });
     }
     if route.method == "PUT" {
         let bytes = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
@@ -103,26 +103,26 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
 }
 
 /// The fields of a type, each as a parameter of its own.
-fn in_query(describe: Describe) -> Vec<Value> {
-    // Apart, or the type would become a schema that nobody refers to.
-    let mut apart = SchemaSettings::openapi3().into_generator();
-    let _ = describe(&mut apart);
-    let types = apart.take_definitions(true);
-    let is_needed = |name: &str| {
-        let mut needed = types.values().filter_map(|schema| schema.get("required")?.as_array()).flatten();
-        needed.any(|needed| needed.as_str() == Some(name))
+fn query_parameters(describe: SchemaFn) -> Vec<Value> {
+    // A separate generator, or the type would become an unreferenced schema.
+    let mut scratch = SchemaSettings::openapi3().into_generator();
+    let _ = describe(&mut scratch);
+    let types = scratch.take_definitions(true);
+    let is_required = |name: &str| {
+        let mut required = types.values().filter_map(|schema| schema.get("required")?.as_array()).flatten();
+        required.any(|required| required.as_str() == Some(name))
     };
     let fields = types.values().filter_map(|schema| schema.get("properties")?.as_object()).flatten();
     let parameter = |(name, schema): (&String, &Value)| {
         let mut schema = schema.clone();
         let what = schema.as_object_mut().and_then(|schema| schema.remove("description"));
-        json!({ "name": name, "in": "query", "required": is_needed(name), "description": what, "schema": schema })
+        json!({ "name": name, "in": "query", "required": is_required(name), "description": what, "schema": schema })
     };
     fields.map(parameter).collect()
 }
 
-/// `post_vms_name_start`: one that becomes a function's name.
-fn id(method: &str, path: &str) -> String {
+/// An ID such as `post_vms_name_start`, which generators use as a function name.
+fn operation_id(method: &str, path: &str) -> String {
     let words =
         path.split(['/', '{', '}', '.', '-']).filter(|word| !word.is_empty() && *word != "v1" && *word != "json");
     words.fold(method.to_ascii_lowercase(), |id, word| format!("{id}_{word}"))
@@ -133,9 +133,9 @@ mod tests {
     use crate::routes::document;
 
     #[test]
-    fn a_client_can_be_generated_of_it() {
+    fn a_client_can_be_generated() {
         let mut spec: openapiv3::OpenAPI = serde_json::from_value(document().clone()).unwrap();
-        // No generator makes a client for bytes that go both ways.
+        // Generators do not support upgraded connections.
         for path in ["/v1/vms/{name}/console", "/v1/vms/{name}/screen"] {
             assert!(spec.paths.paths.shift_remove(path).is_some());
         }
@@ -147,11 +147,11 @@ mod tests {
     }
 
     #[test]
-    fn a_field_says_what_it_is() {
+    fn fields_have_their_descriptions() {
         let schemas = &document()["components"]["schemas"];
         assert_eq!(
             schemas["CreateVm"]["properties"]["vcpus"]["description"],
-            "Processors; by default 1, with `windows` 2."
+            "Number of vCPUs; by default 1, with `windows` 2."
         );
         let parameters = document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|parameter| parameter["name"] == "wait_ms" && parameter["in"] == "query"));

@@ -17,7 +17,7 @@ use hyper::{
     http::request::Builder,
 };
 use pollux_api::{ApiError, ErrorCode, WEB_PORT};
-use pollux_trust::{Key, Revocations};
+use pollux_trust::{ApiKey, Revocations};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
     TlsConnector,
@@ -27,18 +27,18 @@ use tokio_rustls::{
 use super::console::Duplex;
 
 /// Time for one node to take a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(4);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for one node to confirm that it has a quorum.
-const PROBE_MAX: Duration = Duration::from_millis(1_500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for the other nodes to send their revocation lists, once one has answered.
-const OTHERS_MAX: Duration = Duration::from_millis(300);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The route of a node's revocation list, which needs no key.
 pub(crate) const REVOKED: &str = "/v1/revoked";
 
-/// The port of a node.
+/// A node's HTTPS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Address {
-    /// An address of IPv6 has its brackets.
+pub struct NodeUrl {
+    /// An IPv6 address includes its brackets.
     host: String,
     port: u16,
 }
@@ -47,29 +47,29 @@ pub struct Address {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum AddressError {
-    #[error("{0:?} is no address like https://n1.example.org:{port}", port = WEB_PORT)]
+    #[error("{0:?} is not an address such as https://n1.example.org:{port}", port = WEB_PORT)]
     Malformed(String),
-    #[error("{0} does not begin with https://: a key travels over TLS only")]
+    #[error("{0} does not begin with https://: keys are only sent over TLS")]
     NotHttps(String),
 }
 
-impl FromStr for Address {
+impl FromStr for NodeUrl {
     type Err = AddressError;
 
-    /// Takes `https://HOST:PORT`, with or without the beginning and the port.
+    /// Parses `https://HOST:PORT`; scheme and port are optional.
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let text = text.trim();
         if let Ok(address) = text.parse::<Ipv6Addr>() {
             return Ok(Self { host: format!("[{address}]"), port: WEB_PORT });
         }
-        let wrong = || AddressError::Malformed(text.to_owned());
-        let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
-        let uri: Uri = whole.parse().map_err(|_| wrong())?;
+        let malformed = || AddressError::Malformed(text.to_owned());
+        let url = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+        let uri: Uri = url.parse().map_err(|_| malformed())?;
         let authority =
-            uri.authority().filter(|it| !it.host().is_empty() && !it.as_str().contains('@')).ok_or_else(wrong)?;
+            uri.authority().filter(|it| !it.host().is_empty() && !it.as_str().contains('@')).ok_or_else(malformed)?;
         let port = match authority.as_str().strip_prefix(authority.host()) {
             Some("") => WEB_PORT,
-            Some(_) | None => authority.port_u16().ok_or_else(wrong)?,
+            Some(_) | None => authority.port_u16().ok_or_else(malformed)?,
         };
         match uri.scheme_str() {
             Some("https") => Ok(Self { host: authority.host().to_owned(), port }),
@@ -78,32 +78,32 @@ impl FromStr for Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for NodeUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "https://{}:{}", self.host, self.port)
     }
 }
 
-/// See the module's text.
+/// A remote cluster's addresses and credentials.
 #[derive(Debug)]
-pub struct Remote {
-    addresses: Vec<Address>,
-    /// The one that answered last. It is asked first, since uploads and transfers are its own.
+pub struct RemoteCluster {
+    addresses: Vec<NodeUrl>,
+    /// The node that responded last. It is tried first, since uploads and transfers are local to it.
     last: AtomicUsize,
     /// The nodes are to be probed for a quorum before the next request.
     needs_probe: AtomicBool,
     tls: Arc<ClientConfig>,
-    key: Key,
+    key: ApiKey,
     revoked: Revocations,
     authorization: HeaderValue,
 }
 
-impl Remote {
+impl RemoteCluster {
     /// Connects with each call, not now.
     ///
     /// # Errors
     /// There is no address.
-    pub fn new(addresses: Vec<Address>, key: Key, revoked: Revocations) -> Result<Self, ApiError> {
+    pub fn new(addresses: Vec<NodeUrl>, key: ApiKey, revoked: Revocations) -> Result<Self, ApiError> {
         if addresses.is_empty() {
             return Err(ApiError::invalid("give the address of a node"));
         }
@@ -122,30 +122,30 @@ impl Remote {
         })
     }
 
-    /// Adds the revocation lists that `fetch` gets from all nodes, without the key. Returns the sum.
+    /// Merges the revocation lists that `fetch` gets from all nodes, without the key, and returns the result.
     pub(crate) async fn merge_revocations<F: Future<Output = Option<Revocations>>>(
         &mut self,
         fetch: impl Fn(Box<dyn Duplex>, Builder) -> F,
     ) -> &Revocations {
-        let ask = async |address: &Address| {
+        let query = async |address: &NodeUrl| {
             let request = Builder::new().uri(REVOKED).header(HOST, format!("{}:{}", address.host, address.port));
             // Older versions have no list.
             Some(fetch(self.connect_to(address).await.ok()?, request).await.unwrap_or_default())
         };
-        let mut answers: FuturesUnordered<_> = self.addresses.iter().map(&ask).collect();
-        let (mut all, mut patience) = (self.revoked.clone(), CONNECT_MAX);
-        while let Ok(Some(answer)) = timeout(patience, answers.next()).await {
-            if let Some(list) = answer {
+        let mut responses: FuturesUnordered<_> = self.addresses.iter().map(&query).collect();
+        let (mut all, mut limit) = (self.revoked.clone(), CONNECT_TIMEOUT);
+        while let Ok(Some(response)) = timeout(limit, responses.next()).await {
+            if let Some(list) = response {
                 all.merge(list);
-                patience = OTHERS_MAX;
+                limit = STRAGGLER_TIMEOUT;
             }
         }
-        drop(answers);
+        drop(responses);
         self.revoked = all;
         &self.revoked
     }
 
-    pub(crate) fn address(&self) -> &Address {
+    pub(crate) fn address(&self) -> &NodeUrl {
         &self.addresses[self.last.load(Ordering::Relaxed)]
     }
 
@@ -154,7 +154,7 @@ impl Remote {
         self.request_to(self.address())
     }
 
-    fn request_to(&self, Address { host, port }: &Address) -> Builder {
+    fn request_to(&self, NodeUrl { host, port }: &NodeUrl) -> Builder {
         Builder::new().header(HOST, format!("{host}:{port}")).header(AUTHORIZATION, &self.authorization)
     }
 
@@ -176,10 +176,10 @@ impl Remote {
         let mut failures = Vec::new();
         while let Some((at, probe)) = candidates.pop_front() {
             let address = &self.addresses[at];
-            let connected = timeout(CONNECT_MAX, Box::pin(self.connect_to(address))).await;
+            let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect_to(address))).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) if probe && !candidates.is_empty() => {
-                    match timeout(PROBE_MAX, Box::pin(has_quorum(stream, self.request_to(address)))).await {
+                    match timeout(PROBE_TIMEOUT, Box::pin(has_quorum(stream, self.request_to(address)))).await {
                         Ok(true) => candidates.push_front((at, false)),
                         Ok(false) | Err(_) => candidates.push_back((at, false)),
                     }
@@ -195,14 +195,14 @@ impl Remote {
         Err(unreachable(&failures))
     }
 
-    async fn connect_to(&self, Address { host, port }: &Address) -> io::Result<Box<dyn Duplex>> {
+    async fn connect_to(&self, NodeUrl { host, port }: &NodeUrl) -> io::Result<Box<dyn Duplex>> {
         let host = host.trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TcpStream::connect((host, *port)).await?;
         stream.set_nodelay(true)?;
         let stream = TlsConnector::from(self.tls.clone()).connect(name, stream).await?;
         // Not in the verifier, which a resumed session skips.
-        if self.revoked.refuse(&self.key, stream.get_ref().1.peer_certificates().unwrap_or_default()) {
+        if self.revoked.rejects(&self.key, stream.get_ref().1.peer_certificates().unwrap_or_default()) {
             return Err(io::Error::other(rustls::Error::from(CertificateError::Revoked)));
         }
         Ok(Box::new(stream))
@@ -210,7 +210,7 @@ impl Remote {
 }
 
 /// The error after every node has failed.
-fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
+fn unreachable(failures: &[(&NodeUrl, io::Error)]) -> ApiError {
     let reasons = failures.iter().map(|(address, error)| format!("{address}: {error}")).collect::<Vec<_>>().join("; ");
     let invalid = failures.iter().find_map(|(_, error)| {
         let rustls::Error::InvalidCertificate(why) = error.get_ref()?.downcast_ref()? else { return None };
@@ -218,7 +218,7 @@ fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
     });
     let todo = match invalid {
         None => {
-            return ApiError::new(ErrorCode::DaemonUnreachable, format!("no node answers: {reasons}"))
+            return ApiError::new(ErrorCode::DaemonUnreachable, format!("no node responds: {reasons}"))
                 .todo("give several nodes, as in --cluster n1,n2; on a host, `pollux user ports` says which are open");
         }
         Some(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
@@ -238,7 +238,8 @@ fn unreachable(failures: &[(&Address, io::Error)]) -> ApiError {
         }
         Some(_) => "check this machine's clock, and the certificate (`openssl s_client -connect HOST:PORT`)",
     };
-    let message = format!("the key was not sent, because the node is not known to be of its cluster: {reasons}");
+    let message =
+        format!("the key was not sent, because the node cannot be verified as a member of its cluster: {reasons}");
     ApiError::new(ErrorCode::CertificateUntrusted, message).todo(todo)
 }
 
@@ -247,18 +248,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_understood_as_people_type_it() {
-        for (typed, meant) in [
+    fn common_address_spellings_are_parsed() {
+        for (typed, expected) in [
             ("::1", "https://[::1]:7443"),
             ("n1", "https://n1:7443"),
             (" https://n1.example.org/ ", "https://n1.example.org:7443"),
             ("192.0.2.1:443", "https://192.0.2.1:443"),
             ("HTTPS://[2001:db8::1]:8443/vms/web", "https://[2001:db8::1]:8443"),
         ] {
-            assert_eq!(typed.parse::<Address>().map(|it| it.to_string()).as_deref(), Ok(meant));
+            assert_eq!(typed.parse::<NodeUrl>().map(|it| it.to_string()).as_deref(), Ok(expected));
         }
-        for wrong in ["", "http://n1", "n1:port", "n1:70000", "me:key@n1", "n 1", "https://"] {
-            assert!(wrong.parse::<Address>().is_err(), "{wrong}");
+        for malformed in ["", "http://n1", "n1:port", "n1:70000", "me:key@n1", "n 1", "https://"] {
+            assert!(malformed.parse::<NodeUrl>().is_err(), "{malformed}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The routes of the API: those of the [table](crate::verbs), and those that are not like others.
+//! The API's routes: those of the [verb table](crate::verbs), and the special cases.
 
 use std::sync::{Arc, LazyLock};
 
@@ -14,17 +14,19 @@ use pollux_api::{
     ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsView, LOG_NEXT_HEADER,
     SCREEN_PROTOCOL, UserRole, VmLog,
     console::PROTOCOL,
-    request::{ConsoleQuery, ReadQuery, SeenGeneration},
+    request::{ConsoleQuery, GenerationQuery, ReadQuery},
 };
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Backend, METRICS_TYPE,
-    answering::{Answer, Asked, Body, Context, Refused, Role, encode, json, read, write},
-    attach::attach,
-    openapi::{self, Answers, Route, of},
+    Backend, METRICS_CONTENT_TYPE,
+    dispatch::{
+        Body, ErrorResponse, HandlerResult, RequestContext, ServerContext, VerbKind, encode, json, read, write,
+    },
+    openapi::{self, ResponseKind, Route, schema_of},
+    upgrade::attach,
     verbs::{types::*, verbs},
 };
 
@@ -35,7 +37,7 @@ macro_rules! text {
     };
 }
 
-/// Makes a [`Route`] of each line of the table.
+/// Generates a [`Route`] for each row of the table.
 macro_rules! routes {
     ($($about:literal $part:ident { $(
         $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
@@ -43,19 +45,19 @@ macro_rules! routes {
         &[$($(Route {
             method: stringify!($method),
             path: $path,
-            least: UserRole::$least,
-            what: $what,
-            query: openapi::query(Role::$role),
-            takes: &[$(of::<$takes>)?],
-            answers: Answers::Json(of::<$answer>),
+            min_role: UserRole::$least,
+            summary: $what,
+            query: openapi::query(VerbKind::$role),
+            body: &[$(schema_of::<$takes>)?],
+            response: ResponseKind::Json(schema_of::<$answer>),
             serve: || {
                 async fn handler(
-                    asked: Asked,
+                    call: RequestContext,
                     Path(($($name,)*)): Path<($(text!($name),)*)>,
                     $(Body(request): Body<$takes>,)?
-                ) -> Answer {
-                    let backend = &asked.context.backend;
-                    asked.answer(Role::$role, &|| Box::pin(async {
+                ) -> HandlerResult {
+                    let backend = &call.context.backend;
+                    call.respond(VerbKind::$role, &|| Box::pin(async {
                         encode(&backend.$verb($(&$name,)* $($takes::clone(&request))?).await?)
                     })).await
                 }
@@ -67,135 +69,135 @@ macro_rules! routes {
 
 const VERBS: &[Route] = verbs!(routes);
 
-/// Those that do not answer with JSON, or take something in another way.
-const OTHERS: &[Route] = &[
+/// Routes that do not return JSON, or take their input differently.
+const SPECIAL_ROUTES: &[Route] = &[
     Route {
         method: "GET",
         path: "/v1/events",
-        least: UserRole::Viewer,
-        what: "Events",
-        query: Some(of::<ReadQuery>),
-        takes: &[],
-        answers: Answers::Json(of::<EventsView>),
+        min_role: UserRole::Viewer,
+        summary: "Events",
+        query: Some(schema_of::<ReadQuery>),
+        body: &[],
+        response: ResponseKind::Json(schema_of::<EventsView>),
         serve: || get(events),
     },
     Route {
         method: "DELETE",
         path: "/v1/vms/{name}",
-        least: UserRole::Admin,
-        what: "Delete a stopped VM, and its volumes if they are named",
-        query: Some(of::<DeleteVm>),
-        takes: &[],
-        answers: Answers::Json(of::<VmView>),
+        min_role: UserRole::Admin,
+        summary: "Delete a stopped VM, and its volumes if they are named",
+        query: Some(schema_of::<DeleteVm>),
+        body: &[],
+        response: ResponseKind::Json(schema_of::<VmView>),
         serve: || delete(delete_vm),
     },
     // It takes the same as a body, too, which strict clients do not send.
     Route {
         method: "DELETE",
         path: "/v1/volumes/{name}",
-        least: UserRole::Admin,
-        what: "Delete a volume and its data",
-        query: Some(of::<DeleteVolume>),
-        takes: &[],
-        answers: Answers::Json(of::<VolumeView>),
+        min_role: UserRole::Admin,
+        summary: "Delete a volume and its data",
+        query: Some(schema_of::<DeleteVolume>),
+        body: &[],
+        response: ResponseKind::Json(schema_of::<VolumeView>),
         serve: || delete(delete_volume),
     },
     Route {
         method: "GET",
         path: "/v1/vms/{name}/log",
-        least: UserRole::Operator,
-        what: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
-        query: Some(of::<ReadQuery>),
-        takes: &[],
-        answers: Answers::Text,
+        min_role: UserRole::Operator,
+        summary: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
+        query: Some(schema_of::<ReadQuery>),
+        body: &[],
+        response: ResponseKind::Text,
         serve: || get(vm_log),
     },
     Route {
         method: "GET",
         path: "/v1/vms/{name}/console",
-        least: UserRole::Operator,
-        what: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
-        query: Some(of::<ConsoleQuery>),
-        takes: &[],
-        answers: Answers::Console,
+        min_role: UserRole::Operator,
+        summary: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
+        query: Some(schema_of::<ConsoleQuery>),
+        body: &[],
+        response: ResponseKind::Console,
         serve: || get(console),
     },
     Route {
         method: "GET",
         path: "/v1/vms/{name}/screen",
-        least: UserRole::Operator,
-        what: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
+        min_role: UserRole::Operator,
+        summary: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
         query: None,
-        takes: &[],
-        answers: Answers::Console,
+        body: &[],
+        response: ResponseKind::Console,
         serve: || get(screen),
     },
     Route {
         method: "PUT",
         path: "/v1/uploads/{id}",
-        least: UserRole::Operator,
-        what: "Send the content of an upload",
+        min_role: UserRole::Operator,
+        summary: "Send the content of an upload",
         query: None,
-        takes: &[],
-        answers: Answers::Json(of::<UploadView>),
+        body: &[],
+        response: ResponseKind::Json(schema_of::<UploadView>),
         serve: || put(fill_upload),
     },
     Route {
         method: "GET",
         path: "/metrics",
-        least: UserRole::Viewer,
-        what: "The node's metrics in the Prometheus text format",
+        min_role: UserRole::Viewer,
+        summary: "The node's metrics in the Prometheus text format",
         query: None,
-        takes: &[],
-        answers: Answers::Text,
+        body: &[],
+        response: ResponseKind::Text,
         serve: || get(metrics),
     },
     Route {
         method: "GET",
         path: "/v1/openapi.json",
-        least: UserRole::Viewer,
-        what: "This description",
+        min_role: UserRole::Viewer,
+        summary: "This description",
         query: None,
-        takes: &[],
-        answers: Answers::Json(|_| schemars::json_schema!({ "type": "object" })),
+        body: &[],
+        response: ResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
         serve: || get(description),
     },
 ];
 
 fn all() -> impl Iterator<Item = &'static Route> {
-    VERBS.iter().chain(OTHERS)
+    VERBS.iter().chain(SPECIAL_ROUTES)
 }
 
 /// All of the API.
 pub(crate) fn router(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
-    served().with_state(Context { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
+    api_router().with_state(ServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
 }
 
-/// The least user who may call a route. One that says nothing is for admins.
-pub(crate) fn least_user(method: &Method, path: &str) -> UserRole {
+/// The minimum role for a route. Unlisted routes require an admin.
+pub(crate) fn min_role(method: &Method, path: &str) -> UserRole {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-    all().find(|route| route.method == method && route.path == path).map_or(UserRole::Admin, |route| route.least)
+    all().find(|route| route.method == method && route.path == path).map_or(UserRole::Admin, |route| route.min_role)
 }
 
-/// Each route, with the least user who may call it.
+/// Each route with its minimum role.
 #[must_use]
-pub fn rights() -> Vec<(&'static str, &'static str, UserRole)> {
-    all().map(|route| (route.method, route.path, route.least)).collect()
+pub fn required_roles() -> Vec<(&'static str, &'static str, UserRole)> {
+    all().map(|route| (route.method, route.path, route.min_role)).collect()
 }
 
-/// The table of routes, as a debugger shows it: the record of promises is compared with it.
+/// The router's `Debug` output, which the compatibility tests check.
 #[must_use]
 pub fn table() -> String {
-    format!("{:?}", served())
+    format!("{:?}", api_router())
 }
 
 /// Methods and paths that the OpenAPI document describes.
 #[must_use]
-pub fn described() -> Vec<String> {
+pub fn documented_routes() -> Vec<String> {
     all().map(|route| format!("{} {}", route.method, route.path)).collect()
 }
 
-fn served() -> Router<Context> {
+fn api_router() -> Router<ServerContext> {
     all()
         .fold(Router::new(), |router, route| router.route(route.path, (route.serve)()))
         .fallback(no_such_path)
@@ -203,18 +205,18 @@ fn served() -> Router<Context> {
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
-/// The one part of the API that may be served to strangers.
+/// The only part of the API that may be served without authentication.
 pub(crate) fn metrics_only(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
-        .fallback(async || Refused(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
+        .fallback(async || ErrorResponse(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
         .method_not_allowed_fallback(no_such_method)
-        .with_state(Context { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
+        .with_state(ServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
 }
 
-/// Answers every request with `why`.
-pub(crate) fn refusing(why: ApiError) -> Router {
-    Router::new().fallback(move || std::future::ready(Refused(why.clone())))
+/// Fails every request with `error`.
+pub(crate) fn error_router(error: ApiError) -> Router {
+    Router::new().fallback(move || std::future::ready(ErrorResponse(error.clone())))
 }
 
 /// The OpenAPI document.
@@ -223,44 +225,44 @@ pub(crate) fn document() -> &'static Value {
     &DOCUMENT
 }
 
-async fn description() -> Answer {
+async fn description() -> HandlerResult {
     json(StatusCode::OK, document())
 }
 
-async fn metrics(State(context): State<Context>) -> Answer {
+async fn metrics(State(context): State<ServerContext>) -> HandlerResult {
     let text = read(context.backend.metrics()).await?;
-    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_TYPE))], text).into_response())
+    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_CONTENT_TYPE))], text).into_response())
 }
 
-async fn events(asked: Asked) -> Answer {
-    let query = asked.query()?;
+async fn events(ctx: RequestContext) -> HandlerResult {
+    let query = ctx.query()?;
     let nothing_new = |found: &EventsView| found.events.is_empty();
-    let found = asked.until(query, nothing_new, || asked.context.backend.events(query.after)).await?;
+    let found = ctx.long_poll(query, nothing_new, || ctx.context.backend.events(query.after)).await?;
     json(StatusCode::OK, &found)
 }
 
 async fn delete_vm(
-    State(context): State<Context>,
+    State(context): State<ServerContext>,
     Path(name): Path<String>,
     query: Result<Query<DeleteVm>, QueryRejection>,
-) -> Answer {
+) -> HandlerResult {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    json(StatusCode::OK, &write(Role::Does, context.backend.delete_vm(&name, request)).await?)
+    json(StatusCode::OK, &write(VerbKind::Does, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
-    State(context): State<Context>,
+    State(context): State<ServerContext>,
     Path(name): Path<String>,
-    query: Result<Query<SeenGeneration>, QueryRejection>,
+    query: Result<Query<GenerationQuery>, QueryRejection>,
     Body(body): Body<Map<String, Value>>,
-) -> Answer {
+) -> HandlerResult {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
-    let request = SeenGeneration::request(query, body)?;
-    json(StatusCode::OK, &write(Role::Does, context.backend.delete_volume(&name, request)).await?)
+    let request = GenerationQuery::request(query, body)?;
+    json(StatusCode::OK, &write(VerbKind::Does, context.backend.delete_volume(&name, request)).await?)
 }
 
-async fn fill_upload(State(context): State<Context>, Path(id): Path<String>, request: Request) -> Answer {
-    let content = request.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other));
+async fn fill_upload(State(context): State<ServerContext>, Path(id): Path<String>, request: Request) -> HandlerResult {
+    let content = request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
     json(
         StatusCode::OK,
@@ -268,10 +270,10 @@ async fn fill_upload(State(context): State<Context>, Path(id): Path<String>, req
     )
 }
 
-async fn vm_log(asked: Asked, Path(name): Path<String>) -> Answer {
-    let query = asked.query()?;
+async fn vm_log(ctx: RequestContext, Path(name): Path<String>) -> HandlerResult {
+    let query = ctx.query()?;
     let nothing_new = |log: &VmLog| log.bytes.is_empty();
-    let log = asked.until(query, nothing_new, || asked.context.backend.vm_log(&name, query.from)).await?;
+    let log = ctx.long_poll(query, nothing_new, || ctx.context.backend.vm_log(&name, query.from)).await?;
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
         (HeaderName::from_static(LOG_NEXT_HEADER), HeaderValue::from(log.next)),
@@ -280,24 +282,24 @@ async fn vm_log(asked: Asked, Path(name): Path<String>) -> Answer {
 }
 
 async fn console(
-    State(context): State<Context>,
+    State(context): State<ServerContext>,
     Path(name): Path<String>,
     query: Result<Query<ConsoleQuery>, QueryRejection>,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     let Query(query) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("console", PROTOCOL), backend.console(&name, query.start())).await
 }
 
-async fn screen(State(context): State<Context>, Path(name): Path<String>, request: Request) -> Answer {
+async fn screen(State(context): State<ServerContext>, Path(name): Path<String>, request: Request) -> HandlerResult {
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
 }
 
-async fn no_such_path(request: Request) -> Refused {
+async fn no_such_path(request: Request) -> ErrorResponse {
     let path = request.uri().path();
-    Refused(if path.starts_with("/v1/") {
+    ErrorResponse(if path.starts_with("/v1/") {
         ApiError::new(ErrorCode::RouteNotFound, format!("the API has no path {path}"))
     } else {
         ApiError::new(
@@ -308,6 +310,6 @@ async fn no_such_path(request: Request) -> Refused {
     })
 }
 
-async fn no_such_method(method: Method, request: Request) -> Refused {
-    Refused(ApiError::invalid(format!("{} does not support {method}", request.uri().path())))
+async fn no_such_method(method: Method, request: Request) -> ErrorResponse {
+    ErrorResponse(ApiError::invalid(format!("{} does not support {method}", request.uri().path())))
 }

@@ -1,7 +1,7 @@
-//! Serves the API: accepts connections, bounds them in number and time, ends them when the daemon ends.
+//! The API server: accepts connections, limits their number and duration, and closes them at shutdown.
 //!
-//! Owned by the daemon, which calls [`serve`] once and cancels the token when it stops. One task per connection; each belongs to
-//! the server's tracker, so that nothing outlives it.
+//! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a tracked task, so none
+//! outlives the server.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use super::{Backend, listener::Socket, routes};
+use super::{Backend, listener::ApiSocket, routes};
 
 pub use super::listener::ServeError;
 
@@ -31,53 +31,51 @@ const CONNECTIONS_MAX: usize = 128;
 const SCRAPES_MAX: usize = 8;
 /// A client gets this many milliseconds to send a request's head, its first as well as its next.
 const HEAD_MS_MAX: u64 = 60_000;
-/// Requests that are being answered when the daemon stops get this many milliseconds to end.
+/// Grace period for in-flight requests at shutdown, in milliseconds.
 pub(crate) const GRACE_MS: u64 = 2_000;
 /// After a failed accept (too many open files), the next try waits this many milliseconds.
 pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 
-/// Serve `backend` on a Unix socket at `socket` until `stop` is cancelled.
+/// Serves `backend` on the Unix socket `socket` until `stop` is cancelled.
 ///
 /// # Errors
-/// The socket cannot be made, above all because a daemon serves there already. Once it is made this returns only after
-/// `stop`.
+/// The socket cannot be bound, usually because another daemon serves it. Once bound, this returns only after `stop`.
 pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationToken) -> Result<(), ServeError> {
-    let listener = Socket::bind(socket)?;
+    let listener = ApiSocket::bind(socket)?;
     info!(socket = %socket.display(), "serving the API");
     let tasks = TaskTracker::new();
     let router = routes::router(backend, stop.clone(), tasks.clone());
-    answer(&listener, &router, tasks, stop).await;
+    accept_loop(&listener, &router, tasks, stop).await;
     Ok(())
 }
 
-/// Answers every request on a Unix socket at `socket` with `why`, until `stop` is cancelled: for a daemon that cannot serve
+/// Answers every request on a Unix socket at `socket` with `error`, until `stop` is cancelled: for a daemon that cannot serve
 /// yet.
 ///
 /// # Errors
 /// As [`serve`].
-pub async fn refuse(why: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ServeError> {
-    let listener = Socket::bind(socket)?;
-    answer(&listener, &routes::refusing(why), TaskTracker::new(), stop).await;
+pub async fn serve_error(error: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ServeError> {
+    let listener = ApiSocket::bind(socket)?;
+    accept_loop(&listener, &routes::error_router(error), TaskTracker::new(), stop).await;
     Ok(())
 }
 
-/// `systemctl start` returns when the service manager hears this: the next command is answered then. Without such a manager
-/// there is nobody to tell.
-fn tell_manager() {
+/// Notifies systemd, if present, so that `systemctl start` returns only once the API responds.
+fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        warn!(%error, "the service manager could not be told that the daemon is ready");
+        warn!(%error, "cannot notify the service manager that the daemon is ready");
     }
 }
 
 /// Accepts connections until `stop` is cancelled, then waits for the requests under way.
-async fn answer(listener: &Socket, router: &Router, tasks: TaskTracker, stop: CancellationToken) {
-    tell_manager();
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+async fn accept_loop(listener: &ApiSocket, router: &Router, tasks: TaskTracker, stop: CancellationToken) {
+    notify_ready();
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = tokio::select! {
+        let permit = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Ok(place) = Arc::clone(&places).acquire_owned() => place,
+            Ok(permit) = Arc::clone(&permits).acquire_owned() => permit,
         };
         let accepted = tokio::select! {
             biased;
@@ -88,8 +86,8 @@ async fn answer(listener: &Socket, router: &Router, tasks: TaskTracker, stop: Ca
             Ok(stream) => {
                 let (router, stop) = (router.clone(), stop.clone());
                 tasks.spawn(async move {
-                    converse(stream, router, stop).await;
-                    drop(place);
+                    serve_connection(stream, router, stop).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -100,7 +98,7 @@ async fn answer(listener: &Socket, router: &Router, tasks: TaskTracker, stop: Ca
     }
     tasks.close();
     if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        warn!(open = tasks.len(), "requests did not end in time");
+        warn!(open = tasks.len(), "requests did not finish in time");
     }
 }
 
@@ -111,18 +109,18 @@ pub async fn serve_metrics(backend: Arc<dyn Backend>, listener: TcpListener, sto
     }
     let tasks = TaskTracker::new();
     let router = routes::metrics_only(backend, stop.clone(), tasks.clone());
-    let places = Arc::new(Semaphore::new(SCRAPES_MAX));
+    let permits = Arc::new(Semaphore::new(SCRAPES_MAX));
     loop {
         let accepted = async {
-            let place = Arc::clone(&places).acquire_owned().await.ok()?;
-            Some((listener.accept().await, place))
+            let permit = Arc::clone(&permits).acquire_owned().await.ok()?;
+            Some((listener.accept().await, permit))
         };
         match stop.run_until_cancelled(accepted).await.flatten() {
-            Some((Ok((stream, _)), place)) => {
+            Some((Ok((stream, _)), permit)) => {
                 let (router, stop) = (router.clone(), stop.clone());
                 tasks.spawn(async move {
-                    converse(stream, router, stop).await;
-                    drop(place);
+                    serve_connection(stream, router, stop).await;
+                    drop(permit);
                 });
             }
             Some((Err(error), _)) => {
@@ -134,12 +132,12 @@ pub async fn serve_metrics(backend: Arc<dyn Backend>, listener: TcpListener, sto
     }
     tasks.close();
     if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        warn!(open = tasks.len(), "scrapes did not end in time");
+        warn!(open = tasks.len(), "scrapes did not finish in time");
     }
 }
 
-/// One connection, to its end: the request under way when the daemon stops is still answered, no further one is taken.
-pub(crate) async fn converse<S>(stream: S, router: Router, stop: CancellationToken)
+/// Serves one connection. At shutdown it completes the in-flight request and accepts no more.
+pub(crate) async fn serve_connection<S>(stream: S, router: Router, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {

@@ -1,4 +1,4 @@
-//! The client where there is no daemon, or another than it was made for.
+//! Client tests with a missing daemon, or one of another version.
 
 use pollux_api::{ErrorKind, Health, Runtime};
 use tokio::{io::AsyncReadExt, net::UnixListener};
@@ -6,7 +6,7 @@ use tokio::{io::AsyncReadExt, net::UnixListener};
 use super::client::Client;
 
 #[tokio::test]
-async fn a_daemon_that_dies_with_the_request_leaves_a_change_unknown_and_a_read_undone() {
+async fn dropped_write_is_unknown_and_read_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("api.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -18,12 +18,12 @@ async fn a_daemon_that_dies_with_the_request_leaves_a_change_unknown_and_a_read_
             let _ = stream.read(&mut taken).await.unwrap();
         }
     };
-    let asks = async {
+    let requests = async {
         let change = client.delete_vm("web").await.unwrap_err();
         let read = client.vms().await.unwrap_err();
         (change.kind, read.kind)
     };
-    let ((), kinds) = tokio::join!(dies, asks);
+    let ((), kinds) = tokio::join!(dies, requests);
     assert_eq!(kinds, (ErrorKind::Unknown, ErrorKind::Unavailable));
 }
 
@@ -36,7 +36,7 @@ async fn without_a_daemon_the_error_names_the_socket_and_what_to_do() {
 }
 
 #[test]
-fn a_word_of_a_newer_daemon_is_read_as_unknown() {
+fn new_enum_values_decode_as_unknown() {
     assert_eq!(serde_json::from_str::<Runtime>("\"hibernating\"").unwrap(), Runtime::Unknown);
     assert_eq!(serde_json::from_str::<Health>("\"tired\"").unwrap(), Health::Unknown);
     assert_eq!(serde_json::from_str::<ErrorKind>("\"overloaded\"").unwrap(), ErrorKind::Internal);

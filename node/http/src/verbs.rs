@@ -1,15 +1,14 @@
-//! The table of the API's verbs: each is declared here, once. What the daemon has to do for it ([`crate::backend`]), its route with
-//! its entry in the OpenAPI document ([`crate::routes`]) and the client's call ([`crate::client`]) are made of its line.
+//! The table of API verbs. Each row generates the daemon's trait method ([`crate::backend`]), the route with its
+//! OpenAPI entry ([`crate::routes`]) and the client method ([`crate::client`]).
 //!
 //! ```text
 //!   Operator  Begins  POST  "/v1/vms/{name}/start"  start_vm (name)  : StartVm -> VmView,  "Start a VM";
-//!   least     role    method and path               the function, with the names in the path
-//!   user                                                               takes      answers  its text in the OpenAPI document
+//!   min role  kind    method and path               function, params   request    response OpenAPI summary
 //! ```
 //!
-//! [`Role`](crate::answering::Role) has the roles. `vm/vm_after` names two calls of the client: the second waits until the answer
-//! differs from the one that was seen. The few verbs that are not answered with JSON, or that take something in another way, are
-//! written out in [`crate::backend`], [`crate::routes`] and [`crate::client`].
+//! [`VerbKind`](crate::dispatch::VerbKind) defines the kinds. `vm/vm_after` names two client methods, of which the
+//! second long-polls. The few verbs that do not return JSON, or take their input differently, are written by hand in
+//! those three modules.
 
 /// Hands the table to a macro.
 macro_rules! verbs {
@@ -27,48 +26,48 @@ macro_rules! verbs {
                 Viewer Waits GET "/v1/vms/{name}" vm/vm_after(name) -> VmView, "One VM";
                 Operator Begins POST "/v1/vms/{name}/start" start_vm(name): StartVm -> VmView, "Start a VM";
                 Operator Begins POST "/v1/vms/{name}/stop" stop_vm(name): StopVm -> VmView, "Stop a VM";
-                Operator Begins POST "/v1/vms/{name}/migrate" migrate_vm(name): MigrateVm -> OperationView, "Move a VM while it runs";
-                Operator Asks POST "/v1/vms/{name}/preflight" preflight_vm(name): Preflight -> PreflightView, "Dry run of a move";
+                Operator Begins POST "/v1/vms/{name}/migrate" migrate_vm(name): MigrateVm -> OperationView, "Live-migrate a VM";
+                Operator Asks POST "/v1/vms/{name}/preflight" preflight_vm(name): Preflight -> PreflightView, "Dry run of a migration";
                 Operator Does POST "/v1/vms/{name}/protect" protect_vm(name): ProtectVm -> VmView, "Set the protection of a VM";
                 Operator Asks GET "/v1/vms/{name}/protection" protection(name) -> LockstepPreflight, "Dry run of lockstep";
-                Operator Does POST "/v1/vms/{name}/failover" fail_over_vm(name): FailOverVm -> VmView, "Test the failover of a VM to its second node";
-                Operator Begins POST "/v1/vms/{name}/successor" replace_secondary(name) -> VmView, "Give a VM another second node; the old one stays until then";
-                Operator Does POST "/v1/vms/{name}/verify" verify_vm(name) -> VmView, "Compare a VM with the copy on its second node";
+                Operator Does POST "/v1/vms/{name}/failover" fail_over_vm(name): FailOverVm -> VmView, "Test the failover of a VM to its secondary";
+                Operator Begins POST "/v1/vms/{name}/successor" replace_secondary(name) -> VmView, "Replace a VM's secondary; the old one stays until the new one is ready";
+                Operator Does POST "/v1/vms/{name}/verify" verify_vm(name) -> VmView, "Compare a VM with the copy on its secondary";
                 Viewer Shows GET "/v1/vms/{name}/why" why_vm(name) -> WhyView, "Placement of a VM, with the reasons and the alternatives";
-                Admin Does POST "/v1/vms/{name}/takeback" take_back_vm(name): TakeBack -> VmView, "Override: the target of its move is dead";
-                Admin Does POST "/v1/vms/{name}/release" release_vm(name): ReleaseVm -> VmView, "Override: its host is lost for good";
+                Admin Does POST "/v1/vms/{name}/takeback" take_back_vm(name): TakeBack -> VmView, "Override: its migration target is dead";
+                Admin Does POST "/v1/vms/{name}/release" release_vm(name): ReleaseVm -> VmView, "Override: its host is permanently lost";
                 Viewer Shows GET "/v1/operations" operations() -> Vec<OperationView>, "All operations";
-                // By its id, or by a beginning of it that no other has.
+                // By its id, or a unique prefix of it.
                 Viewer Waits GET "/v1/operations/{id}" operation/operation_after(id) -> OperationView, "One operation";
                 Operator Begins POST "/v1/operations/{id}/cancel" cancel_operation(id) -> OperationView, "Cancel an operation";
             }
 
-            "Changes of VMs, volumes and nodes that exist."
+            "Changes to existing VMs, volumes and nodes."
             Changes {
                 Operator Does POST "/v1/vms/{name}/set" set_vm(name): SetVm -> VmView, "Change a VM";
                 Viewer Shows GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
                 Operator Does POST "/v1/vms/{name}/apply" apply_vm(name): ApplyVm -> VmPlan, "Change a VM conditionally, or as a dry run";
                 Operator Asks POST "/v1/vm-plans" plan_vm(): PlanVm -> VmPlan, "Dry run of creating a VM";
                 Operator Begins POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
-                Operator Does POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a network card to a VM, also while it runs";
-                Operator Does DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a network card from a VM, also while it runs";
-                Operator Does POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Put a disc into a drive of a VM, also while it runs";
-                Operator Does POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Take a disc out of a VM, also while it runs";
+                Operator Does POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
+                Operator Does DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
+                Operator Does POST "/v1/vms/{name}/insert" insert_disc(name): InsertDisc -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
+                Operator Does POST "/v1/vms/{name}/eject" eject_disc(name): EjectDisc -> VmView, "Eject an ISO from a VM, even while it runs";
                 Operator Does POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
                 Operator Does POST "/v1/volumes/{name}/set" set_volume(name): SetVolume -> VolumeView, "Set the serial number of a volume";
                 Admin Does POST "/v1/volumes/{name}/accept" accept_replica(name): AcceptReplica -> VolumeView, "Override: continue with an older replica";
                 Admin Does POST "/v1/nodes/{name}/ca-key" give_key(name) -> NodeView, "Copy the cluster's CA key to a node";
             }
 
-            "Places for VMs."
+            "VM placement."
             Hosts {
-                Admin Does POST "/v1/cluster/healing" set_healing(): SetHealing -> HealingView, "Pause or resume the automatic restart of VMs from silent hosts";
+                Admin Does POST "/v1/cluster/healing" set_healing(): SetHealing -> HealingView, "Pause or resume the automatic restart of VMs from unresponsive hosts";
                 Operator Does POST "/v1/cluster/balance" balance(): Balance -> BalanceView, "Spread the memory of the VMs evenly over the nodes";
                 Viewer Asks GET "/v1/nodes/{name}/drain" drain_plan(name) -> DrainPlan, "Plan for draining a node";
                 Admin Begins POST "/v1/nodes/{name}/drain" drain_node(name): DrainNode -> NodeView, "Drain a node";
                 Admin Does POST "/v1/nodes/{name}/undrain" undrain_node(name) -> NodeView, "Let a drained node take VMs again";
                 Admin Does POST "/v1/nodes/{name}/labels" label_node(name): LabelNode -> NodeView, "Set the labels of a node";
-                Operator Does POST "/v1/vms/{name}/place" place_vm(name): PlaceVm -> VmView, "Set the placement rules of a VM";
+                Operator Does POST "/v1/vms/{name}/place" place_vm(name): PlaceVm -> VmView, "Set the affinity rules of a VM";
             }
 
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
@@ -79,17 +78,17 @@ macro_rules! verbs {
                 Viewer Shows GET "/v1/volumes" volumes() -> Vec<VolumeView>, "All volumes";
                 Operator Creates POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";
                 Viewer Waits GET "/v1/volumes/{name}" volume/volume_after(name) -> VolumeView, "One volume";
-                Operator Does POST "/v1/volumes/{name}/attach" attach_volume(name): AttachVolume -> VolumeView, "Attach a volume to a VM, also while it runs";
-                Operator Does POST "/v1/volumes/{name}/detach" detach_volume(name) -> VolumeView, "Detach a volume from its VM, also while it runs";
+                Operator Does POST "/v1/volumes/{name}/attach" attach_volume(name): AttachVolume -> VolumeView, "Attach a volume to a VM, even while it runs";
+                Operator Does POST "/v1/volumes/{name}/detach" detach_volume(name) -> VolumeView, "Detach a volume from its VM, even while it runs";
                 Operator Begins POST "/v1/volumes/{name}/grow" grow_volume(name): GrowVolume -> VolumeView, "Enlarge a volume";
-                Operator Begins POST "/v1/volumes/{name}/move" move_volume(name): MoveVolume -> OperationView, "Move a replica of a volume";
+                Operator Begins POST "/v1/volumes/{name}/move" move_volume(name): MoveVolume -> OperationView, "Migrate a replica to another pool";
                 Operator Begins POST "/v1/volumes/{name}/replicas" add_replica(name): AddReplica -> VolumeView, "Add a replica to a volume";
                 Admin Does DELETE "/v1/volumes/{name}/replicas/{place}" remove_replica(name, place) -> VolumeView, "Remove a replica of a volume";
-                // Files are those of the answering node. Whatever has begun is finished whether or not anybody waits.
+                // Paths refer to the responding node. A started job finishes whether or not the client waits.
                 Operator Begins POST "/v1/volumes/{name}/import" import_volume(name): ImportVolume -> TransferView, "Import an image as a new volume";
                 Admin Begins POST "/v1/volumes/{name}/export" export_volume(name): ExportVolume -> TransferView, "Export a volume to an image";
                 Operator Begins POST "/v1/transfers" import_vm(): ImportVm -> TransferView, "Create a VM from an image";
-                Operator Creates POST "/v1/uploads" begin_upload(): BeginUpload -> UploadView, "Make room for an image that the client has";
+                Operator Creates POST "/v1/uploads" begin_upload(): BeginUpload -> UploadView, "Reserve space for an image upload";
                 Operator Begins POST "/v1/installations" install_vm(): InstallVm -> TransferView, "Create a VM with an empty disk and an installer";
                 Viewer Follows GET "/v1/transfers/{id}" transfer/transfer_after(id) -> TransferView, "One import or export";
                 Admin Begins POST "/v1/volumes/{name}/verify" verify_volume(name): VerifyVolume -> VerificationView, "Compare the replicas of a volume";
@@ -101,34 +100,34 @@ macro_rules! verbs {
                 Viewer Tells GET "/v1/snapshots" snapshots() -> Vec<SnapshotView>, "All snapshots";
                 Operator Clones POST "/v1/snapshots" take_snapshot(): SnapshotRef -> SnapshotView, "Take a snapshot of a VM's volumes, or of one volume";
                 Admin Does POST "/v1/snapshots/delete" delete_snapshot(): SnapshotRef -> SnapshotView, "Delete a snapshot";
-                Admin Restores POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Return a stopped VM's volumes to a snapshot";
-                Operator Clones POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Make a new VM or volume of a snapshot";
+                Admin Restores POST "/v1/snapshots/rollback" roll_back(): SnapshotRef -> SnapshotView, "Roll a stopped VM's volumes back to a snapshot";
+                Operator Clones POST "/v1/snapshots/clone" clone_snapshot(): CloneSnapshot -> ClonedView, "Create a VM or volume from a snapshot";
             }
 
-            "The use of processors, memory, disks and network."
+            "CPU, memory, disk and network usage."
             Figures {
                 Viewer Tells GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
                 Viewer Tells GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<Usage>, "Usage of a host in the last hour, oldest first";
                 Viewer Tells GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<Usage>, "Usage of a VM in the last hour, oldest first";
             }
 
-            "Users from afar."
+            "Remote users."
             Users {
-                Viewer Tells GET "/v1/access" access() -> AccessView, "The nodes' ports for users, their authority's certificate, and the user who asks";
+                Viewer Tells GET "/v1/access" access() -> AccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
                 Admin Shows GET "/v1/users" users() -> Vec<UserView>, "All users";
-                Admin Creates POST "/v1/users" add_user(): AddUser -> KeyView, "Add a user; the first one opens the ports";
-                Admin Does POST "/v1/users/{name}/set" set_user(name): SetUser -> UserView, "Give a user other rights";
-                Admin Does POST "/v1/users/{name}/key" replace_key(name) -> KeyView, "Give a user a new key; the old one and its sessions end";
-                Admin Does DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; the last one shuts the ports";
+                Admin Creates POST "/v1/users" add_user(): AddUser -> KeyView, "Add a user; the first one enables the HTTPS API";
+                Admin Does POST "/v1/users/{name}/set" set_user(name): SetUser -> UserView, "Change a user's role";
+                Admin Does POST "/v1/users/{name}/key" replace_key(name) -> KeyView, "Issue a new key to a user; the old one and its sessions are revoked";
+                Admin Does DELETE "/v1/users/{name}" remove_user(name) -> UserView, "Remove a user; removing the last one disables the HTTPS API";
             }
 
-            "Faults on purpose."
+            "Fault injection."
             Chaos {
-                Viewer Tells GET "/v1/chaos" chaos() -> ChaosView, "The permission for faults on purpose, and the fault in force";
-                Admin Does POST "/v1/chaos/allow" allow_faults(): AllowFaults -> ChaosView, "Permit faults on purpose";
-                Admin Asks POST "/v1/chaos/forecast" forecast_fault(): InjectFault -> FaultForecast, "Dry run of a fault on purpose";
-                Admin Begins POST "/v1/chaos/inject" inject_fault(): InjectFault -> FaultView, "Break a node on purpose, for a time";
-                Admin Does POST "/v1/chaos/abort" abort_faults(): AbortFaults -> ChaosView, "End the fault on purpose, and withdraw the permission";
+                Viewer Tells GET "/v1/chaos" chaos() -> ChaosView, "The fault injection permission, and the active fault";
+                Admin Does POST "/v1/chaos/allow" allow_faults(): AllowFaults -> ChaosView, "Allow fault injection";
+                Admin Asks POST "/v1/chaos/forecast" forecast_fault(): InjectFault -> FaultForecast, "Dry run of an injected fault";
+                Admin Begins POST "/v1/chaos/inject" inject_fault(): InjectFault -> FaultView, "Inject a time-limited fault into a node";
+                Admin Does POST "/v1/chaos/abort" abort_faults(): AbortFaults -> ChaosView, "End the injected fault, and revoke the permission";
             }
         }
     };
@@ -136,7 +135,7 @@ macro_rules! verbs {
 
 pub(crate) use verbs;
 
-/// The types in the table, for those who make something of it.
+/// The types that expansions of the table need.
 pub(crate) mod types {
     pub(crate) use pollux_api::{
         AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApplyVm, AttachVolume,

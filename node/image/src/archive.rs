@@ -11,58 +11,64 @@ pub(crate) mod ovf;
 use percent_encoding::percent_decode_str;
 
 use self::{
-    entries::{Entries, Entry},
+    entries::{ArchiveEntries, ArchiveEntry},
     manifest::Manifest,
 };
 use crate::{
-    header::{HEAD_BYTES, Refused},
-    kind::{self, Recognised},
-    part::{Part, Unusable},
+    detect::{self, DetectedImage},
+    file_slice::{FileSlice, ImageReadError},
+    header::{HEAD_BYTES, ImageRefusal},
 };
 
 /// Extensions of files that are never disks.
-const NOT_DISKS: [&str; 5] = ["ovf", "mf", "cert", "nvram", "iso"];
+const NON_DISK_EXTENSIONS: [&str; 5] = ["ovf", "mf", "cert", "nvram", "iso"];
 /// Extensions that mark a file as a disk even if it cannot be imported.
-const DISKS: [&str; 8] = ["vmdk", "qcow2", "raw", "img", "vhd", "vhdx", "vdi", "qed"];
+const DISK_EXTENSIONS: [&str; 8] = ["vmdk", "qcow2", "raw", "img", "vhd", "vhdx", "vdi", "qed"];
 
 /// Tells whether a file that begins with `head` is a tar archive.
-pub(crate) fn is_one(head: &[u8]) -> bool {
+pub(crate) fn is_tar(head: &[u8]) -> bool {
     head.get(257..).is_some_and(|rest| rest.starts_with(b"ustar"))
 }
 
 /// The only disk in an archive, with the checksums that remain to be verified.
-pub(crate) fn disk_in(archive: &Part) -> Result<Recognised, Unusable> {
-    let entries = Entries::list(archive)?;
-    let descriptor = entries.only("ovf")?;
+pub(crate) fn find_disk(archive: &FileSlice) -> Result<DetectedImage, ImageReadError> {
+    let entries = ArchiveEntries::list(archive)?;
+    let descriptor = entries.find_unique("ovf")?;
     let mut disks = descriptor.map_or(Ok(Vec::new()), |descriptor| declared_disks(&entries, descriptor))?;
     if disks.is_empty() {
-        disks = apparent_disks(&entries)?;
+        disks = guess_disks(&entries)?;
     }
     if disks.is_empty() && descriptor.is_none() {
-        disks.extend(entries.only("iso")?);
+        disks.extend(entries.find_unique("iso")?);
     }
     let disk = match disks[..] {
         [disk] => disk,
-        [] => return Err(Refused::NoDisk.into()),
-        _ => return Err(Refused::Disks { names: entries::names(&disks) }.into()),
+        [] => return Err(ImageRefusal::NoDisk.into()),
+        _ => return Err(ImageRefusal::MultipleDisks { names: entries::names(&disks) }.into()),
     };
-    let (format, image) = kind::disk(disk.data.clone(), &disk.data.head(HEAD_BYTES)?).map_err(|error| match error {
-        Unusable::Refused(why) => Refused::ArchivedDisk { name: disk.name.clone(), why: Box::new(why) }.into(),
-        Unusable::Read(_) => error,
-    })?;
+    let (format, image) =
+        detect::disk_format(disk.data.clone(), &disk.data.head(HEAD_BYTES)?).map_err(|error| match error {
+            ImageReadError::Refused(reason) => {
+                ImageRefusal::ArchivedDisk { name: disk.name.clone(), reason: Box::new(reason) }.into()
+            }
+            ImageReadError::Read(_) => error,
+        })?;
     let mut checksums = Vec::new();
-    if let Some(file) = entries.only("mf")? {
+    if let Some(file) = entries.find_unique("mf")? {
         let manifest = Manifest::read(&entries, file)?;
-        let unlisted = || Refused::NotInManifest { manifest: file.name.clone(), name: disk.name.clone() };
+        let unlisted = || ImageRefusal::NotInManifest { manifest: file.name.clone(), name: disk.name.clone() };
         checksums.extend(descriptor.and_then(|descriptor| manifest.checksum(descriptor)));
         checksums.push(manifest.checksum(disk).ok_or_else(unlisted)?);
     }
-    Ok(Recognised { format, image, checksums })
+    Ok(DetectedImage { format, image, checksums })
 }
 
 /// The files that the OVF descriptor declares as disks. Some exporters list ISO images among them.
-fn declared_disks<'a>(entries: &'a Entries, descriptor: &Entry) -> Result<Vec<&'a Entry>, Unusable> {
-    let invalid = |why| Refused::Ovf { name: descriptor.name.clone(), why };
+fn declared_disks<'a>(
+    entries: &'a ArchiveEntries,
+    descriptor: &ArchiveEntry,
+) -> Result<Vec<&'a ArchiveEntry>, ImageReadError> {
+    let invalid = |reason| ImageRefusal::Ovf { name: descriptor.name.clone(), reason };
     let mut disks = Vec::new();
     for href in ovf::disk_files(&descriptor.text()?).map_err(invalid)? {
         if entries::has_extension(&href, "iso") {
@@ -74,7 +80,9 @@ fn declared_disks<'a>(entries: &'a Entries, descriptor: &Entry) -> Result<Vec<&'
         let Some(disk) = find("") else {
             let name = entries::normalise(names[1]);
             let is_chunked = find(".000000000").is_some();
-            return Err(if is_chunked { Refused::Chunked { name } } else { Refused::MissingDisk { name } }.into());
+            return Err(
+                if is_chunked { ImageRefusal::Chunked { name } } else { ImageRefusal::MissingDisk { name } }.into()
+            );
         };
         disks.push(disk);
     }
@@ -82,18 +90,19 @@ fn declared_disks<'a>(entries: &'a Entries, descriptor: &Entry) -> Result<Vec<&'
 }
 
 /// The files that are disks by their content or by their name, as in `system.vmdk.gz`.
-fn apparent_disks(entries: &Entries) -> Result<Vec<&Entry>, Unusable> {
+fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<&ArchiveEntry>, ImageReadError> {
     let mut disks = Vec::new();
     for entry in entries.iter() {
-        let is_any = |name, of: &[&str]| of.iter().any(|extension| entries::has_extension(name, extension));
-        if is_any(&entry.name, &NOT_DISKS) {
+        let is_any =
+            |name, extensions: &[&str]| extensions.iter().any(|extension| entries::has_extension(name, extension));
+        if is_any(&entry.name, &NON_DISK_EXTENSIONS) {
             continue;
         }
         let stem = entry.name.rsplit_once('.').map_or("", |(stem, _)| stem);
-        let is_disk = match kind::disk(entry.data.clone(), &entry.data.head(HEAD_BYTES)?) {
-            Ok(_) | Err(Unusable::Refused(Refused::Shortened { .. })) => true,
-            Err(Unusable::Refused(Refused::Another { .. })) if is_any(stem, &DISKS) => true,
-            Err(Unusable::Refused(_)) => is_any(&entry.name, &DISKS),
+        let is_disk = match detect::disk_format(entry.data.clone(), &entry.data.head(HEAD_BYTES)?) {
+            Ok(_) | Err(ImageReadError::Refused(ImageRefusal::TruncatedDisk { .. })) => true,
+            Err(ImageReadError::Refused(ImageRefusal::Unsupported { .. })) if is_any(stem, &DISK_EXTENSIONS) => true,
+            Err(ImageReadError::Refused(_)) => is_any(&entry.name, &DISK_EXTENSIONS),
             Err(error) => return Err(error),
         };
         disks.extend(is_disk.then_some(entry));

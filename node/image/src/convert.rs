@@ -1,4 +1,4 @@
-//! Fills a volume from an image, or writes one from a volume, and compares the result.
+//! Imports an image into a volume, or exports a volume as an image, and verifies the result.
 
 use std::{
     fs::File,
@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{
-    Completion, Disk, DiskError, Extent, Operation, Outcome, Piece, Tag,
+    Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment,
     nbd::{ServeOptions, serve},
     perform,
 };
@@ -19,14 +19,14 @@ use tokio::{net::UnixStream, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    blank,
+    empty_qcow2,
     file::FileDisk,
-    header::{Format, Refused},
+    file_slice::FileSlice,
+    header::{DiskImageFormat, ImageRefusal},
     info,
-    part::Part,
     qcow2::CLUSTER,
-    source::{Source, SourceError},
-    tool::{Ended, Tool, ToolError},
+    qemu_img::{QemuImg, QemuImgError, QemuImgExit},
+    source::{SourceError, SourceImage},
     writeback::Writeback,
 };
 
@@ -35,7 +35,7 @@ const CHUNK_BYTES: u32 = 4 << 20;
 
 /// The progress of an import or an export.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ConvertProgress {
     /// `false` while the content is copied, `true` while it is compared.
     pub comparing: bool,
     /// Bytes read from the source in this phase. They may exceed the size of the image, or fall short of it if that is
@@ -47,7 +47,7 @@ pub struct Progress {
 
 /// The result of an import or an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Report {
+pub struct ConvertReport {
     /// Bytes of the disk in the image.
     pub size: u64,
     /// Bytes that were written; the rest are holes.
@@ -56,10 +56,10 @@ pub struct Report {
 
 /// A format for exports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Written {
-    /// The disk's bytes, holes being holes of the file.
+pub enum OutputFormat {
+    /// A sparse raw file.
     Raw,
-    /// QEMU's, without a backing file.
+    /// A qcow2 without a backing file.
     Qcow2,
 }
 
@@ -71,12 +71,12 @@ pub enum ConvertError {
     Source(#[from] SourceError),
     /// The program.
     #[error(transparent)]
-    Tool(#[from] ToolError),
+    Tool(#[from] QemuImgError),
     /// A disk.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The volume is smaller than the disk in the image.
-    #[error("the volume has {volume} bytes, and the image {image}; make it at least that large")]
+    #[error("the volume has {volume} bytes, but the image needs {image}; make it at least that large")]
     TooSmall {
         /// The volume's size.
         volume: u64,
@@ -84,18 +84,14 @@ pub enum ConvertError {
         image: u64,
     },
     /// The image has more data than the limit allows.
-    #[error(
-        "the image holds more than {max} bytes of data, which is more than is allowed here: it may be made to fill pools"
-    )]
-    TooMuch {
+    #[error("the image holds more than the allowed {max} bytes of data; it may have been crafted to fill pools")]
+    TooMuchData {
         /// The limit.
         max: u64,
     },
     /// The copy differs from the original.
-    #[error(
-        "what was written is not what was read: do not use it, and look for the cause in the hosts' memory and storage"
-    )]
-    Differs,
+    #[error("the copy does not match the source: do not use it, and check the hosts' memory and storage")]
+    Mismatch,
     /// An operation on the sockets or the file failed.
     #[error("{what} failed")]
     Io {
@@ -109,30 +105,30 @@ pub enum ConvertError {
 
 /// An image whose header agrees with `qemu-img`.
 #[derive(Debug, Clone)]
-pub struct Inspected(Source);
+pub struct InspectedImage(SourceImage);
 
-impl Inspected {
-    /// Lets `qemu-img` look at an image, and compares. The disk in it may have up to `size_max` bytes.
+impl InspectedImage {
+    /// Runs `qemu-img info` and compares it with the header. The virtual size may be up to `size_max` bytes.
     ///
     /// # Errors
     /// The image is refused, with the reason.
-    pub async fn inspect(tool: &Tool, source: Source, size_max: u64) -> Result<Self, ConvertError> {
+    pub async fn inspect(tool: &QemuImg, source: SourceImage, size_max: u64) -> Result<Self, ConvertError> {
         let header = source.header();
         if header.size > size_max {
-            return Err(source.refuse(Refused::TooLarge { size: header.size, max: size_max }).into());
+            return Err(source.refuse(ImageRefusal::TooLarge { size: header.size, max: size_max }).into());
         }
-        let (ours, theirs) = connection()?;
+        let (ours, theirs) = socket_pair()?;
         let mut disk = FileDisk::new(source.image.clone());
-        let (stop, options) = (CancellationToken::new(), offered(true));
-        let node = node(header.format, 0);
-        let look = async {
-            let told = tool.look(&["info", "--output=json", &node], theirs).await;
+        let (stop, options) = (CancellationToken::new(), serve_options(true));
+        let node = block_node(header.format, 0);
+        let inspecting = async {
+            let output = tool.inspect(&["info", "--output=json", &node], theirs).await;
             stop.cancel();
-            told
+            output
         };
-        let (told, _) = tokio::join!(look, serve(ours, &mut disk, &options, &stop));
-        let told = told.map_err(|error| failed(&source, error))?;
-        info::check(&told, &header).map_err(|refused| source.refuse(refused))?;
+        let (output, _) = tokio::join!(inspecting, serve(ours, &mut disk, &options, &stop));
+        let output = output.map_err(|error| classify_error(&source, error))?;
+        info::check(&output, &header).map_err(|refused| source.refuse(refused))?;
         Ok(Self(source))
     }
 
@@ -141,12 +137,12 @@ impl Inspected {
     ///
     /// # Errors
     /// The image is cut off, or cannot be read.
-    pub async fn complete(self) -> Result<Complete, ConvertError> {
+    pub async fn check_complete(self) -> Result<CompleteImage, ConvertError> {
         let stop = CancellationToken::new();
         let (source, stopped, _guard) = (self.0.clone(), stop.clone(), stop.drop_guard());
-        let looked = tokio::task::spawn_blocking(move || source.complete(&stopped)).await;
-        looked.map_err(|error| ConvertError::Io { what: "reading the image's tables", source: error.into() })??;
-        Ok(Complete(self))
+        let checked = tokio::task::spawn_blocking(move || source.check_complete(&stopped)).await;
+        checked.map_err(|error| ConvertError::Io { what: "reading the image's tables", source: error.into() })??;
+        Ok(CompleteImage(self))
     }
 
     /// The size of the disk in it, in bytes.
@@ -157,7 +153,7 @@ impl Inspected {
 
     /// The format.
     #[must_use]
-    pub fn format(&self) -> Format {
+    pub fn format(&self) -> DiskImageFormat {
         self.0.header().format
     }
 
@@ -170,98 +166,98 @@ impl Inspected {
 
 /// An image that is complete.
 #[derive(Debug, Clone)]
-pub struct Complete(Inspected);
+pub struct CompleteImage(InspectedImage);
 
 /// Fills `volume`, all of which must be holes, with what is in an image, and compares the two. At most `data_max` bytes are written.
 ///
 /// # Errors
 /// See [`ConvertError`].
 pub async fn import<D: Disk + ?Sized>(
-    tool: &Tool,
-    Complete(image): &Complete,
+    tool: &QemuImg,
+    CompleteImage(image): &CompleteImage,
     volume: &mut D,
     data_max: u64,
-    progress: &watch::Sender<Progress>,
-) -> Result<Report, ConvertError> {
-    let (size, has) = (image.size(), volume.size());
-    if has < size {
-        return Err(ConvertError::TooSmall { volume: has, image: size });
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<ConvertReport, ConvertError> {
+    let (size, volume_size) = (image.size(), volume.size());
+    if volume_size < size {
+        return Err(ConvertError::TooSmall { volume: volume_size, image: size });
     }
     let mut file = FileDisk::new(image.0.image.clone());
-    let mut source = Metered::new(&mut file, progress, None);
+    let mut source = MeteredDisk::new(&mut file, progress, None);
     source.counts_reads = true;
-    let mut written = Metered::new(volume, progress, Some(data_max));
-    let converted = convert(tool, (&mut source, image.format()), (&mut written, Format::Raw)).await?;
+    let mut written = MeteredDisk::new(volume, progress, Some(data_max));
+    let converted = convert(tool, (&mut source, image.format()), (&mut written, DiskImageFormat::Raw)).await?;
     if written.exceeded {
-        return Err(ConvertError::TooMuch { max: data_max });
+        return Err(ConvertError::TooMuchData { max: data_max });
     }
-    converted.well().map_err(|error| failed(&image.0, error))?;
+    converted.into_output().map_err(|error| classify_error(&image.0, error))?;
     let written_bytes = progress.borrow().written_bytes;
-    perform(volume, Operation::Flush).await?;
-    image.0.unchanged()?;
+    perform(volume, DiskOp::Flush).await?;
+    image.0.check_unchanged()?;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
-    let mut compared = Metered::new(volume, progress, None);
-    compare(tool, (&mut source, image.format()), (&mut compared, Format::Raw)).await?;
-    image.0.unchanged()?;
-    Ok(Report { size, written_bytes })
+    let mut compared = MeteredDisk::new(volume, progress, None);
+    compare(tool, (&mut source, image.format()), (&mut compared, DiskImageFormat::Raw)).await?;
+    image.0.check_unchanged()?;
+    Ok(ConvertReport { size, written_bytes })
 }
 
 /// Turns an error of `qemu-img` into a refusal of the image, if the image is the cause.
-fn failed(source: &Source, error: ToolError) -> ConvertError {
-    match error.about_image() {
-        Some(why) => source.refuse(Refused::Unreadable { words: why.to_owned() }).into(),
+fn classify_error(source: &SourceImage, error: QemuImgError) -> ConvertError {
+    match error.image_error() {
+        Some(reason) => source.refuse(ImageRefusal::Unreadable { message: reason.to_owned() }).into(),
         None => error.into(),
     }
 }
 
 /// A disk, and the format of its content.
-type Formatted<'a, D> = (&'a mut D, Format);
+type FormattedDisk<'a, D> = (&'a mut D, DiskImageFormat);
 
 /// Lets `qemu-img` copy a disk to another that is all holes.
 async fn convert(
-    tool: &Tool,
-    from: Formatted<'_, impl Disk>,
-    to: Formatted<'_, impl Disk>,
-) -> Result<Ended, ConvertError> {
-    both(tool, &["convert", "-n", "--target-is-zero", "-O", to.1.word()], from, to, false).await
+    tool: &QemuImg,
+    from: FormattedDisk<'_, impl Disk>,
+    to: FormattedDisk<'_, impl Disk>,
+) -> Result<QemuImgExit, ConvertError> {
+    run_on_disks(tool, &["convert", "-n", "--target-is-zero", "-O", to.1.as_str()], from, to, false).await
 }
 
 /// Lets `qemu-img` compare two disks.
 async fn compare(
-    tool: &Tool,
-    one: Formatted<'_, impl Disk>,
-    other: Formatted<'_, impl Disk>,
+    tool: &QemuImg,
+    one: FormattedDisk<'_, impl Disk>,
+    other: FormattedDisk<'_, impl Disk>,
 ) -> Result<(), ConvertError> {
-    let ended = both(tool, &["compare", "-q"], one, other, true).await?;
-    match ended.status.code() {
+    let exit = run_on_disks(tool, &["compare", "-q"], one, other, true).await?;
+    match exit.status.code() {
         Some(0) => Ok(()),
-        Some(1) => Err(ConvertError::Differs),
-        _ => Err(ended.failed().into()),
+        Some(1) => Err(ConvertError::Mismatch),
+        _ => Err(exit.into_error().into()),
     }
 }
 
 /// Lets `qemu-img` work on two disks; it only reads the first.
-async fn both(
-    tool: &Tool,
-    words: &[&str],
-    (from, from_format): Formatted<'_, impl Disk>,
-    (to, to_format): Formatted<'_, impl Disk>,
+async fn run_on_disks(
+    tool: &QemuImg,
+    args: &[&str],
+    (from, from_format): FormattedDisk<'_, impl Disk>,
+    (to, to_format): FormattedDisk<'_, impl Disk>,
     read_only: bool,
-) -> Result<Ended, ConvertError> {
-    let (from_ours, from_theirs) = connection()?;
-    let (to_ours, to_theirs) = connection()?;
-    let (stop, from_options, to_options) = (CancellationToken::new(), offered(true), offered(read_only));
-    let nodes = [node(from_format, 0), node(to_format, 1)];
-    let words: Vec<&str> = words.iter().copied().chain(nodes.iter().map(String::as_str)).collect();
+) -> Result<QemuImgExit, ConvertError> {
+    let (from_ours, from_theirs) = socket_pair()?;
+    let (to_ours, to_theirs) = socket_pair()?;
+    let (stop, from_options, to_options) = (CancellationToken::new(), serve_options(true), serve_options(read_only));
+    let nodes = [block_node(from_format, 0), block_node(to_format, 1)];
+    let args: Vec<&str> = args.iter().copied().chain(nodes.iter().map(String::as_str)).collect();
     let work = async {
-        let ended = tool.work(&words, (from_theirs, to_theirs)).await;
+        let exit = tool.run_connected(&args, (from_theirs, to_theirs)).await;
         stop.cancel();
-        ended
+        exit
     };
     let serving = serve(from_ours, from, &from_options, &stop);
-    let (ended, _, _) = tokio::join!(work, serving, serve(to_ours, to, &to_options, &stop));
-    Ok(ended?)
+    let (exit, _, _) = tokio::join!(work, serving, serve(to_ours, to, &to_options, &stop));
+    Ok(exit?)
 }
 
 /// Reads the first `size` bytes of `volume` into a new, empty file in the given format, puts that on stable storage and compares the two.
@@ -269,106 +265,106 @@ async fn both(
 /// # Errors
 /// See [`ConvertError`].
 pub async fn export<D: Disk + ?Sized>(
-    tool: &Tool,
+    tool: &QemuImg,
     volume: &mut D,
     size: u64,
-    (file, kind): (Arc<File>, Written),
-    progress: &watch::Sender<Progress>,
-) -> Result<Report, ConvertError> {
-    let mut volume = Metered::new(volume, progress, None);
+    (file, kind): (Arc<File>, OutputFormat),
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<ConvertReport, ConvertError> {
+    let mut volume = MeteredDisk::new(volume, progress, None);
     volume.size = size;
     match kind {
-        Written::Raw => export_raw(&mut volume, file, progress).await,
-        Written::Qcow2 => export_qcow2(tool, volume, file, progress).await,
+        OutputFormat::Raw => export_raw(&mut volume, file, progress).await,
+        OutputFormat::Qcow2 => export_qcow2(tool, volume, file, progress).await,
     }
 }
 
 async fn export_qcow2<D: Disk + ?Sized>(
-    tool: &Tool,
-    mut volume: Metered<'_, D>,
+    tool: &QemuImg,
+    mut volume: MeteredDisk<'_, D>,
     file: Arc<File>,
-    progress: &watch::Sender<Progress>,
-) -> Result<Report, ConvertError> {
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<ConvertReport, ConvertError> {
     let size = volume.size;
     volume.counts_reads = true;
-    let image = Part { file: Arc::clone(&file), start: 0, bytes: blank::bytes_max(size) };
+    let image = FileSlice { file: Arc::clone(&file), start: 0, bytes: empty_qcow2::bytes_max(size) };
     let mut target = FileDisk::new(image);
-    let data = Bytes::from(blank::qcow2(size));
-    perform(&mut target, Operation::Write { offset: 0, data, durable: false }).await?;
-    let mut written = Metered::new(&mut target, progress, None);
-    convert(tool, (&mut volume, Format::Raw), (&mut written, Format::Qcow2)).await?.well()?;
+    let data = Bytes::from(empty_qcow2::qcow2(size));
+    perform(&mut target, DiskOp::Write { offset: 0, data, durable: false }).await?;
+    let mut written = MeteredDisk::new(&mut target, progress, None);
+    convert(tool, (&mut volume, DiskImageFormat::Raw), (&mut written, DiskImageFormat::Qcow2)).await?.into_output()?;
     // A cluster whose end is zeros may have been written in part only.
     let sized = file.metadata().and_then(|meta| file.set_len(meta.len().next_multiple_of(CLUSTER)));
     sized.map_err(|source| ConvertError::Io { what: "sizing the file", source })?;
-    perform(&mut target, Operation::Flush).await?;
+    perform(&mut target, DiskOp::Flush).await?;
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
-    compare(tool, (&mut volume, Format::Raw), (&mut target, Format::Qcow2)).await?;
-    Ok(Report { size, written_bytes })
+    compare(tool, (&mut volume, DiskImageFormat::Raw), (&mut target, DiskImageFormat::Qcow2)).await?;
+    Ok(ConvertReport { size, written_bytes })
 }
 
 /// Copies the bytes of `volume`, holes staying holes.
 async fn export_raw<D: Disk>(
     volume: &mut D,
     file: Arc<File>,
-    progress: &watch::Sender<Progress>,
-) -> Result<Report, ConvertError> {
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<ConvertReport, ConvertError> {
     let size = volume.size();
     let failed = |what: &'static str| move |source| ConvertError::Io { what, source };
     file.set_len(size).map_err(failed("sizing the file"))?;
-    let mut target = FileDisk::new(Part { file, start: 0, bytes: size });
+    let mut target = FileDisk::new(FileSlice { file, start: 0, bytes: size });
     let mut writeback = Writeback::default();
     let mut at = 0;
     while at < size {
-        let (bytes, pieces) = step(volume, at).await?;
+        let (bytes, pieces) = read_next_extent(volume, at).await?;
         for (offset, data) in pieces {
             progress.send_modify(|now| now.written_bytes += data.len() as u64);
             let durable = writeback.needs_sync(&data);
-            perform(&mut target, Operation::Write { offset, data, durable }).await?;
+            perform(&mut target, DiskOp::Write { offset, data, durable }).await?;
         }
         progress.send_modify(|now| now.read_bytes += bytes);
         at += bytes;
     }
-    perform(&mut target, Operation::Flush).await?;
+    perform(&mut target, DiskOp::Flush).await?;
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
     let mut at = 0;
     while at < size {
-        let (bytes, pieces) = step(volume, at).await?;
+        let (bytes, pieces) = read_next_extent(volume, at).await?;
         for (offset, data) in pieces {
             let length = u32::try_from(data.len()).unwrap_or(CHUNK_BYTES);
-            match perform(&mut target, Operation::Read { offset, bytes: length }).await? {
-                Outcome::Read(pieces) if pieces == [Piece::Data(data)] => {}
-                Outcome::Read(_) | Outcome::Done | Outcome::Extents(_) => return Err(ConvertError::Differs),
+            match perform(&mut target, DiskOp::Read { offset, bytes: length }).await? {
+                DiskOutput::Read(pieces) if pieces == [ReadSegment::Data(data)] => {}
+                DiskOutput::Read(_) | DiskOutput::Done | DiskOutput::Extents(_) => return Err(ConvertError::Mismatch),
             }
         }
         progress.send_modify(|now| now.read_bytes += bytes);
         at += bytes;
     }
-    Ok(Report { size, written_bytes })
+    Ok(ConvertReport { size, written_bytes })
 }
 
 /// Examines a disk from `at` on: returns the number of bytes covered, and the data among them, each piece with its
 /// offset.
-async fn step<D: Disk + ?Sized>(disk: &mut D, at: u64) -> Result<(u64, Vec<(u64, Bytes)>), ConvertError> {
+async fn read_next_extent<D: Disk + ?Sized>(disk: &mut D, at: u64) -> Result<(u64, Vec<(u64, Bytes)>), ConvertError> {
     let left = disk.size() - at;
-    let status = Operation::BlockStatus { offset: at, bytes: left, extents_max: 1 };
-    let Outcome::Extents(extents) = perform(disk, status).await? else {
-        unreachable!("what is and what is not data was asked for");
+    let status = DiskOp::BlockStatus { offset: at, bytes: left, extents_max: 1 };
+    let DiskOutput::Extents(extents) = perform(disk, status).await? else {
+        unreachable!("block status returns extents");
     };
     let extent = extents.first().copied().unwrap_or(Extent { bytes: left, data: true });
     if !extent.data {
         return Ok((extent.bytes.min(left), Vec::new()));
     }
     let bytes = extent.bytes.min(left).min(u64::from(CHUNK_BYTES));
-    let read = Operation::Read { offset: at, bytes: u32::try_from(bytes).unwrap_or(CHUNK_BYTES) };
-    let Outcome::Read(pieces) = perform(disk, read).await? else { unreachable!("it was read") };
+    let read = DiskOp::Read { offset: at, bytes: u32::try_from(bytes).unwrap_or(CHUNK_BYTES) };
+    let DiskOutput::Read(pieces) = perform(disk, read).await? else { unreachable!("a read returns data") };
     let (mut offset, mut found) = (at, Vec::new());
     for piece in pieces {
         let length = u64::from(piece.bytes());
-        if let Piece::Data(data) = piece {
+        if let ReadSegment::Data(data) = piece {
             found.push((offset, data));
         }
         offset += length;
@@ -377,52 +373,52 @@ async fn step<D: Disk + ?Sized>(disk: &mut D, at: u64) -> Result<(u64, Vec<(u64,
 }
 
 /// Makes a connection: our end, and the end that becomes a descriptor of the child.
-fn connection() -> Result<(UnixStream, Stdio), ConvertError> {
-    let failed = |source| ConvertError::Io { what: "making a pair of sockets", source };
+fn socket_pair() -> Result<(UnixStream, Stdio), ConvertError> {
+    let failed = |source| ConvertError::Io { what: "creating a socket pair", source };
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     let theirs = theirs.into_std().map_err(failed)?;
     theirs.set_nonblocking(false).map_err(failed)?;
     Ok((ours, Stdio::from(std::os::fd::OwnedFd::from(theirs))))
 }
 
-fn offered(read_only: bool) -> ServeOptions {
+fn serve_options(read_only: bool) -> ServeOptions {
     ServeOptions { name: String::new(), read_only }
 }
 
 /// Describes to `qemu-img` the image behind its descriptor `descriptor`: with the format that we found, so that it does
 /// not guess, and without the backing file that the image may name.
-fn node(format: Format, descriptor: u32) -> String {
+fn block_node(format: DiskImageFormat, descriptor: u32) -> String {
     let connection = json!({
         "driver": "nbd", "server": { "type": "fd", "str": descriptor.to_string() },
     });
-    let mut node = json!({ "driver": format.word(), "file": connection });
-    if format != Format::Raw {
+    let mut node = json!({ "driver": format.as_str(), "file": connection });
+    if format != DiskImageFormat::Raw {
         node["backing"] = Value::Null;
     }
     format!("json:{node}")
 }
 
 /// Counts the traffic of a disk, syncs it at intervals, and refuses writes beyond a limit.
-struct Metered<'a, D: ?Sized> {
+struct MeteredDisk<'a, D: ?Sized> {
     disk: &'a mut D,
     /// Size that the client sees, in bytes.
     size: u64,
-    progress: &'a watch::Sender<Progress>,
+    progress: &'a watch::Sender<ConvertProgress>,
     counts_reads: bool,
     left: Option<u64>,
-    refused: Vec<Completion>,
+    refused: Vec<IoCompletion>,
     exceeded: bool,
     writeback: Writeback,
 }
 
-impl<'a, D: Disk + ?Sized> Metered<'a, D> {
-    fn new(disk: &'a mut D, progress: &'a watch::Sender<Progress>, left: Option<u64>) -> Self {
+impl<'a, D: Disk + ?Sized> MeteredDisk<'a, D> {
+    fn new(disk: &'a mut D, progress: &'a watch::Sender<ConvertProgress>, left: Option<u64>) -> Self {
         let (size, writeback) = (disk.size(), Writeback::default());
         Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false, writeback }
     }
 }
 
-impl<D: Disk + ?Sized> Disk for Metered<'_, D> {
+impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
     fn size(&self) -> u64 {
         self.size
     }
@@ -431,17 +427,17 @@ impl<D: Disk + ?Sized> Disk for Metered<'_, D> {
         self.disk.fast_zeroes()
     }
 
-    fn submit(&mut self, tag: Tag, mut operation: Operation) {
+    fn submit(&mut self, tag: IoTag, mut operation: DiskOp) {
         match &mut operation {
-            Operation::Read { bytes, .. } if self.counts_reads => {
+            DiskOp::Read { bytes, .. } if self.counts_reads => {
                 self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
             }
-            Operation::Write { offset, data, durable } => {
+            DiskOp::Write { offset, data, durable } => {
                 let (offset, bytes) = (*offset, data.len() as u64);
                 if let Some(left) = &mut self.left {
                     let Some(after) = left.checked_sub(bytes) else {
                         self.exceeded = true;
-                        self.refused.push(Completion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
+                        self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
                         return;
                     };
                     *left = after;
@@ -449,16 +445,16 @@ impl<D: Disk + ?Sized> Disk for Metered<'_, D> {
                 *durable |= self.writeback.needs_sync(data);
                 self.progress.send_modify(|now| now.written_bytes += bytes);
             }
-            Operation::Read { .. }
-            | Operation::WriteZeroes { .. }
-            | Operation::Trim { .. }
-            | Operation::Flush
-            | Operation::BlockStatus { .. } => {}
+            DiskOp::Read { .. }
+            | DiskOp::WriteZeroes { .. }
+            | DiskOp::Trim { .. }
+            | DiskOp::Flush
+            | DiskOp::BlockStatus { .. } => {}
         }
         self.disk.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         if self.refused.is_empty() {
             return self.disk.poll(cx, done);
         }

@@ -8,31 +8,31 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::{Completion, Disk, DiskError, Extent, Operation, Outcome, Piece, Tag};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment};
 use rustix::{
     fs::{SeekFrom, seek},
     io::Errno,
 };
 use tokio::task::JoinSet;
 
-use crate::part::Part;
+use crate::file_slice::FileSlice;
 
 /// The unit in which NBD counts, in bytes. A file whose length is no multiple of it reads as zeros at its end.
 const SECTOR: u64 = 512;
 
-/// See the module's text.
+/// A disk backed by a byte range of a file.
 pub(crate) struct FileDisk {
-    part: Part,
+    slice: FileSlice,
     size: u64,
-    waiting: Vec<(Tag, Operation)>,
-    running: JoinSet<Completion>,
+    waiting: Vec<(IoTag, DiskOp)>,
+    running: JoinSet<IoCompletion>,
 }
 
 impl FileDisk {
     /// A part of a file, to be read or written.
-    pub(crate) fn new(part: Part) -> Self {
-        let size = part.bytes.next_multiple_of(SECTOR);
-        Self { part, size, waiting: Vec::new(), running: JoinSet::new() }
+    pub(crate) fn new(slice: FileSlice) -> Self {
+        let size = slice.bytes.next_multiple_of(SECTOR);
+        Self { slice, size, waiting: Vec::new(), running: JoinSet::new() }
     }
 }
 
@@ -45,14 +45,14 @@ impl Disk for FileDisk {
         false
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         self.waiting.push((tag, operation));
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         for (tag, operation) in self.waiting.drain(..) {
-            let (part, size) = (self.part.clone(), self.size);
-            self.running.spawn_blocking(move || Completion { tag, result: carry_out(&part, size, operation) });
+            let (slice, size) = (self.slice.clone(), self.size);
+            self.running.spawn_blocking(move || IoCompletion { tag, result: execute(&slice, size, operation) });
         }
         let before = done.len();
         while let Poll::Ready(Some(ended)) = self.running.poll_join_next(cx) {
@@ -65,33 +65,33 @@ impl Disk for FileDisk {
     }
 }
 
-fn carry_out(part: &Part, size: u64, operation: Operation) -> Result<Outcome, DiskError> {
-    let (file, start) = (&*part.file, part.start);
+fn execute(slice: &FileSlice, size: u64, operation: DiskOp) -> Result<DiskOutput, DiskError> {
+    let (file, start) = (&*slice.file, slice.start);
     match operation {
-        Operation::Read { offset, bytes } => {
+        DiskOp::Read { offset, bytes } => {
             let mut buffer = vec![0; bytes as usize];
-            let failed = failed("reading", offset, u64::from(bytes));
+            let failed = disk_error("reading", offset, u64::from(bytes));
             // Beyond its end there are zeros.
-            part.read_at(&mut buffer, offset).map_err(failed)?;
-            Ok(Outcome::Read(vec![Piece::Data(Bytes::from(buffer))]))
+            slice.read_at(&mut buffer, offset).map_err(failed)?;
+            Ok(DiskOutput::Read(vec![ReadSegment::Data(Bytes::from(buffer))]))
         }
-        Operation::Write { offset, data, durable } => {
-            let failed = failed("writing", offset, data.len() as u64);
+        DiskOp::Write { offset, data, durable } => {
+            let failed = disk_error("writing", offset, data.len() as u64);
             file.write_all_at(&data, start + offset).and_then(|()| sync(file, durable)).map_err(failed)?;
-            Ok(Outcome::Done)
+            Ok(DiskOutput::Done)
         }
         // A file that is written here is new: what was not written is a hole.
-        Operation::WriteZeroes { fast_only: true, .. } => Err(DiskError::NotFast),
-        Operation::WriteZeroes { offset, bytes, durable, .. } | Operation::Trim { offset, bytes, durable } => {
+        DiskOp::WriteZeroes { fast_only: true, .. } => Err(DiskError::NotFast),
+        DiskOp::WriteZeroes { offset, bytes, durable, .. } | DiskOp::Trim { offset, bytes, durable } => {
             use rustix::fs::{FallocateFlags, fallocate};
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             let punched = fallocate(file, flags, start + offset, bytes).map_err(io::Error::from);
-            punched.and_then(|()| sync(file, durable)).map_err(failed("making a hole of", offset, bytes))?;
-            Ok(Outcome::Done)
+            punched.and_then(|()| sync(file, durable)).map_err(disk_error("punching a hole of", offset, bytes))?;
+            Ok(DiskOutput::Done)
         }
-        Operation::Flush => file.sync_data().map(|()| Outcome::Done).map_err(failed("syncing", 0, size)),
-        Operation::BlockStatus { offset, bytes, extents_max } => {
-            Ok(Outcome::Extents(extents(part, size, (offset, bytes), extents_max.max(1))))
+        DiskOp::Flush => file.sync_data().map(|()| DiskOutput::Done).map_err(disk_error("syncing", 0, size)),
+        DiskOp::BlockStatus { offset, bytes, extents_max } => {
+            Ok(DiskOutput::Extents(extents(slice, size, (offset, bytes), extents_max.max(1))))
         }
     }
 }
@@ -100,24 +100,24 @@ fn sync(file: &File, durable: bool) -> io::Result<()> {
     if durable { file.sync_data() } else { Ok(()) }
 }
 
-fn failed(doing: &'static str, offset: u64, bytes: u64) -> impl Fn(io::Error) -> DiskError {
+fn disk_error(action: &'static str, offset: u64, bytes: u64) -> impl Fn(io::Error) -> DiskError {
     move |error| match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => DiskError::NoSpace { offset, bytes },
-        errno => DiskError::Io { doing, offset, bytes, source: errno.unwrap_or(Errno::IO) },
+        errno => DiskError::Io { action, offset, bytes, source: errno.unwrap_or(Errno::IO) },
     }
 }
 
 /// Lists data and holes, as the file system reports them; if it cannot, everything counts as data.
-fn extents(part: &Part, size: u64, (offset, bytes): (u64, u64), max: usize) -> Vec<Extent> {
+fn extents(slice: &FileSlice, size: u64, (offset, bytes): (u64, u64), max: usize) -> Vec<Extent> {
     let end = offset.saturating_add(bytes).min(size);
     let (mut at, mut found) = (offset, Vec::new());
     while at < end && found.len() < max {
         let next = |from: SeekFrom| {
-            seek(&part.file, from).map(|to| to.saturating_sub(part.start).next_multiple_of(SECTOR).clamp(at, end))
+            seek(&slice.file, from).map(|to| to.saturating_sub(slice.start).next_multiple_of(SECTOR).clamp(at, end))
         };
-        let (data, to) = match next(SeekFrom::Data(part.start + at)) {
+        let (data, to) = match next(SeekFrom::Data(slice.start + at)) {
             Ok(to) if to > at => (false, to),
-            Ok(_) => (true, next(SeekFrom::Hole(part.start + at)).ok().filter(|to| *to > at).unwrap_or(end)),
+            Ok(_) => (true, next(SeekFrom::Hole(slice.start + at)).ok().filter(|to| *to > at).unwrap_or(end)),
             // Nothing but a hole up to its end.
             Err(Errno::NXIO) => (false, end),
             Err(_) => (true, end),
@@ -137,22 +137,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_reads_as_it_is_and_its_holes_are_told() {
+    async fn file_disk_reads_data_and_reports_holes() {
         let mut file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         file.write_all(&[7; 4096]).unwrap();
         file.set_len(1 << 20).unwrap();
         file.write_all_at(b"end", (1 << 20) - 1).unwrap();
         let bytes = file.metadata().unwrap().len();
         assert_eq!(bytes, (1 << 20) + 2, "no whole number of sectors");
-        let mut disk = FileDisk::new(Part { file: Arc::new(file), start: 0, bytes });
+        let mut disk = FileDisk::new(FileSlice { file: Arc::new(file), start: 0, bytes });
 
         assert_eq!(disk.size(), (1 << 20) + 512);
-        let read = perform(&mut disk, Operation::Read { offset: 1 << 20, bytes: 512 }).await.unwrap();
+        let read = perform(&mut disk, DiskOp::Read { offset: 1 << 20, bytes: 512 }).await.unwrap();
         let mut last = vec![0; 512];
         last[..2].copy_from_slice(b"nd");
-        assert_eq!(read, Outcome::Read(vec![Piece::Data(last.into())]));
-        let told = perform(&mut disk, Operation::BlockStatus { offset: 0, bytes: 1 << 20, extents_max: 2 }).await;
-        let Ok(Outcome::Extents(told)) = told else { panic!("{told:?}") };
-        assert!(told[0].data && !told[1].data && told[1].bytes >= 512 << 10, "{told:?}");
+        assert_eq!(read, DiskOutput::Read(vec![ReadSegment::Data(last.into())]));
+        let status = perform(&mut disk, DiskOp::BlockStatus { offset: 0, bytes: 1 << 20, extents_max: 2 }).await;
+        let Ok(DiskOutput::Extents(status)) = status else { panic!("{status:?}") };
+        assert!(status[0].data && !status[1].data && status[1].bytes >= 512 << 10, "{status:?}");
     }
 }

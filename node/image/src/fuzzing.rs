@@ -4,12 +4,12 @@ use std::{fs::File, os::unix::fs::FileExt, sync::Arc};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::{archive, changes::Changes, complete, header, kind, part::Part};
+use crate::{archive, detect, file_slice::FileSlice, header, incremental::IncrementalImage, truncation};
 
-/// Looks at a file with these bytes as at an image that somebody brought, up to where `qemu-img` would see it.
+/// Processes these bytes as an untrusted image, up to the point where `qemu-img` would see it.
 ///
 /// # Panics
-/// An image is found that is not in the file, or the system has no memory for one.
+/// If the detected image extends beyond the file, or memory runs out.
 pub fn image(bytes: &[u8]) {
     // Directly as well, because few mutations of an archive keep its header checksums valid.
     if let Ok(text) = str::from_utf8(bytes) {
@@ -18,14 +18,14 @@ pub fn image(bytes: &[u8]) {
     let file = rustix::fs::memfd_create("image", rustix::fs::MemfdFlags::CLOEXEC).expect("there is memory");
     let file = File::from(file);
     file.write_all_at(bytes, 0).expect("there is memory");
-    let whole = Part { file: Arc::new(file), start: 0, bytes: bytes.len() as u64 };
-    let _ = Changes::of(whole.clone());
-    let Ok(found) = kind::recognise(whole.clone()) else { return };
+    let whole = FileSlice { file: Arc::new(file), start: 0, bytes: bytes.len() as u64 };
+    let _ = IncrementalImage::from_slice(whole.clone());
+    let Ok(found) = detect::recognise(whole.clone()) else { return };
     assert!(found.image.start + found.image.bytes <= whole.bytes);
     let head = found.image.head(header::HEAD_BYTES).expect("it is in memory");
     let Ok(header) = header::read(found.format, &head, found.image.bytes) else { return };
     let stop = CancellationToken::new();
-    let _ = complete::check(&found.image, header, &stop);
+    let _ = truncation::check(&found.image, header, &stop);
     for checksum in found.checksums {
         let _ = checksum.verify(&stop);
     }

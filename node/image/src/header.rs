@@ -4,13 +4,12 @@
 
 use std::fmt;
 
-/// Length of an image's beginning that is examined, in bytes: it contains a VMDK's descriptor and the marks of all file
-/// systems.
+/// Number of leading bytes examined: enough for a VMDK's descriptor and all file system signatures.
 pub(crate) const HEAD_BYTES: usize = 128 * 1024;
 
 /// The formats that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub enum DiskImageFormat {
     /// The disk's bytes, and nothing else.
     Raw,
     /// QEMU's format, qcow2.
@@ -21,53 +20,53 @@ pub enum Format {
 
 /// The header of an image that needs no other file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct ImageHeader {
     /// The format.
-    pub format: Format,
+    pub format: DiskImageFormat,
     /// Size of the disk in it, in bytes.
     pub size: u64,
 }
 
 /// The reason why an image is refused, with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ImageRefusal {
     /// It is something else.
-    #[error("it is {what}; {todo}")]
-    Another {
+    #[error("it is {what}; {advice}")]
+    Unsupported {
         /// The recognised kind of content.
         what: &'static str,
         /// The remedy.
-        todo: &'static str,
+        advice: &'static str,
     },
-    /// Nothing says that it is a disk.
+    /// It has no known disk signature.
     #[error(
-        "nothing in it says that it is a disk: it has no partition table, no boot sector and no file system; if it is a raw \
-         disk all the same, add `--format raw`"
+        "it does not look like a disk: it has no partition table, boot sector or file system; if it really is a raw \
+         disk, add `--format raw`"
     )]
-    Unmarked,
+    NoSignature,
     /// It is shorter than the disk that it was made for.
     #[error(
-        "it ends after {bytes} bytes, and the disk in it had {disk}; copy or download it again, or add `--format raw` if it is \
-         whole"
+        "it ends after {bytes} bytes, but the disk in it had {disk}; copy or download it again, or add `--format raw` \
+         if it is complete"
     )]
-    Shortened {
+    TruncatedDisk {
         /// Its length.
         bytes: u64,
         /// Size of the disk.
         disk: u64,
     },
-    /// It is an archive that cannot be read where it lies.
-    #[error("it is a tar archive, and {why}; unpack it (`tar -xf FILE`) and import the disk")]
+    /// It is an archive that cannot be read in place.
+    #[error("it is a tar archive, and {reason}; unpack it (`tar -xf FILE`) and import the disk")]
     Archive {
         /// The fault.
-        why: &'static str,
+        reason: &'static str,
     },
     /// It is an archive without a disk.
     #[error("it is a tar archive without a disk; list its content with `tar -tf FILE`")]
     NoDisk,
     /// It is an archive with several disks.
     #[error("it is an archive with several disks ({names}); unpack it (`tar -xf FILE`), and import each as a volume")]
-    Disks {
+    MultipleDisks {
         /// Their names.
         names: String,
     },
@@ -82,20 +81,22 @@ pub enum Refused {
         names: String,
     },
     /// The disk in an archive is refused.
-    #[error("it is an archive whose disk {name} has to be extracted first (`tar -xf FILE`); as for that file, {why}")]
+    #[error(
+        "it is an archive whose disk {name} has to be extracted first (`tar -xf FILE`); as for that file, {reason}"
+    )]
     ArchivedDisk {
         /// The disk's file.
         name: String,
         /// The refusal of that file.
-        why: Box<Refused>,
+        reason: Box<ImageRefusal>,
     },
     /// The descriptor of an OVA is invalid.
-    #[error("its OVF descriptor {name} {why}; export it again, or unpack it (`tar -xf FILE`) and import the disk")]
+    #[error("its OVF descriptor {name} {reason}; export it again, or unpack it (`tar -xf FILE`) and import the disk")]
     Ovf {
         /// The descriptor's file.
         name: String,
         /// The defect.
-        why: OvfError,
+        reason: OvfError,
     },
     /// An OVA lacks a disk that its descriptor declares.
     #[error("its OVF descriptor lists the disk {name}, which is not in the archive; export or download it again")]
@@ -144,17 +145,17 @@ pub enum Refused {
     },
     /// It is an extent of a split VMDK.
     #[error(
-        "it is one part of a split VMDK; convert the whole disk first, by its small descriptor file (`qemu-img convert -O qcow2 \
-         DISK.vmdk DISK.qcow2`)"
+        "it is one part of a split VMDK; convert the whole disk first, using its small descriptor file (`qemu-img \
+         convert -O qcow2 DISK.vmdk DISK.qcow2`)"
     )]
     SplitVmdk,
     /// Its bytes are not what the format says.
-    #[error("it is no sound {format} image: {why}")]
-    Broken {
+    #[error("it is not a valid {format} image: {reason}")]
+    Malformed {
         /// The format.
-        format: Format,
+        format: DiskImageFormat,
         /// The reason.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Its tables refer to data beyond its end.
     #[error(
@@ -165,64 +166,57 @@ pub enum Refused {
         bytes: u64,
     },
     /// `qemu-img` cannot open it, or read what is in it.
-    #[error("it is damaged or not all there ({words}); copy or download it again, and compare its checksum")]
+    #[error("it is damaged or incomplete ({message}); copy or download it again, and compare its checksum")]
     Unreadable {
-        /// Words of `qemu-img`.
-        words: String,
+        /// The error message of `qemu-img`.
+        message: String,
     },
     /// Part of its content is another image.
-    #[error(
-        "it names a backing file, whose content is part of its own; make one image of both where they came from (`qemu-img \
-         convert`)"
-    )]
+    #[error("it depends on a backing file; flatten it into one image on the source system (`qemu-img convert`)")]
     BackingFile,
     /// It holds only what changed since another image.
     #[error(
-        "it holds only what changed since {since}; give the image of {since} with --from, and this file with --changes"
+        "it holds only what changed since {since}; pass the image of {since} with --from, and this file with --changes"
     )]
-    OnlyChanges {
+    Incremental {
         /// The name of the earlier state.
         since: String,
     },
-    /// It is no image of changes.
+    /// It is not an incremental image.
+    #[error("it is not an incremental image from `pollux volume export --since`; pass a full image with --from")]
+    NotIncremental,
+    /// It is an incremental image that another program has rewritten.
     #[error(
-        "it is no image of changes, as `pollux volume export --since` writes them; a whole image is given with --from"
-    )]
-    NoChanges,
-    /// It is an image of changes that another program wrote anew.
-    #[error(
-        "another program has rewritten it; give the file as `pollux volume export --since` wrote it, or make one image of it \
-         and the earlier one with `qemu-img convert`"
+        "another program has rewritten it; use the file as `pollux volume export --since` wrote it, or merge it with \
+         its base using `qemu-img convert`"
     )]
     Rewritten,
     /// Changes were applied to a disk to which they do not belong.
     #[error(
-        "it holds what changed since {since}, and the image given with --from is not that of {since}; give that image, with \
-         all changes after it in their order"
+        "it holds the changes since {since}, but the --from image is not that of {since}; pass that image, and all \
+         later changes in order"
     )]
-    NotItsBase {
+    WrongBase {
         /// The name of the earlier state.
         since: String,
     },
     /// Its content is in other files.
-    #[error(
-        "its content is in other files, which it names; make one file of them where they came from (`qemu-img convert`)"
-    )]
-    OtherFiles,
+    #[error("its content is in other files; merge them into one file on the source system (`qemu-img convert`)")]
+    ExternalFiles,
     /// It can be read only with a secret.
-    #[error("it is encrypted; decrypt it where it came from")]
+    #[error("it is encrypted; decrypt it on the source system")]
     Encrypted,
-    /// It was not closed in good order, and is marked so.
-    #[error("it is marked as corrupt; repair it where it came from (`qemu-img check -r all`)")]
+    /// Its corrupt flag is set.
+    #[error("it is marked as corrupt; repair it on the source system (`qemu-img check -r all`)")]
     Corrupt,
     /// It uses a feature that this version does not know.
-    #[error("it uses features of {format} that this version does not know; convert it to plain {format} first")]
-    Newer {
+    #[error("it uses {format} features that this version does not support; convert it to plain {format} first")]
+    UnknownFeatures {
         /// The format.
-        format: Format,
+        format: DiskImageFormat,
     },
     /// The disk in it is too large.
-    #[error("the disk in it has {size} bytes, more than the {max} that are allowed")]
+    #[error("its virtual size of {size} bytes exceeds the limit of {max}")]
     TooLarge {
         /// Its size.
         size: u64,
@@ -230,11 +224,11 @@ pub enum Refused {
         max: u64,
     },
     /// There is nothing in it.
-    #[error("the disk in it has no bytes")]
+    #[error("its virtual size is zero")]
     Empty,
-    /// `qemu-img` reads something else in it than its header says.
-    #[error("it says one thing and is read as another ({what}): it was made to deceive")]
-    Deceitful {
+    /// `qemu-img` disagrees with its header.
+    #[error("its header and qemu-img disagree about {what}: it was crafted to deceive")]
+    Inconsistent {
         /// The property that differs.
         what: &'static str,
     },
@@ -257,16 +251,16 @@ pub enum OvfError {
     TooManyReferences(usize),
 }
 
-impl fmt::Display for Format {
+impl fmt::Display for DiskImageFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.as_str())
     }
 }
 
-impl Format {
-    /// QEMU's word for it.
+impl DiskImageFormat {
+    /// QEMU's name for it.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Raw => "raw",
             Self::Qcow2 => "qcow2",
@@ -276,16 +270,16 @@ impl Format {
 }
 
 /// Reads the header of a file of `bytes` bytes that begins with `head` (all of it, or [`HEAD_BYTES`]).
-pub(crate) fn read(format: Format, head: &[u8], bytes: u64) -> Result<Header, Refused> {
+pub(crate) fn read(format: DiskImageFormat, head: &[u8], bytes: u64) -> Result<ImageHeader, ImageRefusal> {
     let size = match format {
-        Format::Raw if (1..SECTOR).contains(&bytes) => {
-            return Err(Refused::Broken { format, why: "it is shorter than a sector" });
+        DiskImageFormat::Raw if (1..SECTOR).contains(&bytes) => {
+            return Err(ImageRefusal::Malformed { format, reason: "it is shorter than a sector" });
         }
-        Format::Raw => bytes,
-        Format::Qcow2 => qcow2(head)?,
-        Format::Vmdk => vmdk(head)?,
+        DiskImageFormat::Raw => bytes,
+        DiskImageFormat::Qcow2 => qcow2(head)?,
+        DiskImageFormat::Vmdk => vmdk(head)?,
     };
-    if size == 0 { Err(Refused::Empty) } else { Ok(Header { format, size }) }
+    if size == 0 { Err(ImageRefusal::Empty) } else { Ok(ImageHeader { format, size }) }
 }
 
 pub(crate) fn be32(head: &[u8], at: usize) -> Option<u32> {
@@ -304,46 +298,46 @@ pub(crate) fn le64(head: &[u8], at: usize) -> Option<u64> {
     head.get(at..)?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Incompatible features of qcow2: not closed (its content counts all the same), corrupt, another file, another compression,
-/// subclusters.
+/// Incompatible feature bits of qcow2: dirty (the content is still valid), corrupt, external data file, compression
+/// type, subclusters.
 const DIRTY: u64 = 1;
 const CORRUPT: u64 = 1 << 1;
 const DATA_FILE: u64 = 1 << 2;
 const COMPRESSION: u64 = 1 << 3;
 pub(crate) const SUBCLUSTERS: u64 = 1 << 4;
 
-fn qcow2(head: &[u8]) -> Result<u64, Refused> {
-    let format = Format::Qcow2;
-    let broken = |why| Refused::Broken { format, why };
-    let short = || Refused::Truncated { bytes: head.len() as u64 };
+fn qcow2(head: &[u8]) -> Result<u64, ImageRefusal> {
+    let format = DiskImageFormat::Qcow2;
+    let malformed = |reason| ImageRefusal::Malformed { format, reason };
+    let short = || ImageRefusal::Truncated { bytes: head.len() as u64 };
     if !head.starts_with(b"QFI\xfb") {
-        return Err(broken("it does not begin as one"));
+        return Err(malformed("its magic number is wrong"));
     }
     if !(2..=3).contains(&be32(head, 4).ok_or_else(short)?) {
-        return Err(Refused::Newer { format });
+        return Err(ImageRefusal::UnknownFeatures { format });
     }
     let features = qcow2_features(head).ok_or_else(short)?;
-    if let Some(since) = crate::changes::since(head) {
-        return Err(Refused::OnlyChanges { since });
+    if let Some(since) = crate::incremental::since(head) {
+        return Err(ImageRefusal::Incremental { since });
     }
     if be64(head, 8).ok_or_else(short)? != 0 || be32(head, 16).ok_or_else(short)? != 0 {
-        return Err(Refused::BackingFile);
+        return Err(ImageRefusal::BackingFile);
     }
     if !(9..=21).contains(&be32(head, 20).ok_or_else(short)?) {
-        return Err(broken("its clusters have an impossible size"));
+        return Err(malformed("its cluster size is invalid"));
     }
     let size = be64(head, 24).ok_or_else(short)?;
     if be32(head, 32).ok_or_else(short)? != 0 {
-        return Err(Refused::Encrypted);
+        return Err(ImageRefusal::Encrypted);
     }
     if features & DATA_FILE != 0 {
-        return Err(Refused::OtherFiles);
+        return Err(ImageRefusal::ExternalFiles);
     }
     if features & CORRUPT != 0 {
-        return Err(Refused::Corrupt);
+        return Err(ImageRefusal::Corrupt);
     }
     if features & !(DIRTY | CORRUPT | DATA_FILE | COMPRESSION | SUBCLUSTERS) != 0 {
-        return Err(Refused::Newer { format });
+        return Err(ImageRefusal::UnknownFeatures { format });
     }
     Ok(size)
 }
@@ -356,63 +350,64 @@ pub(crate) fn qcow2_features(head: &[u8]) -> Option<u64> {
 /// Bytes in a sector, the unit in which a VMDK counts.
 pub(crate) const SECTOR: u64 = 512;
 
-fn vmdk(head: &[u8]) -> Result<u64, Refused> {
-    let format = Format::Vmdk;
-    let broken = |why| Refused::Broken { format, why };
-    let short = || Refused::Truncated { bytes: head.len() as u64 };
+fn vmdk(head: &[u8]) -> Result<u64, ImageRefusal> {
+    let format = DiskImageFormat::Vmdk;
+    let malformed = |reason| ImageRefusal::Malformed { format, reason };
+    let short = || ImageRefusal::Truncated { bytes: head.len() as u64 };
     if !head.starts_with(b"KDMV") {
-        return Err(broken("it does not begin as one"));
+        return Err(malformed("its magic number is wrong"));
     }
     if !(1..=3).contains(&le32(head, 4).ok_or_else(short)?) {
-        return Err(Refused::Newer { format });
+        return Err(ImageRefusal::UnknownFeatures { format });
     }
     let capacity = le64(head, 12).ok_or_else(short)?;
     let (begin, sectors) = (le64(head, 28).ok_or_else(short)?, le64(head, 36).ok_or_else(short)?);
     // Without any data in this file, the descriptor names the files that have it.
     if capacity == 0 {
-        return Err(Refused::OtherFiles);
+        return Err(ImageRefusal::ExternalFiles);
     }
     if sectors == 0 {
-        return Err(Refused::SplitVmdk);
+        return Err(ImageRefusal::SplitVmdk);
     }
-    let place = |sectors: u64| sectors.checked_mul(SECTOR).and_then(|bytes| usize::try_from(bytes).ok());
-    let (begin, bytes) = place(begin).zip(place(sectors)).ok_or_else(|| broken("its descriptor lies nowhere"))?;
-    let end = begin.checked_add(bytes).ok_or_else(|| broken("its descriptor lies nowhere"))?;
-    // An empty image ends with its descriptor, a full one goes on.
+    let to_bytes = |sectors: u64| sectors.checked_mul(SECTOR).and_then(|bytes| usize::try_from(bytes).ok());
+    let (begin, bytes) =
+        to_bytes(begin).zip(to_bytes(sectors)).ok_or_else(|| malformed("its descriptor offset or size is invalid"))?;
+    let end = begin.checked_add(bytes).ok_or_else(|| malformed("its descriptor offset or size is invalid"))?;
+    // An empty image ends with its descriptor; others continue.
     let text = head.get(begin..end.min(head.len())).filter(|text| !text.is_empty());
-    let text = text.ok_or_else(|| broken("its descriptor lies too far from its beginning"))?;
+    let text = text.ok_or_else(|| malformed("its descriptor is too far from the start of the file"))?;
     if end > HEAD_BYTES {
-        return Err(broken("its descriptor is too long"));
+        return Err(malformed("its descriptor is too long"));
     }
     descriptor(text)?;
-    capacity.checked_mul(SECTOR).ok_or_else(|| broken("its size is impossible"))
+    capacity.checked_mul(SECTOR).ok_or_else(|| malformed("its size is invalid"))
 }
 
-/// The text in a VMDK: it must name one part, the file itself, and no parent.
-fn descriptor(text: &[u8]) -> Result<(), Refused> {
-    let broken = |why| Refused::Broken { format: Format::Vmdk, why };
+/// Checks a VMDK descriptor: it must list one extent, the file itself, and no parent.
+fn descriptor(text: &[u8]) -> Result<(), ImageRefusal> {
+    let malformed = |reason| ImageRefusal::Malformed { format: DiskImageFormat::Vmdk, reason };
     let text: Vec<u8> = text.iter().copied().take_while(|byte| *byte != 0).collect();
     let text = String::from_utf8_lossy(&text);
-    let (mut kind, mut parts) = (None, 0);
+    let (mut kind, mut extents) = (None, 0);
     for line in text.lines().map(str::trim) {
         let (key, value) = line.split_once('=').map_or((line, ""), |(key, value)| (key.trim(), value.trim()));
         let value = value.trim_matches('"');
         match key.to_ascii_lowercase().as_str() {
-            "parentcid" if !value.eq_ignore_ascii_case("ffffffff") => return Err(Refused::BackingFile),
-            "parentfilenamehint" => return Err(Refused::BackingFile),
+            "parentcid" if !value.eq_ignore_ascii_case("ffffffff") => return Err(ImageRefusal::BackingFile),
+            "parentfilenamehint" => return Err(ImageRefusal::BackingFile),
             "createtype" => kind = Some(value.to_ascii_lowercase()),
             _ => {
                 let first = line.split_ascii_whitespace().next().unwrap_or_default();
-                parts += usize::from(matches!(first, "RW" | "RDONLY" | "NOACCESS"));
+                extents += usize::from(matches!(first, "RW" | "RDONLY" | "NOACCESS"));
             }
         }
     }
     match kind.as_deref() {
-        Some("monolithicsparse" | "streamoptimized") if parts == 1 => Ok(()),
-        Some("monolithicsparse" | "streamoptimized") => Err(Refused::OtherFiles),
-        Some(_) => Err(Refused::OtherFiles),
-        None if text.is_empty() => Err(Refused::SplitVmdk),
-        None => Err(broken("its descriptor does not say what kind it is")),
+        Some("monolithicsparse" | "streamoptimized") if extents == 1 => Ok(()),
+        Some("monolithicsparse" | "streamoptimized") => Err(ImageRefusal::ExternalFiles),
+        Some(_) => Err(ImageRefusal::ExternalFiles),
+        None if text.is_empty() => Err(ImageRefusal::SplitVmdk),
+        None => Err(malformed("its descriptor has no createType")),
     }
 }
 
@@ -436,29 +431,42 @@ mod tests {
         head
     }
 
-    fn qcow2(head: &[u8]) -> Result<u64, Refused> {
-        read(Format::Qcow2, head, head.len() as u64).map(|header| header.size)
+    fn qcow2(head: &[u8]) -> Result<u64, ImageRefusal> {
+        read(DiskImageFormat::Qcow2, head, head.len() as u64).map(|header| header.size)
     }
 
     #[test]
-    fn a_plain_qcow2_is_taken_and_each_trick_is_refused_by_name() {
+    fn unsafe_qcow2_headers_get_specific_refusals() {
         assert_eq!(qcow2(&plain()), Ok(10 << 20));
-        assert_eq!(qcow2(&with(8, &1u64.to_be_bytes())), Err(Refused::BackingFile));
-        assert_eq!(qcow2(&with(16, &9u32.to_be_bytes())), Err(Refused::BackingFile), "a name without a place");
-        assert_eq!(qcow2(&with(32, &2u32.to_be_bytes())), Err(Refused::Encrypted));
-        assert_eq!(qcow2(&with(72, &DATA_FILE.to_be_bytes())), Err(Refused::OtherFiles));
-        assert_eq!(qcow2(&with(72, &CORRUPT.to_be_bytes())), Err(Refused::Corrupt));
-        assert_eq!(qcow2(&with(72, &(1u64 << 63).to_be_bytes())), Err(Refused::Newer { format: Format::Qcow2 }));
-        assert_eq!(qcow2(&with(4, &4u32.to_be_bytes())), Err(Refused::Newer { format: Format::Qcow2 }));
-        assert_eq!(qcow2(&with(24, &[0; 8])), Err(Refused::Empty));
-        assert_eq!(qcow2(&with(72, &DIRTY.to_be_bytes())), Ok(10 << 20), "what was not closed can be read");
+        assert_eq!(qcow2(&with(8, &1u64.to_be_bytes())), Err(ImageRefusal::BackingFile));
+        assert_eq!(
+            qcow2(&with(16, &9u32.to_be_bytes())),
+            Err(ImageRefusal::BackingFile),
+            "a name length without an offset"
+        );
+        assert_eq!(qcow2(&with(32, &2u32.to_be_bytes())), Err(ImageRefusal::Encrypted));
+        assert_eq!(qcow2(&with(72, &DATA_FILE.to_be_bytes())), Err(ImageRefusal::ExternalFiles));
+        assert_eq!(qcow2(&with(72, &CORRUPT.to_be_bytes())), Err(ImageRefusal::Corrupt));
+        assert_eq!(
+            qcow2(&with(72, &(1u64 << 63).to_be_bytes())),
+            Err(ImageRefusal::UnknownFeatures { format: DiskImageFormat::Qcow2 })
+        );
+        assert_eq!(
+            qcow2(&with(4, &4u32.to_be_bytes())),
+            Err(ImageRefusal::UnknownFeatures { format: DiskImageFormat::Qcow2 })
+        );
+        assert_eq!(qcow2(&with(24, &[0; 8])), Err(ImageRefusal::Empty));
+        assert_eq!(qcow2(&with(72, &DIRTY.to_be_bytes())), Ok(10 << 20), "a dirty image can be read");
         for end in 0..80 {
             let refused = qcow2(&plain()[..end]).unwrap_err();
-            assert!(matches!(refused, Refused::Broken { .. } | Refused::Truncated { .. }), "cut at {end}: {refused}");
+            assert!(
+                matches!(refused, ImageRefusal::Malformed { .. } | ImageRefusal::Truncated { .. }),
+                "cut at {end}: {refused}"
+            );
         }
     }
 
-    fn vmdk(text: &str, capacity: u64) -> Result<u64, Refused> {
+    fn vmdk(text: &str, capacity: u64) -> Result<u64, ImageRefusal> {
         let mut head = vec![0; 512 * 21];
         head[..4].copy_from_slice(b"KDMV");
         head[4] = 1;
@@ -466,21 +474,25 @@ mod tests {
         head[28..36].copy_from_slice(&1u64.to_le_bytes());
         head[36..44].copy_from_slice(&20u64.to_le_bytes());
         head[512..512 + text.len()].copy_from_slice(text.as_bytes());
-        read(Format::Vmdk, &head, head.len() as u64).map(|header| header.size)
+        read(DiskImageFormat::Vmdk, &head, head.len() as u64).map(|header| header.size)
     }
 
     #[test]
-    fn a_vmdk_names_nothing_but_itself() {
+    fn vmdk_must_be_self_contained() {
         let text = |more: &str| {
             format!("# Disk DescriptorFile\ncreateType=\"monolithicSparse\"\nRW 20480 SPARSE \"a.vmdk\"\n{more}")
         };
         assert_eq!(vmdk(&text("parentCID=ffffffff\n"), 20_480), Ok(10 << 20));
-        assert_eq!(vmdk(&text("parentCID = d0ec9565\n"), 20_480), Err(Refused::BackingFile));
-        assert_eq!(vmdk(&text("parentFileNameHint=\"/etc/shadow\"\n"), 20_480), Err(Refused::BackingFile));
-        assert_eq!(vmdk(&text("RW 1 FLAT \"/etc/shadow\" 0\n"), 20_480), Err(Refused::OtherFiles), "a second part");
-        assert_eq!(vmdk(&text(""), 0), Err(Refused::OtherFiles), "nothing in it but the descriptor");
-        assert_eq!(vmdk("createType=\"monolithicFlat\"\nRW 1 FLAT \"x\" 0", 1), Err(Refused::OtherFiles));
-        assert!(matches!(vmdk("RW 1 SPARSE \"x\"", 1), Err(Refused::Broken { .. })));
-        assert!(matches!(vmdk(&text(""), u64::MAX), Err(Refused::Broken { .. })), "an impossible size");
+        assert_eq!(vmdk(&text("parentCID = d0ec9565\n"), 20_480), Err(ImageRefusal::BackingFile));
+        assert_eq!(vmdk(&text("parentFileNameHint=\"/etc/shadow\"\n"), 20_480), Err(ImageRefusal::BackingFile));
+        assert_eq!(
+            vmdk(&text("RW 1 FLAT \"/etc/shadow\" 0\n"), 20_480),
+            Err(ImageRefusal::ExternalFiles),
+            "a second part"
+        );
+        assert_eq!(vmdk(&text(""), 0), Err(ImageRefusal::ExternalFiles), "nothing in it but the descriptor");
+        assert_eq!(vmdk("createType=\"monolithicFlat\"\nRW 1 FLAT \"x\" 0", 1), Err(ImageRefusal::ExternalFiles));
+        assert!(matches!(vmdk("RW 1 SPARSE \"x\"", 1), Err(ImageRefusal::Malformed { .. })));
+        assert!(matches!(vmdk(&text(""), u64::MAX), Err(ImageRefusal::Malformed { .. })), "an impossible size");
     }
 }

@@ -3,12 +3,12 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::header::{Header, Refused};
+use crate::header::{ImageHeader, ImageRefusal};
 
 /// Part of the output of `qemu-img info --output=json`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Info {
+struct QemuImgInfo {
     format: String,
     virtual_size: u64,
     #[serde(default)]
@@ -20,44 +20,44 @@ struct Info {
     #[serde(default)]
     format_specific: Option<Value>,
     #[serde(default)]
-    children: Vec<Child>,
+    children: Vec<ChildNode>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Child {
+struct ChildNode {
     name: String,
 }
 
 /// Refuses an image that differs from its `header`, or that needs another file.
-pub(crate) fn check(text: &[u8], header: &Header) -> Result<(), Refused> {
-    let broken = |why| Refused::Broken { format: header.format, why };
-    let info: Info =
-        serde_json::from_slice(text).map_err(|_| broken("qemu-img describes it in no way that is known"))?;
-    if info.format != header.format.word() {
-        return Err(Refused::Deceitful { what: "its format" });
+pub(crate) fn check(text: &[u8], header: &ImageHeader) -> Result<(), ImageRefusal> {
+    let malformed = |reason| ImageRefusal::Malformed { format: header.format, reason };
+    let info: QemuImgInfo =
+        serde_json::from_slice(text).map_err(|_| malformed("the output of qemu-img info cannot be parsed"))?;
+    if info.format != header.format.as_str() {
+        return Err(ImageRefusal::Inconsistent { what: "its format" });
     }
     // `qemu-img` rounds a size up to whole sectors.
     if info.virtual_size.next_multiple_of(512) != header.size.next_multiple_of(512) {
-        return Err(Refused::Deceitful { what: "its size" });
+        return Err(ImageRefusal::Inconsistent { what: "its size" });
     }
     if info.encrypted {
-        return Err(Refused::Encrypted);
+        return Err(ImageRefusal::Encrypted);
     }
     if info.backing_filename.is_some() || info.full_backing_filename.is_some() {
-        return Err(Refused::BackingFile);
+        return Err(ImageRefusal::BackingFile);
     }
     let data = info.format_specific.as_ref().and_then(|specific| specific.get("data"));
     let has = |what: &str| data.and_then(|data| data.get(what)).is_some_and(|value| !value.is_null());
     if has("encrypt") {
-        return Err(Refused::Encrypted);
+        return Err(ImageRefusal::Encrypted);
     }
     if data.and_then(|data| data.get("corrupt")) == Some(&Value::Bool(true)) {
-        return Err(Refused::Corrupt);
+        return Err(ImageRefusal::Corrupt);
     }
     let parts = data.and_then(|data| data.get("extents")).and_then(Value::as_array).map_or(1, Vec::len);
     // Older versions of `qemu-img` do not list children.
     if has("data-file") || parts > 1 || info.children.iter().any(|child| child.name != "file") {
-        return Err(Refused::OtherFiles);
+        return Err(ImageRefusal::ExternalFiles);
     }
     Ok(())
 }
@@ -65,37 +65,43 @@ pub(crate) fn check(text: &[u8], header: &Header) -> Result<(), Refused> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::header::Format;
+    use crate::header::DiskImageFormat;
 
-    const HEADER: Header = Header { format: Format::Qcow2, size: 10 << 20 };
+    const HEADER: ImageHeader = ImageHeader { format: DiskImageFormat::Qcow2, size: 10 << 20 };
 
-    fn told(more: &str) -> Result<(), Refused> {
+    fn check_with(more: &str) -> Result<(), ImageRefusal> {
         check(format!(r#"{{"format":"qcow2","virtual-size":10485760{more}}}"#).as_bytes(), &HEADER)
     }
 
     #[test]
-    fn what_qemu_reads_must_be_what_the_header_says() {
-        assert_eq!(told(""), Ok(()));
+    fn qemu_img_info_must_match_the_header() {
+        assert_eq!(check_with(""), Ok(()));
         assert_eq!(
-            told(
+            check_with(
                 r#","children":[{"name":"file","info":{}}],"format-specific":{"type":"qcow2","data":{"corrupt":false}}"#
             ),
             Ok(())
         );
-        assert_eq!(told(r#","children":[{"name":"file"},{"name":"data-file"}]"#), Err(Refused::OtherFiles));
-        assert_eq!(told(r#","backing-filename":"/etc/shadow""#), Err(Refused::BackingFile));
-        assert_eq!(told(r#","full-backing-filename":"/etc/shadow""#), Err(Refused::BackingFile));
-        assert_eq!(told(r#","encrypted":true"#), Err(Refused::Encrypted));
-        assert_eq!(told(r#","format-specific":{"data":{"encrypt":{"format":"luks"}}}"#), Err(Refused::Encrypted));
-        assert_eq!(told(r#","format-specific":{"data":{"data-file":"x"}}"#), Err(Refused::OtherFiles));
-        assert_eq!(told(r#","format-specific":{"data":{"extents":[{},{}]}}"#), Err(Refused::OtherFiles));
-        assert_eq!(told(r#","format-specific":{"data":{"corrupt":true}}"#), Err(Refused::Corrupt));
+        assert_eq!(
+            check_with(r#","children":[{"name":"file"},{"name":"data-file"}]"#),
+            Err(ImageRefusal::ExternalFiles)
+        );
+        assert_eq!(check_with(r#","backing-filename":"/etc/shadow""#), Err(ImageRefusal::BackingFile));
+        assert_eq!(check_with(r#","full-backing-filename":"/etc/shadow""#), Err(ImageRefusal::BackingFile));
+        assert_eq!(check_with(r#","encrypted":true"#), Err(ImageRefusal::Encrypted));
+        assert_eq!(
+            check_with(r#","format-specific":{"data":{"encrypt":{"format":"luks"}}}"#),
+            Err(ImageRefusal::Encrypted)
+        );
+        assert_eq!(check_with(r#","format-specific":{"data":{"data-file":"x"}}"#), Err(ImageRefusal::ExternalFiles));
+        assert_eq!(check_with(r#","format-specific":{"data":{"extents":[{},{}]}}"#), Err(ImageRefusal::ExternalFiles));
+        assert_eq!(check_with(r#","format-specific":{"data":{"corrupt":true}}"#), Err(ImageRefusal::Corrupt));
         let other = |format: &str, size: u64| {
             check(format!(r#"{{"format":"{format}","virtual-size":{size}}}"#).as_bytes(), &HEADER)
         };
-        assert_eq!(other("raw", 10 << 20), Err(Refused::Deceitful { what: "its format" }));
-        assert_eq!(other("qcow2", 16 << 40), Err(Refused::Deceitful { what: "its size" }));
-        assert!(matches!(check(b"", &HEADER), Err(Refused::Broken { .. })));
-        assert!(matches!(check(b"[]", &HEADER), Err(Refused::Broken { .. })));
+        assert_eq!(other("raw", 10 << 20), Err(ImageRefusal::Inconsistent { what: "its format" }));
+        assert_eq!(other("qcow2", 16 << 40), Err(ImageRefusal::Inconsistent { what: "its size" }));
+        assert!(matches!(check(b"", &HEADER), Err(ImageRefusal::Malformed { .. })));
+        assert!(matches!(check(b"[]", &HEADER), Err(ImageRefusal::Malformed { .. })));
     }
 }

@@ -1,44 +1,45 @@
 //! Imports and exports disk images: raw, qcow2 and VMDK.
 //!
-//! An image comes from outside and may be hostile: it can name other files as its own content, hold a disk larger than
-//! any, or try to break the program that reads it. Or it is half a download. So it passes five checks, in this order,
-//! and each refusal names its reason:
+//! Images are untrusted: one can reference other files as its content, declare a huge disk, try to exploit its reader,
+//! or be a partial download. So it passes five checks, in this order, and each refusal names its reason:
 //!
 //! ```text
-//!   file --> source     a regular file, no symbolic link anywhere in its path, opened once
-//!        --> header     our own check of its first bytes: a known format and size, and no need of other files
-//!        --> qemu-img   in a sandbox (tool): finds the same format and size
-//!        --> complete   our own walk through its tables: the file has all the data to which they refer
-//!        --> qemu-img   again: converts, then compares
+//!   file --> source      a regular file, no symbolic link anywhere in its path, opened once
+//!        --> header      our own check of its first bytes: a known format and size, and no external files
+//!        --> qemu-img    in a sandbox: must find the same format and size
+//!        --> truncation  our own walk through its tables: the file has all the data that they reference
+//!        --> qemu-img    again: converts, then compares
 //! ```
 //!
-//! `qemu-img` never sees a file. It reads and writes NBD connections to this process, which it gets as descriptors. It
-//! runs as a user that owns nothing, without a network, with limits on time and memory ([`tool`]). So it can neither
-//! open nor reach a file that an image names.
+//! `qemu-img` never sees a file. It reads and writes NBD connections to this process, passed as descriptors. It runs as
+//! a user that owns nothing, without a network, with time and memory limits ([`qemu_img`]). So it can neither open nor
+//! reach a file that an image names.
 //!
 //! The caller owns an import or export. Dropping it kills the child; the data written so far remains.
 //!
-//! It must never depend on volumes or VMs: it reads and writes a [`Disk`](pollux_disk::Disk).
+//! This package must never depend on volumes or VMs: it reads and writes a [`Disk`](pollux_disk::Disk).
 
 mod archive;
-mod blank;
-mod changes;
-mod complete;
 mod convert;
+mod detect;
+mod empty_qcow2;
 mod file;
+mod file_slice;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod header;
+mod incremental;
 mod info;
-mod kind;
-mod part;
 mod qcow2;
+mod qemu_img;
 mod source;
-mod tool;
+mod truncation;
 mod writeback;
 
-pub use changes::{Changes, apply, export_changes, is_result};
-pub use convert::{Complete, ConvertError, Inspected, Progress, Report, Written, export, import};
-pub use header::{Format, Header, OvfError, Refused};
-pub use source::{Source, SourceError};
-pub use tool::{Identity, Tool, ToolError, ToolLimits};
+pub use convert::{
+    CompleteImage, ConvertError, ConvertProgress, ConvertReport, InspectedImage, OutputFormat, export, import,
+};
+pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
+pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};
+pub use qemu_img::{QemuImg, QemuImgError, QemuImgLimits, SandboxUser};
+pub use source::{SourceError, SourceImage};

@@ -6,10 +6,10 @@
 pub(crate) const CLUSTER_BITS: u32 = 16;
 /// Bytes in a cluster.
 pub(crate) const CLUSTER: u64 = 1 << CLUSTER_BITS;
-/// Entries in a second table.
-pub(crate) const ENTRIES: u64 = CLUSTER / 8;
-/// Bytes of the disk that one entry of the first table covers.
-pub(crate) const COVERED: u64 = ENTRIES * CLUSTER;
+/// Entries in an L2 table.
+pub(crate) const L2_ENTRIES: u64 = CLUSTER / 8;
+/// Bytes of the disk that one L1 entry covers.
+pub(crate) const L2_SPAN_BYTES: u64 = L2_ENTRIES * CLUSTER;
 /// Bytes of the header of version 3.
 pub(crate) const HEADER_BYTES: u32 = 104;
 
@@ -22,25 +22,25 @@ pub(crate) const ZERO: u64 = 1;
 
 /// Fields of a header that differ between images.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Head {
+pub(crate) struct Qcow2Header {
     /// Size of the disk, in bytes.
     pub(crate) size: u64,
     /// Offset and length of the backing file's name; 0 without one.
     pub(crate) backing: (u64, u32),
-    /// Offset of the first table.
-    pub(crate) first: u64,
+    /// Offset of the L1 table.
+    pub(crate) l1_offset: u64,
     /// Offset of the table of reference counts, and its length in clusters.
-    pub(crate) counts: (u64, u32),
+    pub(crate) refcounts: (u64, u32),
 }
 
-/// The number of entries in the first table.
-pub(crate) fn first_entries(size: u64) -> u64 {
-    size.div_ceil(COVERED)
+/// The number of entries in the L1 table.
+pub(crate) fn l1_entries(size: u64) -> u64 {
+    size.div_ceil(L2_SPAN_BYTES)
 }
 
-impl Head {
+impl Qcow2Header {
     /// The header's bytes.
-    pub(crate) fn bytes(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut head = Vec::with_capacity(HEADER_BYTES as usize);
         head.extend_from_slice(b"QFI\xfb");
         head.extend_from_slice(&3u32.to_be_bytes());
@@ -50,13 +50,13 @@ impl Head {
         head.extend_from_slice(&self.size.to_be_bytes());
         // Not encrypted.
         head.extend_from_slice(&[0; 4]);
-        head.extend_from_slice(&u32::try_from(first_entries(self.size)).unwrap_or(u32::MAX).to_be_bytes());
-        head.extend_from_slice(&self.first.to_be_bytes());
-        head.extend_from_slice(&self.counts.0.to_be_bytes());
-        head.extend_from_slice(&self.counts.1.to_be_bytes());
+        head.extend_from_slice(&u32::try_from(l1_entries(self.size)).unwrap_or(u32::MAX).to_be_bytes());
+        head.extend_from_slice(&self.l1_offset.to_be_bytes());
+        head.extend_from_slice(&self.refcounts.0.to_be_bytes());
+        head.extend_from_slice(&self.refcounts.1.to_be_bytes());
         // No snapshots, and no features.
         head.extend_from_slice(&[0; 12 + 24]);
-        // Counts of 16 bits.
+        // 16-bit refcounts.
         head.extend_from_slice(&4u32.to_be_bytes());
         head.extend_from_slice(&HEADER_BYTES.to_be_bytes());
         head

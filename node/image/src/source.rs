@@ -17,32 +17,32 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     archive::manifest::Checksum,
-    complete,
-    header::{self, Format, HEAD_BYTES, Header, Refused},
-    kind::{self, Recognised},
-    part::{Part, Unusable},
+    detect::{self, DetectedImage},
+    file_slice::{FileSlice, ImageReadError},
+    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal},
+    truncation,
 };
 
 /// A regular file that a user named.
 #[derive(Debug, Clone)]
-pub(crate) struct Opened {
+pub(crate) struct SourceFile {
     file: Arc<File>,
     path: PathBuf,
-    /// Its length when it was opened, in bytes, and when it was changed last.
-    seen: Seen,
+    /// Its length in bytes and its modification time when it was opened.
+    stamp: FileStamp,
 }
 
-/// A file that was opened and looked at.
+/// An open image file with a validated header.
 #[derive(Debug, Clone)]
-pub struct Source {
+pub struct SourceImage {
     /// The file, or the part of it that is the image.
-    pub(crate) image: Part,
-    opened: Opened,
-    header: Header,
+    pub(crate) image: FileSlice,
+    opened: SourceFile,
+    header: ImageHeader,
     checksums: Vec<Checksum>,
 }
 
-type Seen = (u64, i64, i64);
+type FileStamp = (u64, i64, i64);
 
 /// A file cannot be used as a disk.
 #[derive(Debug, thiserror::Error)]
@@ -57,13 +57,13 @@ pub enum SourceError {
         source: io::Error,
     },
     /// It is a symbolic link, or behind one.
-    #[error("{} is a symbolic link, or lies behind one: give the path of the file itself", .path.display())]
+    #[error("{} is a symbolic link, or its path contains one: use the file's real path", .path.display())]
     Link {
         /// Its path.
         path: PathBuf,
     },
     /// It is a device, a pipe, a directory.
-    #[error("{} is {kind}, and no regular file", .path.display())]
+    #[error("{} is {kind}, not a regular file", .path.display())]
     Special {
         /// Its path.
         path: PathBuf,
@@ -80,7 +80,7 @@ pub enum SourceError {
         source: io::Error,
     },
     /// It was changed while it was being read.
-    #[error("{} was changed while it was read; let nobody write to it, and repeat this", .path.display())]
+    #[error("{} was modified while it was being read; make sure that nothing writes to it, and try again", .path.display())]
     Changed {
         /// Its path.
         path: PathBuf,
@@ -92,11 +92,11 @@ pub enum SourceError {
         path: PathBuf,
         /// The refusal.
         #[source]
-        refused: Refused,
+        refused: ImageRefusal,
     },
 }
 
-impl Opened {
+impl SourceFile {
     /// Opens a file if it is a regular one, and no symbolic link is in its path.
     pub(crate) fn open(path: &Path) -> Result<Self, SourceError> {
         let at = || path.to_owned();
@@ -108,41 +108,41 @@ impl Opened {
             errno => SourceError::Open { path: at(), source: errno.into() },
         })?);
         let stat = rustix::fs::fstat(&file).map_err(|errno| SourceError::Read { path: at(), source: errno.into() })?;
-        if let Some(kind) = special(FileType::from_raw_mode(stat.st_mode)) {
+        if let Some(kind) = special_kind(FileType::from_raw_mode(stat.st_mode)) {
             return Err(SourceError::Special { path: at(), kind });
         }
-        let seen = look(&file).map_err(|source| SourceError::Read { path: at(), source })?;
-        Ok(Self { file: Arc::new(file), path: at(), seen })
+        let stamp = file_stamp(&file).map_err(|source| SourceError::Read { path: at(), source })?;
+        Ok(Self { file: Arc::new(file), path: at(), stamp })
     }
 
-    pub(crate) fn whole(&self) -> Part {
-        Part { file: Arc::clone(&self.file), start: 0, bytes: self.seen.0 }
+    pub(crate) fn full_slice(&self) -> FileSlice {
+        FileSlice { file: Arc::clone(&self.file), start: 0, bytes: self.stamp.0 }
     }
 
     /// Checks that nobody has written to it since it was opened, according to the kernel.
-    pub(crate) fn unchanged(&self) -> Result<(), SourceError> {
-        let now = look(&self.file).map_err(|source| SourceError::Read { path: self.path.clone(), source })?;
-        if now == self.seen { Ok(()) } else { Err(SourceError::Changed { path: self.path.clone() }) }
+    pub(crate) fn check_unchanged(&self) -> Result<(), SourceError> {
+        let now = file_stamp(&self.file).map_err(|source| SourceError::Read { path: self.path.clone(), source })?;
+        if now == self.stamp { Ok(()) } else { Err(SourceError::Changed { path: self.path.clone() }) }
     }
 
-    pub(crate) fn unusable(&self, why: Unusable) -> SourceError {
+    pub(crate) fn source_error(&self, error: ImageReadError) -> SourceError {
         let path = self.path.clone();
-        match why {
-            Unusable::Read(source) => SourceError::Read { path, source },
-            Unusable::Refused(refused) => SourceError::Refused { path, refused },
+        match error {
+            ImageReadError::Read(source) => SourceError::Read { path, source },
+            ImageReadError::Refused(refused) => SourceError::Refused { path, refused },
         }
     }
 }
 
-impl Source {
+impl SourceImage {
     /// Opens a file and reads its header. Without a `format` the content decides. Blocks.
     ///
     /// # Errors
     /// See [`SourceError`].
-    pub fn open(path: &Path, format: Option<Format>) -> Result<Self, SourceError> {
+    pub fn open(path: &Path, format: Option<DiskImageFormat>) -> Result<Self, SourceError> {
         Self::open_as(path, |file| match format {
-            Some(format) => Ok(Recognised { format, image: file, checksums: Vec::new() }),
-            None => kind::recognise(file),
+            Some(format) => Ok(DetectedImage { format, image: file, checksums: Vec::new() }),
+            None => detect::recognise(file),
         })
     }
 
@@ -151,23 +151,26 @@ impl Source {
     ///
     /// # Errors
     /// See [`SourceError`].
-    pub fn open_disc(path: &Path) -> Result<Self, SourceError> {
+    pub fn open_iso(path: &Path) -> Result<Self, SourceError> {
         let target = path.canonicalize().map_err(|source| SourceError::Open { path: path.to_owned(), source })?;
-        Self::open_as(&target, kind::disc)
+        Self::open_as(&target, detect::check_iso)
     }
 
-    fn open_as(path: &Path, recognise: impl FnOnce(Part) -> Result<Recognised, Unusable>) -> Result<Self, SourceError> {
-        let opened = Opened::open(path)?;
-        let Recognised { format, image, checksums } =
-            recognise(opened.whole()).map_err(|error| opened.unusable(error))?;
-        let head = image.head(HEAD_BYTES).map_err(|error| opened.unusable(error.into()))?;
-        let header = header::read(format, &head, image.bytes).map_err(|refused| opened.unusable(refused.into()))?;
+    fn open_as(
+        path: &Path,
+        recognise: impl FnOnce(FileSlice) -> Result<DetectedImage, ImageReadError>,
+    ) -> Result<Self, SourceError> {
+        let opened = SourceFile::open(path)?;
+        let DetectedImage { format, image, checksums } =
+            recognise(opened.full_slice()).map_err(|error| opened.source_error(error))?;
+        let head = image.head(HEAD_BYTES).map_err(|error| opened.source_error(error.into()))?;
+        let header = header::read(format, &head, image.bytes).map_err(|refused| opened.source_error(refused.into()))?;
         Ok(Self { image, opened, header, checksums })
     }
 
     /// The format and size according to its header.
     #[must_use]
-    pub fn header(&self) -> Header {
+    pub fn header(&self) -> ImageHeader {
         self.header
     }
 
@@ -178,29 +181,29 @@ impl Source {
     }
 
     /// Checks that nobody has written to it since it was opened, according to the kernel.
-    pub(crate) fn unchanged(&self) -> Result<(), SourceError> {
-        self.opened.unchanged()
+    pub(crate) fn check_unchanged(&self) -> Result<(), SourceError> {
+        self.opened.check_unchanged()
     }
 
-    /// Makes sure that all of the disk in it is there. Reads the image's tables until `stop`, and all of an image that came with a digest;
-    /// waits for the storage.
-    pub(crate) fn complete(&self, stop: &CancellationToken) -> Result<(), SourceError> {
-        let looked = complete::check(&self.image, self.header, stop);
+    /// Checks that the image is not truncated. Reads its tables until `stop`, and the whole image if it came with a
+    /// checksum. Blocks on storage.
+    pub(crate) fn check_complete(&self, stop: &CancellationToken) -> Result<(), SourceError> {
+        let checked = truncation::check(&self.image, self.header, stop);
         let compared = || self.checksums.iter().try_for_each(|checksum| checksum.verify(stop));
-        looked.and_then(|()| compared()).map_err(|unusable| self.opened.unusable(unusable))
+        checked.and_then(|()| compared()).map_err(|unusable| self.opened.source_error(unusable))
     }
 
-    pub(crate) fn refuse(&self, refused: Refused) -> SourceError {
-        self.opened.unusable(refused.into())
+    pub(crate) fn refuse(&self, refused: ImageRefusal) -> SourceError {
+        self.opened.source_error(refused.into())
     }
 }
 
-fn look(file: &File) -> io::Result<Seen> {
+fn file_stamp(file: &File) -> io::Result<FileStamp> {
     let meta = file.metadata()?;
     Ok((meta.len(), meta.mtime(), meta.mtime_nsec()))
 }
 
-fn special(kind: FileType) -> Option<&'static str> {
+fn special_kind(kind: FileType) -> Option<&'static str> {
     Some(match kind {
         FileType::RegularFile => return None,
         FileType::Directory => "a directory",
@@ -209,6 +212,6 @@ fn special(kind: FileType) -> Option<&'static str> {
         FileType::CharacterDevice => "a character device",
         FileType::BlockDevice => "a block device",
         FileType::Symlink => "a symbolic link",
-        FileType::Unknown => "something unknown",
+        FileType::Unknown => "of an unknown type",
     })
 }

@@ -1,7 +1,7 @@
 //! The integration tests of this package. They are one program, so that they are compiled and linked once.
 
-mod changes;
+mod detection;
 mod hostile;
+mod incremental;
 mod ova;
-mod recognised;
 mod writeback;

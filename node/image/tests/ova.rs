@@ -1,12 +1,12 @@
-//! An OVA gives the disk that its descriptor declares, verified against its manifest, or is refused.
+//! An OVA yields the disk that its descriptor declares, verified against its manifest, or is refused.
 
 use std::{fs, io::Write as _};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use pollux_image::{ConvertError, Inspected, OvfError, Refused, SourceError};
+use pollux_image::{ConvertError, ImageRefusal, InspectedImage, OvfError, SourceError};
 use tar::EntryType;
 
-use crate::recognised::{Bench, RAW, VMDK, tool};
+use crate::detection::{DetectionFixture, RAW, VMDK, tool};
 
 /// A descriptor with these disks, a blank disk and an ISO image.
 fn descriptor(disks: &[&str]) -> String {
@@ -19,24 +19,29 @@ fn descriptor(disks: &[&str]) -> String {
     )
 }
 
-fn bench() -> Bench {
-    let bench = Bench::new();
-    bench.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw sys.vmdk");
-    bench.run("cp disk.raw tools.iso");
-    bench
+fn ova_fixture() -> DetectionFixture {
+    let fixture = DetectionFixture::new();
+    fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw sys.vmdk");
+    fixture.run("cp disk.raw tools.iso");
+    fixture
 }
 
-fn pack(bench: &Bench, disks: &[&str], files: &str) {
-    bench.write("a.ovf", descriptor(disks).as_bytes());
-    bench.run(&format!("tar -cf a.ova a.ovf {files}"));
+fn pack(fixture: &DetectionFixture, disks: &[&str], files: &str) {
+    fixture.write("a.ovf", descriptor(disks).as_bytes());
+    fixture.run(&format!("tar -cf a.ova a.ovf {files}"));
 }
 
-fn sha256(bench: &Bench, name: &str) -> String {
-    data_encoding::HEXLOWER.encode(digest(&SHA256, &fs::read(bench.path(name)).unwrap()).as_ref())
+fn sha256(fixture: &DetectionFixture, name: &str) -> String {
+    data_encoding::HEXLOWER.encode(digest(&SHA256, &fs::read(fixture.path(name)).unwrap()).as_ref())
 }
 
-async fn verify(bench: &Bench) -> Result<(), Refused> {
-    match Inspected::inspect(&tool(), bench.open("a.ova").unwrap(), 1 << 30).await.unwrap().complete().await {
+async fn verify(fixture: &DetectionFixture) -> Result<(), ImageRefusal> {
+    match InspectedImage::inspect(&tool(), fixture.open("a.ova").unwrap(), 1 << 30)
+        .await
+        .unwrap()
+        .check_complete()
+        .await
+    {
         Ok(_) => Ok(()),
         Err(ConvertError::Source(SourceError::Refused { refused, .. })) => Err(refused),
         Err(error) => panic!("{error}"),
@@ -45,45 +50,45 @@ async fn verify(bench: &Bench) -> Result<(), Refused> {
 
 #[test]
 fn the_descriptor_decides_which_file_is_the_disk() {
-    let bench = bench();
+    let fixture = ova_fixture();
     for (disk, header) in [("disk.raw", RAW), ("./SYS.vmdk", VMDK)] {
-        pack(&bench, &[disk, "tools.iso"], "tools.iso disk.raw sys.vmdk");
-        assert_eq!(bench.open("a.ova").unwrap().header(), header);
+        pack(&fixture, &[disk, "tools.iso"], "tools.iso disk.raw sys.vmdk");
+        assert_eq!(fixture.open("a.ova").unwrap().header(), header);
     }
-    pack(&bench, &["sys.vmdk", "data.vmdk"], "sys.vmdk");
-    assert_eq!(bench.refused("a.ova"), Refused::MissingDisk { name: "data.vmdk".into() });
+    pack(&fixture, &["sys.vmdk", "data.vmdk"], "sys.vmdk");
+    assert_eq!(fixture.refused("a.ova"), ImageRefusal::MissingDisk { name: "data.vmdk".into() });
 
-    bench.run("split -d -a 9 -n 2 sys.vmdk sys.vmdk.");
-    pack(&bench, &["sys.vmdk"], "sys.vmdk.000000000 sys.vmdk.000000001");
-    assert_eq!(bench.refused("a.ova"), Refused::Chunked { name: "sys.vmdk".into() });
+    fixture.run("split -d -a 9 -n 2 sys.vmdk sys.vmdk.");
+    pack(&fixture, &["sys.vmdk"], "sys.vmdk.000000000 sys.vmdk.000000001");
+    assert_eq!(fixture.refused("a.ova"), ImageRefusal::Chunked { name: "sys.vmdk".into() });
 }
 
 #[test]
 fn no_disk_is_dropped_or_replaced_by_an_iso_image() {
-    let bench = bench();
-    bench.run("gzip -k sys.vmdk");
+    let fixture = ova_fixture();
+    fixture.run("gzip -k sys.vmdk");
     for with_descriptor in [true, false] {
         let refused = |disks: &[&str]| {
-            pack(&bench, disks, &format!("tools.iso {}", disks.join(" ")));
+            pack(&fixture, disks, &format!("tools.iso {}", disks.join(" ")));
             if !with_descriptor {
-                bench.run("tar --delete -f a.ova a.ovf");
+                fixture.run("tar --delete -f a.ova a.ovf");
             }
-            bench.refused("a.ova")
+            fixture.refused("a.ova")
         };
-        assert!(matches!(refused(&["sys.vmdk.gz"]), Refused::ArchivedDisk { name, .. } if name == "sys.vmdk.gz"));
+        assert!(matches!(refused(&["sys.vmdk.gz"]), ImageRefusal::ArchivedDisk { name, .. } if name == "sys.vmdk.gz"));
         for disks in [["disk.raw", "sys.vmdk"], ["disk.raw", "sys.vmdk.gz"]] {
-            assert_eq!(refused(&disks), Refused::Disks { names: disks.join(", ") });
+            assert_eq!(refused(&disks), ImageRefusal::MultipleDisks { names: disks.join(", ") });
         }
     }
-    pack(&bench, &[], "tools.iso");
-    assert_eq!(bench.refused("a.ova"), Refused::NoDisk);
+    pack(&fixture, &[], "tools.iso");
+    assert_eq!(fixture.refused("a.ova"), ImageRefusal::NoDisk);
 }
 
 #[test]
 fn a_descriptor_is_read_as_its_exporter_saved_it() {
-    let bench = bench();
-    bench.run("mv sys.vmdk R&D-é.vmdk");
-    bench.write("._a.ovf", b"\0\x05\x16\x07");
+    let fixture = ova_fixture();
+    fixture.run("mv sys.vmdk R&D-é.vmdk");
+    fixture.write("._a.ovf", b"\0\x05\x16\x07");
     let text = descriptor(&["R&amp;D-é.vmdk"]);
     let marked = format!("\u{feff}{text}");
     let saved: [Vec<u8>; 5] = [
@@ -94,25 +99,25 @@ fn a_descriptor_is_read_as_its_exporter_saved_it() {
         descriptor(&["R%26D-%C3%A9.vmdk"]).replace("ovf:", "ns0:").into(),
     ];
     for bytes in saved {
-        bench.write("a.ovf", &bytes);
-        bench.run("tar -cf a.ova ._a.ovf a.ovf disk.raw R&D-é.vmdk");
-        assert_eq!(bench.open("a.ova").unwrap().header(), VMDK);
+        fixture.write("a.ovf", &bytes);
+        fixture.run("tar -cf a.ova ._a.ovf a.ovf disk.raw R&D-é.vmdk");
+        assert_eq!(fixture.open("a.ova").unwrap().header(), VMDK);
     }
-    for (text, why) in [
+    for (text, reason) in [
         (text.replace("</Envelope>", ""), OvfError::Malformed { line: 5 }),
         ("<a>".repeat(100_000), OvfError::Malformed { line: 1 }),
         (text.replace("id='f0'", "id='f1'"), OvfError::DanglingReference),
     ] {
-        bench.write("a.ovf", text.as_bytes());
-        bench.run("tar -rf a.ova a.ovf");
-        assert_eq!(bench.refused("a.ova"), Refused::Ovf { name: "a.ovf".into(), why });
+        fixture.write("a.ovf", text.as_bytes());
+        fixture.run("tar -rf a.ova a.ovf");
+        assert_eq!(fixture.refused("a.ova"), ImageRefusal::Ovf { name: "a.ovf".into(), reason });
     }
 }
 
 #[tokio::test]
 async fn the_manifest_is_verified_however_it_is_spelt() {
-    let bench = bench();
-    let (right, wrong) = (sha256(&bench, "sys.vmdk").to_uppercase(), sha256(&bench, "disk.raw"));
+    let fixture = ova_fixture();
+    let (right, wrong) = (sha256(&fixture, "sys.vmdk").to_uppercase(), sha256(&fixture, "disk.raw"));
     for (folder, line) in [
         ("./", "SHA256(sys.vmdk)= @\n"),
         ("web/", "SHA256(sys.vmdk)= @\n"),
@@ -122,50 +127,52 @@ async fn the_manifest_is_verified_however_it_is_spelt() {
         ("", "\u{feff}sha256 (sys.vmdk) = @\r\n\r\n"),
         ("", "@ *sys.vmdk\n"),
     ] {
-        let damaged = Refused::Checksum { name: format!("{}sys.vmdk", folder.trim_start_matches("./")) };
+        let damaged = ImageRefusal::Checksum { name: format!("{}sys.vmdk", folder.trim_start_matches("./")) };
         for (checksum, outcome) in [(&right, Ok(())), (&wrong, Err(damaged))] {
-            bench.write("a.mf", line.replace('@', checksum).as_bytes());
-            pack(&bench, &["sys.vmdk"], &format!("a.mf sys.vmdk --transform s,^,{folder},"));
-            assert_eq!(verify(&bench).await, outcome, "{folder} {line}");
+            fixture.write("a.mf", line.replace('@', checksum).as_bytes());
+            pack(&fixture, &["sys.vmdk"], &format!("a.mf sys.vmdk --transform s,^,{folder},"));
+            assert_eq!(verify(&fixture).await, outcome, "{folder} {line}");
         }
     }
-    bench.write("a.mf", format!("SHA256(a.ovf)= {wrong}\nSHA256(sys.vmdk)= {right}").as_bytes());
-    pack(&bench, &["sys.vmdk"], "a.mf sys.vmdk");
-    assert_eq!(verify(&bench).await, Err(Refused::Checksum { name: "a.ovf".into() }));
+    fixture.write("a.mf", format!("SHA256(a.ovf)= {wrong}\nSHA256(sys.vmdk)= {right}").as_bytes());
+    pack(&fixture, &["sys.vmdk"], "a.mf sys.vmdk");
+    assert_eq!(verify(&fixture).await, Err(ImageRefusal::Checksum { name: "a.ovf".into() }));
 }
 
 #[test]
 fn a_manifest_that_cannot_be_matched_is_an_error() {
-    let bench = bench();
-    let unlisted = Refused::NotInManifest { manifest: "a.mf".into(), name: "sys.vmdk".into() };
-    let invalid = Refused::ManifestLine { manifest: "a.mf".into(), line: 1 };
+    let fixture = ova_fixture();
+    let unlisted = ImageRefusal::NotInManifest { manifest: "a.mf".into(), name: "sys.vmdk".into() };
+    let invalid = ImageRefusal::ManifestLine { manifest: "a.mf".into(), line: 1 };
     for (line, refusal) in [
         ("", &unlisted),
         ("SHA256(other.vmdk)= @", &unlisted),
         ("SHA3-256(sys.vmdk)= @", &invalid),
         ("SHA256(sys.vmdk)= @0", &invalid),
     ] {
-        bench.write("a.mf", line.replace('@', &sha256(&bench, "sys.vmdk")).as_bytes());
-        pack(&bench, &["sys.vmdk"], "a.mf sys.vmdk");
-        assert_eq!(&bench.refused("a.ova"), refusal, "{line}");
+        fixture.write("a.mf", line.replace('@', &sha256(&fixture, "sys.vmdk")).as_bytes());
+        pack(&fixture, &["sys.vmdk"], "a.mf sys.vmdk");
+        assert_eq!(&fixture.refused("a.ova"), refusal, "{line}");
     }
 }
 
 #[test]
 fn huge_headers_and_descriptors_are_not_read_into_memory() {
     const BYTES: u64 = 1 << 30;
-    let bench = Bench::new();
+    let fixture = DetectionFixture::new();
     let headers = [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader, EntryType::XGlobalHeader];
     let descriptor = (EntryType::Regular, "its OVF descriptor or manifest is larger than 4 MiB");
-    for (kind, why) in headers.map(|kind| (kind, "its headers are larger than 1 MiB")).into_iter().chain([descriptor]) {
+    for (kind, reason) in
+        headers.map(|kind| (kind, "its headers are larger than 1 MiB")).into_iter().chain([descriptor])
+    {
         let mut header = tar::Header::new_gnu();
         header.set_path("a.ovf").unwrap();
         header.set_entry_type(kind);
         header.set_size(BYTES);
         header.set_cksum();
-        let mut file = fs::File::create(bench.path("a.ova")).unwrap();
+        let mut file = fs::File::create(fixture.path("a.ova")).unwrap();
         file.write_all(header.as_bytes()).unwrap();
         file.set_len(BYTES + 2048).unwrap();
-        assert_eq!(bench.refused("a.ova"), Refused::Archive { why }, "{kind:?}");
+        assert_eq!(fixture.refused("a.ova"), ImageRefusal::Archive { reason }, "{kind:?}");
     }
 }

@@ -6,24 +6,24 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::{Completion, Disk, EngineKind, Operation, Pool, Replica, Tag};
-use pollux_image::{Changes, Format, apply, export_changes, import};
+use pollux_disk::{Disk, DiskOp, EngineKind, IoCompletion, IoTag, Pool, Replica};
+use pollux_image::{DiskImageFormat, IncrementalImage, apply, export_changes, import};
 use tokio::sync::watch;
 
-use crate::hostile::{taken, tool};
+use crate::hostile::{inspect, tool};
 
 const MIB: usize = 1 << 20;
 const BYTES: usize = 40 * MIB;
 const SIZE: u64 = BYTES as u64;
 
 /// A replica that records how many MiB each of its syncs had to write.
-struct Recorded {
+struct SyncRecorder {
     replica: Replica,
     unsynced_bytes: usize,
     syncs_mib: Vec<usize>,
 }
 
-impl Recorded {
+impl SyncRecorder {
     async fn create(pool: &Pool, name: &str) -> Self {
         pool.create(name, SIZE).unwrap();
         let replica = pool.open_replica(name, SIZE, EngineKind::default()).await.unwrap();
@@ -31,7 +31,7 @@ impl Recorded {
     }
 }
 
-impl Disk for Recorded {
+impl Disk for SyncRecorder {
     fn size(&self) -> u64 {
         self.replica.size()
     }
@@ -40,17 +40,17 @@ impl Disk for Recorded {
         self.replica.fast_zeroes()
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
-        if let Operation::Write { data, .. } = &operation {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+        if let DiskOp::Write { data, .. } = &operation {
             self.unsynced_bytes += data.len();
         }
-        if matches!(operation, Operation::Flush | Operation::Write { durable: true, .. }) && self.unsynced_bytes > 0 {
+        if matches!(operation, DiskOp::Flush | DiskOp::Write { durable: true, .. }) && self.unsynced_bytes > 0 {
             self.syncs_mib.push(std::mem::take(&mut self.unsynced_bytes) / MIB);
         }
         self.replica.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         self.replica.poll(cx, done)
     }
 }
@@ -63,14 +63,14 @@ async fn an_import_and_a_restore_sync_every_16_mib() {
     let (pool, progress) = (Pool::open(&pool).unwrap(), watch::Sender::default());
 
     fs::write(&image, vec![0x5a; BYTES]).unwrap();
-    let image = taken(&image, Some(Format::Raw)).await.unwrap().complete().await.unwrap();
-    let mut imported = Recorded::create(&pool, "imported").await;
+    let image = inspect(&image, Some(DiskImageFormat::Raw)).await.unwrap().check_complete().await.unwrap();
+    let mut imported = SyncRecorder::create(&pool, "imported").await;
     import(&tool(), &image, &mut imported, SIZE, &progress).await.unwrap();
     assert_eq!(imported.syncs_mib, [16, 16, 8]);
 
-    let mut restored = Recorded::create(&pool, "restored").await;
+    let mut restored = SyncRecorder::create(&pool, "restored").await;
     let file = Arc::new(File::create_new(&backup).unwrap());
     export_changes((&mut imported, SIZE), (&mut restored, SIZE), "data@empty", file, &progress).await.unwrap();
-    apply(&Changes::open(&backup).unwrap(), &mut restored, SIZE, &progress).await.unwrap();
+    apply(&IncrementalImage::open(&backup).unwrap(), &mut restored, SIZE, &progress).await.unwrap();
     assert_eq!(restored.syncs_mib, [16, 16, 8]);
 }

@@ -1,26 +1,25 @@
-//! Tasks of the cluster's leader alone: it watches the state and proposes the next entry, for VMs that need a place.
+//! Leader-only tasks: they watch the state and propose entries for VMs that need placement.
 //!
 //! ```text
-//!   restarting   VMs of silent hosts start on other nodes
-//!   pairing      VMs in lockstep get a second node
-//!   draining     VMs leave the nodes that are to be empty
-//!   observing    events about failed hosts and, on any voter, a lost quorum
+//!   ha_restart     restarts the VMs of unresponsive hosts on other nodes
+//!   pairing        finds secondaries for lockstep VMs
+//!   draining       migrates VMs off nodes that are being drained
+//!   availability   records events about failed hosts and, on any voter, a lost quorum
 //! ```
-//! Every daemon runs these tasks from its start to its end ([`lead`]), and they act only while its node leads. All that they
-//! know is in the log or can be found out again, so a new leader goes on where the last one was.
+//! Every daemon runs these tasks all the time ([`lead`]), but they act only while its node is the leader. All their
+//! state is in the log or can be rediscovered, so a new leader continues where the last one stopped.
 //!
-//! **In:** the applied state and the health of the nodes. **Out:** proposals; the nodes concerned see the entries and act.
+//! **In:** the applied state and node health. **Out:** proposals; the affected nodes see the entries and act.
 //!
-//! [`pollux_state::placement`] decides which place is the best. Facts that only hosts know are asked through the trait
-//! [`Daemon`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
+//! [`pollux_state::placement`] ranks the nodes. Host-local information comes through the trait [`LeaderContext`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
 
-mod dismissing;
+mod availability;
 pub mod draining;
-mod formers;
-mod observing;
+mod former_peers;
+pub mod ha_restart;
+mod last_contact;
 mod pairing;
-pub mod restarting;
-mod silence;
+mod secondary_replacement;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,19 +29,20 @@ use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
     id::{NodeId, VmId},
     node::Node,
-    operation::Along,
+    operation::AccompanyingVolume,
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
 use pollux_wire::fault::BoxError;
 
 /// The leader's view of the nodes' health. `None`: the leader could not be asked.
-pub type Health = Option<BTreeMap<NodeId, NodeHealth>>;
+pub type NodeHealthMap = Option<BTreeMap<NodeId, NodeHealth>>;
 
-/// The daemon whose node may lead.
+/// What the leader tasks need from their daemon.
 ///
-/// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR 0044).
-pub trait Daemon: Send + Sync {
+/// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR
+/// 0044).
+pub trait LeaderContext: Send + Sync {
     /// Its node.
     fn node(&self) -> NodeId;
 
@@ -55,53 +55,55 @@ pub trait Daemon: Send + Sync {
     /// A command as a proposal of its node, under a fresh id.
     fn proposal(&self, command: Command) -> Proposal;
 
-    /// Puts a command to the log as a user's request would, and waits until its node shows the effect.
+    /// Proposes a command like a user's request, and waits until this node has applied it.
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>>;
 
-    /// The state, current if a quorum can be had.
+    /// The state; up to date if a quorum is reachable.
     fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>>;
 
     /// The health of the nodes.
-    fn read_health(&self) -> BoxFuture<'_, Health>;
+    fn read_health(&self) -> BoxFuture<'_, NodeHealthMap>;
 
     /// The reason why a node cannot start such a VM now, as its own daemon says. `None`: it can.
-    fn against_start<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>>;
+    fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>>;
 
     /// True if such a VM would start on a node, but nobody outside that host could reach it.
-    fn is_cut_off<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, bool> {
+    fn is_isolated<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, bool> {
         Box::pin(async move { false })
     }
 
-    /// The reason why a node cannot hold the copy of a VM in lockstep now. `None`: it can.
-    fn against_copy<'a>(
+    /// The reason why a node cannot be the secondary of a lockstep VM now. `None`: it can.
+    fn secondary_blocker<'a>(
         &'a self,
         state: &'a ClusterState,
         vm: &'a Vm,
         on: &'a Node,
-        health: &'a Health,
+        health: &'a NodeHealthMap,
     ) -> BoxFuture<'a, Option<String>>;
 
-    /// The moves of replicas after which another node could replace `from` as the second node of a VM. Empty if no node can take them.
-    fn replicas_to_move<'a>(
+    /// The storage migrations after which another node could replace `from` as a VM's secondary. Empty if no node can
+    /// take the replicas.
+    fn replicas_to_migrate<'a>(
         &'a self,
         _: &'a ClusterState,
         _vm: &'a Vm,
         _from: NodeId,
-        _: &'a Health,
-    ) -> BoxFuture<'a, Vec<Along>> {
+        _: &'a NodeHealthMap,
+    ) -> BoxFuture<'a, Vec<AccompanyingVolume>> {
         Box::pin(async move { Vec::new() })
     }
 
-    /// `None`: a node has no remnant of the guest, or does not say. Otherwise true if it reaches the VM's owner.
-    fn remnant(&self, _vm: VmId, _on: NodeId) -> BoxFuture<'_, Option<bool>> {
+    /// `None`: the node has no retained memory of the guest, or does not respond. Otherwise true if it can reach the
+    /// VM's owner.
+    fn retained_memory(&self, _vm: VmId, _on: NodeId) -> BoxFuture<'_, Option<bool>> {
         Box::pin(async move { None })
     }
 
-    /// The node to which a VM would move from this one, or the obstacle.
-    fn target_of<'a>(
+    /// The node to which a VM would migrate from this one, or the blocker.
+    fn migration_target<'a>(
         &'a self,
         state: &'a ClusterState,
-        health: &'a Health,
+        health: &'a NodeHealthMap,
         scheduler: &'a Scheduler<'_>,
         vm: &'a Vm,
         from: NodeId,
@@ -112,12 +114,12 @@ pub trait Daemon: Send + Sync {
 }
 
 /// Does the leader's work whenever `daemon`'s node leads. Never returns.
-pub async fn lead(daemon: &dyn Daemon) {
+pub async fn lead(daemon: &dyn LeaderContext) {
     tokio::join!(
         pairing::run(daemon),
-        restarting::run(daemon),
+        ha_restart::run(daemon),
         draining::run(daemon),
-        observing::hosts(daemon),
-        observing::quorum(daemon)
+        availability::watch_hosts(daemon),
+        availability::watch_quorum(daemon)
     );
 }

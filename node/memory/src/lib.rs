@@ -1,32 +1,31 @@
-//! Guest memory as the node sees it: one shared memory file per VM, and the set of pages the guest wrote.
+//! Guest memory as the daemon sees it: one shared memory file per VM, and dirty page tracking.
 //!
-//! [`GuestMemory`] is the file and this process's mapping of it. The VM's actor creates it, hands the file to QEMU and
-//! keeps it for as long as the VM has a copy on this node: it outlives the QEMU that runs on it. Pages flow out of it
-//! while the guest runs (source) and into it before the guest runs (sink).
+//! [`GuestMemory`] is the file and this process's mapping of it. The VM's actor creates it, passes it to QEMU and keeps
+//! it while the VM has a copy on this node, so it outlives QEMU. A source reads it while the guest runs; a sink writes
+//! it before the guest runs.
 //!
-//! [`DirtyTracker`] tells which pages a QEMU wrote since the last scan, from outside, with the kernel's help: a
-//! userfaultfd in asynchronous write-protect mode that was opened inside QEMU's address space, and the `PAGEMAP_SCAN`
-//! ioctl. It belongs to one QEMU and ends with it.
+//! [`DirtyTracker`] finds the pages that QEMU wrote since the last scan, from outside. It uses a userfaultfd in
+//! asynchronous write-protect mode, opened in QEMU's address space, and the `PAGEMAP_SCAN` ioctl. It lives as long as
+//! one QEMU.
 //!
-//! Two rules come with the technique. *Protect first, then read*: a page is copied after the scan that reported it, so a
-//! write that comes later is reported by the next scan. And *a running guest's memory is never written from here*: this
-//! mapping is not tracked.
+//! Two rules follow. *Protect first, then read*: copy a page after the scan that reported it, so that the next scan
+//! reports any later write. And *never write a running guest's memory from here*: this mapping is not tracked.
 //!
-//! It must never depend on where pages go or come from, nor on QEMU: it knows a process and a file.
+//! It must never depend on page transport or on QEMU: it knows only a process and a file.
 
-mod guest;
-mod kernel;
-mod maps;
-mod pages;
+mod dirty_tracker;
+mod kernel_version;
+mod memfd;
+mod page_set;
 mod preflight;
+mod proc_maps;
 mod sys;
-mod tracker;
 
-pub use guest::{GUEST_BYTES_MAX, GuestMemory, MemoryError};
-pub use kernel::KernelVersion;
-pub use pages::PageSet;
-pub use preflight::{TrackingRefused, preflight};
-pub use tracker::{DirtyTracker, ScanReport, TrackError};
+pub use dirty_tracker::{DirtyTracker, ScanReport, TrackError};
+pub use kernel_version::KernelVersion;
+pub use memfd::{GUEST_BYTES_MAX, GuestMemory, MemoryError};
+pub use page_set::PageSet;
+pub use preflight::{TrackingUnsupported, preflight};
 
 /// Bytes in a page, as a file offset.
 const PAGE: u64 = pollux_wire::limits::PAGE_BYTES as u64;

@@ -1,4 +1,4 @@
-//! Tests whether this kernel can track writes: by tracking one page of this process.
+//! Checks that this kernel supports dirty page tracking, by tracking a page of this process.
 
 use std::{fs::File, os::fd::AsFd};
 
@@ -7,42 +7,43 @@ use rustix::io::Errno;
 
 use crate::{
     GuestMemory, PAGE,
-    kernel::{KernelVersion, OLDEST},
+    kernel_version::{KernelVersion, MIN_KERNEL},
     sys,
 };
 
 /// The reason why writes cannot be tracked on this node, with the remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TrackingRefused {
+pub enum TrackingUnsupported {
     /// Its scans can miss a page.
     #[error(
-        "this kernel is Linux {0}, by its release or /proc/version_signature, and can miss what a guest writes; {OLDEST} or newer is needed"
+        "this kernel is Linux {0}, according to its release or /proc/version_signature, and can miss guest writes; \
+         {MIN_KERNEL} or newer is needed"
     )]
     Outdated(KernelVersion),
     /// No userfaultfd.
     #[error(
-        "the kernel gives no userfaultfd ({0}); it needs CONFIG_USERFAULTFD, and a container's seccomp profile must allow the call"
+        "userfaultfd is not available ({0}); it needs CONFIG_USERFAULTFD, and a container's seccomp profile must allow the call"
     )]
     Userfaultfd(Errno),
     /// No asynchronous write-protection.
-    #[error("the kernel's userfaultfd has no asynchronous write-protection ({0}); Linux {OLDEST} or newer is needed")]
+    #[error(
+        "the kernel's userfaultfd has no asynchronous write-protection ({0}); Linux {MIN_KERNEL} or newer is needed"
+    )]
     AsyncWriteProtect(Errno),
     /// No `PAGEMAP_SCAN`.
     #[error(
-        "the kernel's /proc/PID/pagemap cannot be scanned ({0}); Linux {OLDEST} or newer is needed, with CONFIG_PROC_PAGE_MONITOR"
+        "the kernel's /proc/PID/pagemap cannot be scanned ({0}); Linux {MIN_KERNEL} or newer is needed, with CONFIG_PROC_PAGE_MONITOR"
     )]
     PagemapScan(Errno),
     /// `/proc/self/pagemap` cannot be opened.
     #[error("/proc/self/pagemap cannot be opened ({0}); is /proc mounted, and the daemon allowed to read it?")]
     Pagemap(Errno),
     /// No memory for the trial.
-    #[error("no memory for a trial of write tracking")]
+    #[error("cannot allocate memory to test write tracking")]
     Memory,
     /// All calls succeed, but what they report is wrong.
-    #[error(
-        "a trial write was not tracked: {written} pages written, {reported} reported; this kernel must not be used"
-    )]
-    Wrong {
+    #[error("a test write was not tracked: {written} pages written, {reported} reported; this kernel must not be used")]
+    WrongResult {
         /// Pages written in the trial.
         written: u64,
         /// Pages the kernel reported.
@@ -50,35 +51,36 @@ pub enum TrackingRefused {
     },
 }
 
-impl TrackingRefused {
+impl TrackingUnsupported {
     /// The refusal of the first call on a userfaultfd.
     pub(crate) fn handshake(errno: Errno) -> Self {
         Self::AsyncWriteProtect(errno)
     }
 }
 
-/// Looks at the kernel's version, for what no trial shows, and tries write tracking on a page of this process.
+/// Checks the kernel version for bugs that no test reveals, then tests write tracking on a page of this process.
 ///
 /// # Errors
-/// The first thing that is missing.
-pub fn preflight() -> Result<(), TrackingRefused> {
+/// The first unmet requirement.
+pub fn preflight() -> Result<(), TrackingUnsupported> {
     let kernel = KernelVersion::running();
-    if kernel < OLDEST {
-        return Err(TrackingRefused::Outdated(kernel));
+    if kernel < MIN_KERNEL {
+        return Err(TrackingUnsupported::Outdated(kernel));
     }
-    let uffd = sys::own_userfaultfd().map_err(TrackingRefused::Userfaultfd)?;
-    sys::uffd_handshake(uffd.as_fd()).map_err(TrackingRefused::AsyncWriteProtect)?;
+    let uffd = sys::own_userfaultfd().map_err(TrackingUnsupported::Userfaultfd)?;
+    sys::uffd_handshake(uffd.as_fd()).map_err(TrackingUnsupported::AsyncWriteProtect)?;
     let pagemap = File::open("/proc/self/pagemap")
-        .map_err(|error| TrackingRefused::Pagemap(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
-    let trial = GuestMemory::create("pollux-preflight", TRIAL_PAGES * PAGE).map_err(|_| TrackingRefused::Memory)?;
+        .map_err(|error| TrackingUnsupported::Pagemap(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
+    let trial = GuestMemory::create("pollux-preflight", TRIAL_PAGES * PAGE).map_err(|_| TrackingUnsupported::Memory)?;
     let (start, length) = (trial.address(), trial.bytes());
-    sys::uffd_register(uffd.as_fd(), start, length).map_err(TrackingRefused::AsyncWriteProtect)?;
-    sys::uffd_protect(uffd.as_fd(), start, length).map_err(TrackingRefused::AsyncWriteProtect)?;
+    sys::uffd_register(uffd.as_fd(), start, length).map_err(TrackingUnsupported::AsyncWriteProtect)?;
+    sys::uffd_protect(uffd.as_fd(), start, length).map_err(TrackingUnsupported::AsyncWriteProtect)?;
 
     let mut regions = [sys::PageRegion::default(); 4];
     let mut scan = || {
-        let (count, _) = sys::scan_written(pagemap.as_fd(), (start, start + length), sys::Found::Protect, &mut regions)
-            .map_err(TrackingRefused::PagemapScan)?;
+        let (count, _) =
+            sys::scan_written(pagemap.as_fd(), (start, start + length), sys::ScanAction::Protect, &mut regions)
+                .map_err(TrackingUnsupported::PagemapScan)?;
         Ok(regions[..count].iter().map(|region| (region.end - region.start) / PAGE).sum())
     };
     for written in [0, 1, 0] {
@@ -87,7 +89,7 @@ pub fn preflight() -> Result<(), TrackingRefused> {
         }
         let reported: u64 = scan()?;
         if reported != written {
-            return Err(TrackingRefused::Wrong { written, reported });
+            return Err(TrackingUnsupported::WrongResult { written, reported });
         }
     }
     Ok(())
@@ -99,7 +101,7 @@ const TRIAL_PAGES: u64 = 3;
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_trial_passes_where_the_other_tests_do() {
+    fn preflight_passes_on_the_test_host() {
         super::preflight().unwrap();
     }
 }

@@ -26,7 +26,7 @@ unsafe impl Sync for SharedMapping {}
 
 impl SharedMapping {
     /// Maps `length` bytes of a file from `offset` on, readable and writable, without reserving memory and in no core dump.
-    pub(crate) fn of(file: BorrowedFd<'_>, offset: u64, length: usize) -> Result<Self, Errno> {
+    pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, length: usize) -> Result<Self, Errno> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: the kernel chooses the place, so nothing that exists is replaced.
@@ -184,9 +184,9 @@ pub(crate) fn uffd_protect(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Res
 
 /// The treatment of the pages that a scan finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// Only tells of them.
-    Tell,
+pub(crate) enum ScanAction {
+    /// Only reports them.
+    Report,
     /// Protects them again, each atomically.
     Protect,
 }
@@ -197,10 +197,10 @@ pub(crate) enum Found {
 pub(crate) fn scan_written(
     pagemap: BorrowedFd<'_>,
     (start, end): (u64, u64),
-    found: Found,
+    action: ScanAction,
     regions: &mut [PageRegion],
 ) -> Result<(usize, u64), Errno> {
-    let protect = if found == Found::Protect { PM_SCAN_WP_MATCHING } else { 0 };
+    let protect = if action == ScanAction::Protect { PM_SCAN_WP_MATCHING } else { 0 };
     let argument = PmScanArg {
         size: size_of::<PmScanArg>() as u64,
         flags: protect | PM_SCAN_CHECK_WPASYNC,
@@ -217,17 +217,17 @@ pub(crate) fn scan_written(
     };
     // SAFETY: the request and its argument belong together, and the argument's vector is `regions`, borrowed mutably for
     // the whole call with its true length.
-    let (count, walk_end) = unsafe { ioctl(pagemap, Scan(argument)) }?;
+    let (count, walk_end) = unsafe { ioctl(pagemap, PagemapScanIoctl(argument)) }?;
     assert!(count <= regions.len(), "the kernel filled more regions than it was given");
     Ok((count, walk_end))
 }
 
-/// `PAGEMAP_SCAN` answers twice: with the number of regions as its result and with `walk_end` in its argument.
-struct Scan(PmScanArg);
+/// `PAGEMAP_SCAN` has two outputs: the region count as its result, and `walk_end` in its argument.
+struct PagemapScanIoctl(PmScanArg);
 
 // SAFETY: request and argument type belong together, as asserted above; the kernel writes `walk_end` and the vector, whose
 // validity the caller of `ioctl` answers for.
-unsafe impl Ioctl for Scan {
+unsafe impl Ioctl for PagemapScanIoctl {
     type Output = (usize, u64);
     const IS_MUTATING: bool = true;
 

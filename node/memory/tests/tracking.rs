@@ -1,6 +1,6 @@
-//! The tracker against writers whose pages are known: this process itself, through a second mapping of the memory.
+//! Tests the dirty tracker with known writes from this process, through a second mapping of the memory.
 //!
-//! Real writers are QEMU's; they are tested where QEMU is.
+//! QEMU's writes are tested in its own package.
 #![allow(unsafe_code, reason = "the tests map memory and open a userfaultfd as QEMU would")]
 
 use std::{
@@ -18,17 +18,17 @@ use rustix::{
 const PAGE: usize = 4096;
 
 /// Memory as a guest has it: mapped and written in words.
-struct GuestSide {
+struct GuestMapping {
     start: *mut core::ffi::c_void,
     bytes: usize,
 }
 
 // SAFETY: all access is by atomic words.
-unsafe impl Send for GuestSide {}
+unsafe impl Send for GuestMapping {}
 // SAFETY: as above.
-unsafe impl Sync for GuestSide {}
+unsafe impl Sync for GuestMapping {}
 
-impl GuestSide {
+impl GuestMapping {
     fn map(memory: &GuestMemory, first_page: u64, pages: usize) -> Self {
         let (bytes, offset) = (pages * PAGE, first_page * PAGE as u64);
         // SAFETY: a new mapping, wherever the kernel likes.
@@ -46,7 +46,7 @@ impl GuestSide {
     }
 }
 
-impl Drop for GuestSide {
+impl Drop for GuestMapping {
     fn drop(&mut self) {
         // SAFETY: mapped once, unmapped once; references into it borrow this.
         unsafe { rustix::mm::munmap(self.start, self.bytes).unwrap() }
@@ -66,12 +66,12 @@ fn memory(pages: usize) -> GuestMemory {
     GuestMemory::create("pollux-test", (pages * PAGE) as u64).unwrap()
 }
 
-/// More written runs than one call of the kernel's reports: every second page of 64 MiB.
+/// More dirty runs than one system call reports: every second page of 64 MiB.
 #[test]
-fn a_chequered_memory_takes_several_calls_and_loses_nothing() {
+fn alternating_dirty_pages_are_found_across_several_calls() {
     const PAGES: usize = 16384;
     let memory = memory(PAGES);
-    let guest = GuestSide::map(&memory, 0, PAGES);
+    let guest = GuestMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(PAGES as u64);
     assert_eq!(tracker.mappings(), 2, "the node's own mapping is here too");
@@ -87,12 +87,12 @@ fn a_chequered_memory_takes_several_calls_and_loses_nothing() {
     assert_eq!(tracker.scan(&mut dirty).unwrap().pages, 0);
 }
 
-/// More stretches than are protected one by one, and each too far from the next to be one with it.
+/// More spans than are protected individually, each too far from the next to be merged.
 #[test]
 fn pages_far_apart_are_all_found_and_protected_again() {
     const PAGES: usize = 100_000;
     let memory = memory(PAGES);
-    let guest = GuestSide::map(&memory, 0, PAGES);
+    let guest = GuestMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     for _ in 0..2 {
         (0..PAGES).step_by(100).for_each(|page| guest.word(page, 0).store(1, Ordering::Relaxed));
@@ -105,10 +105,10 @@ fn pages_far_apart_are_all_found_and_protected_again() {
 
 /// A mapping that begins inside the file: pages are counted from the file's beginning.
 #[test]
-fn a_mapping_of_a_part_reports_the_guests_page_numbers() {
+fn partial_mapping_reports_guest_page_numbers() {
     let memory = memory(100);
-    let low = GuestSide::map(&memory, 0, 30);
-    let high = GuestSide::map(&memory, 40, 60);
+    let low = GuestMapping::map(&memory, 0, 30);
+    let high = GuestMapping::map(&memory, 40, 60);
     let mut tracker = track(&memory);
     low.word(29, 0).store(1, Ordering::Relaxed);
     high.word(0, 0).store(1, Ordering::Relaxed);
@@ -120,9 +120,9 @@ fn a_mapping_of_a_part_reports_the_guests_page_numbers() {
 }
 
 #[test]
-fn tracking_ends_and_reading_is_no_write() {
+fn reads_are_not_reported_and_tracking_stops() {
     let memory = memory(16);
-    let guest = GuestSide::map(&memory, 0, 16);
+    let guest = GuestMapping::map(&memory, 0, 16);
     guest.word(3, 0).store(7, Ordering::Relaxed);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(16);
@@ -139,7 +139,7 @@ fn tracking_ends_and_reading_is_no_write() {
 }
 
 #[test]
-fn a_process_without_this_memory_is_told_apart() {
+fn attach_distinguishes_unmapped_from_exited_process() {
     let memory = memory(16);
     let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
     let attach = |pid: u32| {
@@ -163,12 +163,11 @@ fn a_process_without_this_memory_is_told_apart() {
     assert!(matches!(dead, Err(TrackError::Exited { .. } | TrackError::Proc { .. })), "{dead:?}");
 }
 
-/// One writer, as fast as it can, and the node beside it: *scan, then copy*, 200 times. When the writer stops, one more
-/// scan and copy must make both sides equal, or a write was lost. The first order of the two is the point: see the
-/// negative control below.
+/// Runs *scan, then copy* 200 times against a writer at full speed. After the writer stops, one more pass must make
+/// both sides equal, or a write was lost. That order matters; see the negative control below.
 #[test]
 fn nothing_is_lost_under_a_concurrent_writer() {
-    let differences = copy_beside_a_writer(|memory, tracker, dirty, copy| {
+    let differences = copy_with_concurrent_writer(|memory, tracker, dirty, copy| {
         tracker.scan(dirty).unwrap();
         dirty.iter().for_each(|page| copy_page(memory, page, copy));
         dirty.clear();
@@ -176,10 +175,10 @@ fn nothing_is_lost_under_a_concurrent_writer() {
     assert_eq!(differences, 0);
 }
 
-/// The proof can fail: a tracker that forgets one page per scan is found out.
+/// Negative control: a tracker that drops one page per scan is detected.
 #[test]
 fn one_forgotten_page_per_scan_is_noticed() {
-    let differences = copy_beside_a_writer(|memory, tracker, dirty, copy| {
+    let differences = copy_with_concurrent_writer(|memory, tracker, dirty, copy| {
         tracker.scan(dirty).unwrap();
         if let Some(forgotten) = dirty.iter().last() {
             dirty.remove(forgotten);
@@ -195,13 +194,13 @@ fn copy_page(memory: &GuestMemory, page: u64, copy: &mut [[u8; PAGE]]) {
 }
 
 /// Runs `round` 200 times beside a writer and once after it; returns how many pages of the copy are wrong then.
-fn copy_beside_a_writer(
+fn copy_with_concurrent_writer(
     mut round: impl FnMut(&GuestMemory, &mut DirtyTracker, &mut PageSet, &mut [[u8; PAGE]]),
 ) -> usize {
     const PAGES: usize = 512;
     const ROUNDS: usize = 200;
     let memory = memory(PAGES);
-    let guest = GuestSide::map(&memory, 0, PAGES);
+    let guest = GuestMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(PAGES as u64);
     let mut copy = vec![[0; PAGE]; PAGES];
@@ -250,7 +249,7 @@ proptest! {
         rounds in proptest::collection::vec(proptest::collection::vec((0usize..600, 0usize..512), 0..60), 1..6),
     ) {
         let memory = memory(600);
-        let guest = GuestSide::map(&memory, 0, 600);
+        let guest = GuestMapping::map(&memory, 0, 600);
         for page in populated {
             guest.word(page, 0).store(1, Ordering::Relaxed);
         }

@@ -1,4 +1,4 @@
-//! Requests of the guest's device, and the resulting requests to replicas.
+//! Guest I/O requests, and the replica operations that result from them.
 
 use alloc::string::String;
 use core::ops::Range;
@@ -6,25 +6,25 @@ use core::ops::Range;
 use pollux_wire::{frozen::POOL_FULL, id::ReplicaId};
 
 use crate::{
-    grains::{Extents, Grains},
-    tail::Epoch,
+    bitmap::{ChunkSet, ExtentSet},
+    undo_log::EpochBoundary,
 };
 
-/// A request of the guest's device. Unique in the life of a mirror.
+/// Identifies a guest request. Unique within a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A request to one replica. Unique in the life of a mirror.
+/// Identifies a request to one replica. Unique within a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tag(pub u64);
+pub struct OpTag(pub u64);
 
 /// A request of the guest's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct GuestRequest {
     /// Identifies it.
     pub id: RequestId,
     /// The operation.
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// The range, in bytes; empty for a flush.
     pub range: Range<u64>,
 }
@@ -35,8 +35,8 @@ pub struct Digest(pub [u8; 32]);
 
 /// The function by which a [`Digest`] is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hash {
-    /// Every version knows it.
+pub enum HashAlgorithm {
+    /// Supported by every version.
     Sha256,
     /// More than twice as fast.
     Blake3,
@@ -44,13 +44,13 @@ pub enum Hash {
 
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestKind {
     /// Read the range.
     Read,
     /// Change the range.
-    Change {
+    Modify {
         /// The kind of change.
-        change: Change,
+        change: WriteKind,
         /// The change has to be on stable storage before the answer (NBD's FUA).
         durable: bool,
     },
@@ -60,7 +60,7 @@ pub enum Kind {
 
 /// A kind of change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum WriteKind {
     /// Write data, which the shell has.
     Write,
     /// Write zeros.
@@ -75,50 +75,50 @@ pub enum Change {
 /// An operation of a replica. Within a session the order is undefined; an operation that depends on another one is
 /// requested after that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum ReplicaOp {
     /// Read a range, for a request or for a copy.
     Read,
     /// Change a range, as in the request. Extents that are not active on the replica are marked first.
-    Change {
+    Modify {
         /// The kind of change.
-        change: Change,
+        change: WriteKind,
         /// Put it on stable storage first.
         durable: bool,
     },
     /// Write the data that another operation has read.
     Copy {
         /// The tag of the read.
-        read: Tag,
+        read: OpTag,
     },
     /// Put everything that has ended on stable storage.
     Flush,
-    /// Note on stable storage that a replica is about to leave the set: it lacks active extents, and everything written
-    /// from here on.
-    Miss(ReplicaId),
+    /// Record on stable storage that a replica is about to leave the set: it lacks the active extents and all later
+    /// writes.
+    RecordLeave(ReplicaId),
     /// A replica outside the set no longer lacks this range, until something is written to it again.
-    Regained(ReplicaId),
-    /// A replica is in the set again, or has been removed from the volume: drop the note about it.
-    Returned(ReplicaId),
+    Resynced(ReplicaId),
+    /// A replica has rejoined the set, or was removed from the volume: drop its bitmap.
+    RemoveBitmap(ReplicaId),
     /// For the new member itself: only these extents may still differ from others.
-    Welcome(Extents),
+    Joined(ExtentSet),
     /// These extents have settled.
-    Settled(Extents),
+    Settled(ExtentSet),
     /// Note on stable storage that a replica outside the set lacks this data and the active extents
-    /// ([`crate::Marks::note`]).
-    Lacks(ReplicaId, Grains),
-    /// Return the digest of a range; holes count as zeros. Ends with [`crate::Event::Digest`].
-    Digest(Hash),
+    /// ([`crate::DirtyMap::record_missing`]).
+    RecordMissing(ReplicaId, ChunkSet),
+    /// Return the digest of a range; holes count as zeros. Ends with [`crate::MirrorEvent::Digest`].
+    Digest(HashAlgorithm),
     /// Later requests belong to the next epoch of a guest in lockstep; `None`: lockstep has ended. It does not come
     /// from a mirror: the shell sends it between two requests of the guest.
-    Epoch(Option<Epoch>),
+    Epoch(Option<EpochBoundary>),
 }
 
-/// The answer to the guest's device.
-pub type Answer = Result<(), Failure>;
+/// The result of a guest request.
+pub type RequestResult = Result<(), ReplicaFailure>;
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum ReplicaFailure {
     /// The replica's pool is full.
     #[error("{POOL_FULL}")]
     NoSpace,
@@ -126,17 +126,17 @@ pub enum Failure {
     #[error("{0}")]
     Io(String),
     /// It did not answer in time.
-    #[error("no answer for {0} ms")]
-    Silent(u64),
+    #[error("no response for {0} ms")]
+    Timeout(u64),
     /// Another generation, or another session, has replaced this one.
     #[error("stale generation: another writer has taken over")]
     Fenced,
 }
 
-impl Kind {
+impl RequestKind {
     /// True if it changes data.
     #[must_use]
-    pub fn changes(self) -> bool {
-        matches!(self, Self::Change { .. })
+    pub fn is_write(self) -> bool {
+        matches!(self, Self::Modify { .. })
     }
 }

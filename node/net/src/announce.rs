@@ -1,25 +1,25 @@
-//! Announces a guest's new place to the switches.
+//! Announces a guest's new location to the switches.
 //!
-//! After a switchover the switches still send the guest's frames to its old host, until they see a frame from its
-//! address on another port. The guest does not know that it moved, so the daemon sends frames for it: a broadcast RARP
-//! request from the guest's MAC, from which every switch learns and which no host answers. QEMU's self-announce uses
-//! the same frame. Several are sent, since any of them may be lost; and if the bridge holds new ports back, more follow
-//! once it lets them pass. Switches learn for each VLAN, so each VLAN of the card gets its own frames.
+//! After a switchover, switches send the guest's frames to the old host until they see its MAC on another port. The
+//! guest is unaware of the migration, so the daemon sends a broadcast RARP request from its MAC, which every switch
+//! learns from and no host answers. QEMU's self-announce uses the same frame. Several are sent in case of loss, and if
+//! the bridge blocks new ports, more follow once it forwards. Switches learn per VLAN, so each of the NIC's VLANs gets
+//! its own frames.
 
 use std::time::Duration;
 
 use pollux_wire::id::MacAddr;
 use tokio::time::Instant;
 
-use crate::vlans::around_tag;
+use crate::vlans::split_at_tag;
 
 /// Times of the frames of one announcement, in milliseconds from its beginning.
 pub(crate) const SCHEDULE_MS: [u64; 3] = [0, 50, 200];
 
-/// Interval between checks whether the bridge still holds the port back, in milliseconds.
-const LOOK_MS: u64 = 250;
+/// Poll interval while the bridge blocks the port, in milliseconds.
+const POLL_MS: u64 = 250;
 /// Maximum time for these checks, in milliseconds: two steps of the longest forward delay of a bridge, and a margin.
-const LOOKS_MS_MAX: u64 = 75_000;
+const POLL_TIMEOUT_MS: u64 = 75_000;
 
 /// The shortest frame Ethernet carries, without its checksum.
 const FRAME_BYTES: usize = 60;
@@ -56,10 +56,10 @@ pub(crate) fn rarp(mac: MacAddr) -> [u8; FRAME_BYTES] {
 }
 
 /// True if the frame is an announcement, with a tag or without, whoever made it.
-pub(crate) fn announces(frame: &[u8]) -> bool {
-    let Some((addresses, rest)) = around_tag(frame) else { return false };
+pub(crate) fn is_announcement(frame: &[u8]) -> bool {
+    let Some((addresses, rest)) = split_at_tag(frame) else { return false };
     let from = addresses.last_chunk().filter(|_| rest.starts_with(&ETHERTYPE_RARP));
-    from.is_some_and(|mac| around_tag(&rarp(MacAddr(*mac))) == Some((addresses, rest)))
+    from.is_some_and(|mac| split_at_tag(&rarp(MacAddr(*mac))) == Some((addresses, rest)))
 }
 
 /// An announcement in progress: the address, its beginning and the number of frames sent.
@@ -68,14 +68,14 @@ pub(crate) struct Announcement {
     mac: MacAddr,
     since: Instant,
     sent: usize,
-    /// The port was kept back when a frame was sent last.
-    held_back: bool,
-    looks_until: Instant,
+    /// The port was blocked when the last frame was sent.
+    blocked: bool,
+    poll_until: Instant,
 }
 
 impl Announcement {
     pub(crate) fn new(mac: MacAddr, now: Instant) -> Self {
-        Self { mac, since: now, sent: 0, held_back: false, looks_until: now + Duration::from_millis(LOOKS_MS_MAX) }
+        Self { mac, since: now, sent: 0, blocked: false, poll_until: now + Duration::from_millis(POLL_TIMEOUT_MS) }
     }
 
     pub(crate) fn frame(&self) -> [u8; FRAME_BYTES] {
@@ -84,18 +84,17 @@ impl Announcement {
 
     /// The time of the next frame; `None` when all have been sent.
     pub(crate) fn due(&self) -> Option<Instant> {
-        if self.held_back {
-            return Some(self.since + Duration::from_millis(LOOK_MS));
+        if self.blocked {
+            return Some(self.since + Duration::from_millis(POLL_MS));
         }
         SCHEDULE_MS.get(self.sent).map(|after_ms| self.since + Duration::from_millis(*after_ms))
     }
 
-    /// The current frame was sent (or refused: it is not repeated). While the bridge holds the port back no frame
-    /// counts.
-    pub(crate) fn step(&mut self, now: Instant, held_back: bool) {
-        if held_back && now < self.looks_until {
-            (self.held_back, self.since, self.sent) = (true, now, 0);
-        } else if std::mem::take(&mut self.held_back) {
+    /// The current frame was sent, or refused, and is not repeated. Frames do not count while the port is blocked.
+    pub(crate) fn step(&mut self, now: Instant, blocked: bool) {
+        if blocked && now < self.poll_until {
+            (self.blocked, self.since, self.sent) = (true, now, 0);
+        } else if std::mem::take(&mut self.blocked) {
             // This one was the first to get through.
             (self.since, self.sent) = (now, 1);
         } else {
@@ -121,18 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_is_known_by_all_of_its_bytes() {
+    fn announcement_must_match_every_byte() {
         let frame = rarp(MacAddr([0x52, 0x54, 0, 1, 2, 3]));
-        assert!(announces(&frame) && !announces(&frame[..59]) && !announces(&[]));
+        assert!(is_announcement(&frame) && !is_announcement(&frame[..59]) && !is_announcement(&[]));
         for at in 0..frame.len() {
             let mut other = frame;
             other[at] ^= 1;
-            assert!(!announces(&other), "byte {at}");
+            assert!(!is_announcement(&other), "byte {at}");
         }
     }
 
     #[test]
-    fn an_announcement_is_three_frames_and_then_over() {
+    fn announcement_sends_three_frames() {
         let since = Instant::now();
         let mut announcement = Announcement::new(MacAddr([2; 6]), since);
 
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_begins_anew_when_the_bridge_lets_the_port_pass() {
+    fn announcement_restarts_when_port_forwards() {
         let since = Instant::now();
         let mut announcement = Announcement::new(MacAddr([2; 6]), since);
         let mut due_ms = Vec::new();
@@ -157,7 +156,7 @@ mod tests {
         }
         assert_eq!(due_ms, [0, 250, 500, 750, 1_000, 1_050, 1_200]);
 
-        // One that never passes is given up.
+        // Gives up on a port that never forwards.
         let mut announcement = Announcement::new(MacAddr([2; 6]), since);
         let frames = std::iter::from_fn(|| announcement.due().inspect(|due| announcement.step(*due, true))).count();
         assert_eq!(frames, 75_000 / 250 + 3);

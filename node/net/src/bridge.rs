@@ -15,13 +15,13 @@ pub(crate) const TAP: &str = "tun";
 /// Ethernet's own MTU, in bytes.
 pub const MTU_DEFAULT: u32 = 1_500;
 
-/// The frame size that a bridge carries, and the interface that limits it.
+/// A bridge's effective MTU, and the interface that limits it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Carried {
+pub struct BridgeMtu {
     /// Maximum size without the header, in bytes.
     pub mtu: u32,
     /// The interface with this limit: a port, or the bridge itself.
-    pub by: String,
+    pub limited_by: String,
 }
 
 /// The names of the bridges in the calling thread's network namespace, sorted.
@@ -38,18 +38,17 @@ pub fn bridges() -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// The frame size that `bridge` carries; `None`: there is no such bridge in the calling thread's network namespace.
+/// The effective MTU of `bridge`; `None` if it is not in the calling thread's network namespace.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub fn carried(bridge: &str) -> io::Result<Option<Carried>> {
+pub fn bridge_mtu(bridge: &str) -> io::Result<Option<BridgeMtu>> {
     let links = netlink::links()?;
     let Some(itself) = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE)) else {
         return Ok(None);
     };
-    // Not the TAPs: each is a guest's own, and says what that guest takes. Ports go first: a bridge whose MTU nobody has set
-    // follows them.
-    let of_it = |link: &&netlink::Link| link.master == Some(itself.index) && link.kind.as_deref() != Some(TAP);
-    let narrowest = links.iter().filter(of_it).chain(iter::once(itself)).min_by_key(|link| link.mtu);
-    Ok(narrowest.map(|link| Carried { mtu: link.mtu, by: link.name.clone() }))
+    // Skip TAPs, whose MTU concerns only their guest. Ports come first: a bridge without an explicit MTU follows them.
+    let is_port = |link: &&netlink::LinkInfo| link.master == Some(itself.index) && link.kind.as_deref() != Some(TAP);
+    let smallest = links.iter().filter(is_port).chain(iter::once(itself)).min_by_key(|link| link.mtu);
+    Ok(smallest.map(|link| BridgeMtu { mtu: link.mtu, limited_by: link.name.clone() }))
 }

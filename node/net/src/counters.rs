@@ -3,28 +3,28 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::gate::Refusal;
+use crate::gate::GateRefusal;
 
-/// A port's figures since it started; they only ever grow. "Out" is from the guest to the bridge. Segments
-/// that pass as one count as one frame.
+/// A port's monotonic counters. "Out" is from the guest to the bridge. Segments that pass as one count as one frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
+pub struct FrameCounters {
     /// Frames of the guest that were written to the TAP.
     pub frames_out: u64,
     /// Their bytes, without offload headers.
     pub bytes_out: u64,
     /// Frames of the guest refused because the gate was closed.
     pub refused_closed: u64,
-    /// Frames of the guest refused because their generation is over.
+    /// Guest frames refused because their generation is stale.
     pub refused_stale: u64,
     /// Frames of the guest refused because their generation is not committed yet.
     pub refused_ahead: u64,
-    /// Frames of the guest too short to have an Ethernet header, with segments of an unknown kind, or with two tags on a card in VLANs.
+    /// Guest frames too short for an Ethernet header, with an unknown segmentation type, or double-tagged on a NIC with
+    /// VLANs.
     pub malformed_out: u64,
-    /// Frames of the guest larger than its card carries.
+    /// Guest frames too large for the NIC.
     pub oversize_out: u64,
-    /// Frames of the guest that passed the gate and that the kernel would not take (its queue was full, or the interface
-    /// was down), or that found no room on the wire or among those that wait for a second node.
+    /// Guest frames that passed the gate but were rejected by the kernel (queue full, or interface down), or that
+    /// overflowed the wire or the lockstep hold buffer.
     pub lost_out: u64,
     /// Frames from the bridge that were handed to QEMU.
     pub frames_in: u64,
@@ -32,14 +32,14 @@ pub struct Counters {
     pub bytes_in: u64,
     /// Frames from the bridge dropped because the gate was closed.
     pub dropped_in_closed: u64,
-    /// Frames from the bridge that the kernel dropped because the guest did not read, the wire was full, and so was the
-    /// TAP's. The kernel's own count: it is looked at when the figures are asked for.
+    /// Frames from the bridge that the kernel dropped because the guest did not read, and both wire and TAP were full.
+    /// This is the kernel's own counter.
     pub dropped_in_full: u64,
     /// Announcements written to the TAP.
     pub announced: u64,
 }
 
-impl Counters {
+impl FrameCounters {
     /// All frames of the guest that the gate refused.
     #[must_use]
     pub const fn refused(&self) -> u64 {
@@ -48,23 +48,23 @@ impl Counters {
 
     /// All frames of the guest, whether or not they left.
     #[must_use]
-    pub const fn seen_out(&self) -> u64 {
+    pub const fn total_out(&self) -> u64 {
         self.frames_out + self.refused() + self.malformed_out + self.oversize_out + self.lost_out
     }
 
-    pub(crate) const fn refuse(&mut self, reason: Refusal) {
+    pub(crate) const fn count_refusal(&mut self, reason: GateRefusal) {
         match reason {
-            Refusal::Closed => self.refused_closed += 1,
-            Refusal::Stale { .. } => self.refused_stale += 1,
-            Refusal::Ahead { .. } => self.refused_ahead += 1,
+            GateRefusal::Closed => self.refused_closed += 1,
+            GateRefusal::Stale { .. } => self.refused_stale += 1,
+            GateRefusal::Ahead { .. } => self.refused_ahead += 1,
         }
     }
 }
 
-impl std::ops::AddAssign for Counters {
-    /// Adds another port's figures.
+impl std::ops::AddAssign for FrameCounters {
+    /// Adds another port's counters.
     fn add_assign(&mut self, other: Self) {
-        // Every figure by name, so that none is left out of a sum.
+        // Destructure, so that no counter can be missed.
         let Self {
             frames_out,
             bytes_out,

@@ -1,19 +1,19 @@
 //! The kernel's own gate on a TAP (safety rule 5), which works even while the daemon is stopped.
 //!
-//! A process can be suspended between checking its gate and writing to the TAP, for a minute or a day, and writes when
-//! it wakes. So the kernel compares each frame's time with a deadline, and drops late ones.
+//! A process can be suspended for any time between checking its gate and writing to the TAP, and writes when it wakes.
+//! So the kernel compares each frame's time with a deadline, and drops late ones.
 //!
 //! ```text
-//!   note(q)     remembers the time of question q, before it is sent to the log
-//!   unlock(q)   deadline = now + time, unless q is too old
-//!   renew()     deadline = now + time, unless the deadline has passed
-//!   lock()      deadline = 0
+//!   stamp_request(r)   records the time of request r, before it is sent to the log
+//!   unlock(r)          deadline = now + time, unless r is too old
+//!   renew()            deadline = now + time, unless the deadline has passed
+//!   lock()             deadline = 0
 //! ```
-//! Each operation reads the clock once, for both its check and its new deadline. A process that is stopped after that reading
-//! stores the same deadline later, and gains nothing. The clock is `CLOCK_BOOTTIME`: nobody can set it, and it includes the time
-//! in which the host is suspended.
+//! Each operation reads the clock once, for both its check and its new deadline. A process that is stopped after that
+//! reading stores the same deadline later, and gains nothing. The clock is `CLOCK_BOOTTIME`: it cannot be set, and
+//! includes host suspend.
 
-mod filter;
+mod bpf;
 mod permit;
 
 use std::{
@@ -28,13 +28,13 @@ use rustix::{
 };
 
 use self::{
-    filter::{Deadline, Filter},
-    permit::Permit,
+    bpf::{DeadlineMap, FenceProgram},
+    permit::SendPermit,
 };
 use crate::{netlink, rtnl, sys, tap::Tap};
 
-/// Maximum age of an answer of the log, counted from the question.
-pub const ANSWER: Duration = Duration::from_millis(1_250);
+/// Maximum age of a log response, counted from the request.
+pub const RESPONSE_MAX_AGE: Duration = Duration::from_millis(1_250);
 
 /// The fence of one NIC. It is locked when made, and when its last clone is dropped.
 #[derive(Debug, Clone)]
@@ -42,16 +42,16 @@ pub struct Fence(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    permit: Mutex<Permit>,
-    deadline: Deadline,
+    permit: Mutex<SendPermit>,
+    deadline: DeadlineMap,
     /// Held while waiting for the RTNL lock.
-    attached: Mutex<Option<Filter>>,
+    attached: Mutex<Option<FenceProgram>>,
 }
 
 /// The permission to send has expired: the daemon was stalled, or the log's answer took too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the permission to send has expired; the log has to be asked again")]
-pub struct Expired;
+#[error("the permission to send has expired; ownership must be confirmed again")]
+pub struct FenceExpired;
 
 /// A TAP has no fence, and nothing should be written to it.
 #[derive(Debug, thiserror::Error)]
@@ -90,16 +90,16 @@ impl Fence {
     ///
     /// # Errors
     /// See [`FenceError`].
-    pub async fn raise(tap: &Tap, time: Duration) -> Result<Self, FenceError> {
+    pub async fn install(tap: &Tap, time: Duration) -> Result<Self, FenceError> {
         let interface = tap.index();
-        rtnl::run(move || Self::on(interface, time)).await
+        rtnl::run(move || Self::attach(interface, time)).await
     }
 
-    fn on(interface: u32, time: Duration) -> Result<Self, FenceError> {
+    fn attach(interface: u32, time: Duration) -> Result<Self, FenceError> {
         check_clock()?;
-        let permit = Mutex::new(Permit::new(time));
-        let fence = Self(Arc::new(Inner { permit, deadline: Deadline::new()?, attached: Mutex::default() }));
-        fence.guard(interface).map(|_| fence)
+        let permit = Mutex::new(SendPermit::new(time));
+        let fence = Self(Arc::new(Inner { permit, deadline: DeadlineMap::new()?, attached: Mutex::default() }));
+        fence.ensure_first(interface).map(|_| fence)
     }
 
     /// Tests on a TAP of its own whether this host supports fences.
@@ -109,21 +109,21 @@ impl Fence {
     pub async fn preflight() -> Result<(), FenceError> {
         rtnl::run(|| {
             let name = format!("pxf{}", std::process::id());
-            let _tap = sys::make_tap(&name, false)?;
+            let _tap = sys::create_tap(&name, false)?;
             let link = netlink::link(&name)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            Self::on(link.index, ANSWER).map(drop)
+            Self::attach(link.index, RESPONSE_MAX_AGE).map(drop)
         })
         .await
     }
 
     /// Makes sure that the fence is the first program of this interface, because an earlier one could accept frames. True if
     /// it was not. Blocks.
-    pub(crate) fn guard(&self, interface: u32) -> Result<bool, FenceError> {
+    pub(crate) fn ensure_first(&self, interface: u32) -> Result<bool, FenceError> {
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
         if attached.as_ref().map_or(Ok(false), |filter| filter.is_first(interface))? {
             return Ok(false);
         }
-        let filter = Filter::load(&self.0.deadline)?;
+        let filter = FenceProgram::load(&self.0.deadline)?;
         filter.attach_first(interface)?;
         if let Some(old) = attached.replace(filter) {
             // It fails if that program is gone already.
@@ -132,35 +132,35 @@ impl Fence {
         Ok(true)
     }
 
-    /// Call this *before* the log is asked `question`, a number that is never reused.
-    pub fn note(&self, question: u32) {
-        self.change(|permit, now| permit.note(question, now));
+    /// Call *before* sending a request to the log. Request numbers are never reused.
+    pub fn stamp_request(&self, request: u32) {
+        self.update(|permit, now| permit.stamp_request(request, now));
     }
 
-    /// The log has answered `question`: the guest may send for the fence's time.
+    /// The log has answered the request: the guest may send for one fence period.
     ///
     /// # Errors
-    /// The question is older than an answer may be, or has unlocked the fence already.
-    pub fn unlock(&self, question: u32) -> Result<(), Expired> {
-        self.change(|permit, now| permit.unlock(question, now)).then_some(()).ok_or(Expired)
+    /// The request is too old, or has already unlocked the fence.
+    pub fn unlock(&self, request: u32) -> Result<(), FenceExpired> {
+        self.update(|permit, now| permit.unlock(request, now)).then_some(()).ok_or(FenceExpired)
     }
 
     /// Renews the current permission, from now on.
     ///
     /// # Errors
     /// There is none any more: only [`Fence::unlock`] grants it again.
-    pub fn renew(&self) -> Result<(), Expired> {
-        self.change(Permit::renew).then_some(()).ok_or(Expired)
+    pub fn renew(&self) -> Result<(), FenceExpired> {
+        self.update(SendPermit::renew).then_some(()).ok_or(FenceExpired)
     }
 
     /// Locks the fence.
     pub fn lock(&self) {
-        self.change(|permit, _| permit.deadline = Duration::ZERO);
+        self.update(|permit, _| permit.deadline = Duration::ZERO);
     }
 
-    /// Locks the fence so that no earlier question unlocks it. Later permissions are valid for `time`.
+    /// Locks the fence so that no earlier request unlocks it. Later permissions are valid for `time`.
     pub(crate) fn reset(&self, time: Duration) {
-        self.change(|permit, _| *permit = Permit::new(time));
+        self.update(|permit, _| *permit = SendPermit::new(time));
     }
 
     /// Number of frames that the kernel has dropped.
@@ -169,7 +169,7 @@ impl Fence {
         self.0.deadline.dropped()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Permit, Duration) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut SendPermit, Duration) -> T) -> T {
         let mut permit = self.0.permit.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut permit, now());
         self.0.deadline.set(permit.deadline);
@@ -184,8 +184,8 @@ fn now() -> Duration {
 /// Checks that the kernel judges deadlines by this process's clock. A time namespace could shift them.
 fn check_clock() -> Result<(), FenceError> {
     const MARGIN: Duration = Duration::from_millis(10);
-    let deadline = Deadline::new()?;
-    let filter = Filter::load(&deadline)?;
+    let deadline = DeadlineMap::new()?;
+    let filter = FenceProgram::load(&deadline)?;
     deadline.set(now());
     let ahead = filter.dry_run()?;
     let soon = now() + MARGIN;

@@ -6,7 +6,7 @@
 use std::{io, time::Duration};
 
 use crate::{
-    bridge::carried,
+    bridge::bridge_mtu,
     netlink, rtnl,
     tap::{Tap, TapError},
 };
@@ -44,9 +44,9 @@ fn test_ports(bridge: &str) -> io::Result<Option<[Tap; 2]>> {
         return Ok(None);
     }
     // A port with a smaller MTU would lower that of the bridge.
-    let Some(carried) = carried(bridge)? else { return Ok(None) };
+    let Some(limit) = bridge_mtu(bridge)? else { return Ok(None) };
     // Named like the TAPs of a VM with the id 0, which no VM has.
-    let open = |port: u8| Tap::open(&format!("px0n{}{port}", std::process::id()), bridge, carried.mtu);
+    let open = |port: u8| Tap::open(&format!("px0n{}{port}", std::process::id()), bridge, limit.mtu);
     let both = || Ok::<_, TapError>([open(0)?, open(1)?]);
     both().map(Some).map_err(io::Error::other)
 }

@@ -1,16 +1,16 @@
-//! Frames as they pass a port: each behind the offload header of virtio-net. Pure.
+//! Frames in a port, each prefixed with the virtio-net offload header. Pure.
 //!
 //! ```text
-//!   0  flags: 1 = the checksum is still to be made    4  size of a segment's payload
-//!   1  kind of segments; 0: it is one frame           6  start of the checksummed part
-//!   2  length of the headers of a segment             8  place of the checksum in that
+//!   0  flags: 1 = checksum needed                  4  segment payload size
+//!   1  segmentation type; 0: a single frame        6  checksum start
+//!   2  header length of a segment                  8  checksum offset from that start
 //! ```
-//! Numbers have the host's byte order. So a guest hands over up to 64 KiB of a TCP stream at once, and the last interface
-//! on their way cuts them into frames and makes the checksums.
+//! Numbers are in host byte order. A guest can thus pass up to 64 KiB of a TCP stream in one piece, and the last
+//! interface on the path segments it and computes the checksums.
 
 /// Length of the offload header, in bytes.
 pub const OFFLOAD_BYTES: usize = 10;
-/// The largest frame of any network card, in bytes: 64 KiB of payload and the Ethernet header with two VLAN tags.
+/// The largest frame of any NIC, in bytes: 64 KiB of payload and the Ethernet header with two VLAN tags.
 pub const FRAME_BYTES_MAX: usize = 65_558;
 /// Minimum size of a frame, in bytes: the Ethernet header.
 pub const FRAME_BYTES_MIN: usize = 14;
@@ -28,17 +28,17 @@ const CHECKSUMMED_AT: usize = 6;
 /// A tag follows the two addresses.
 const TAG_AT: usize = OFFLOAD_BYTES + 12;
 
-/// The reason why a card does not carry a frame.
+/// Why a NIC cannot carry a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Misfit {
+pub(crate) enum FrameSizeError {
     /// It has no Ethernet header.
     Short,
-    /// It is too large, or its segments are. QEMU passes on whatever a guest hands to its card, up to 69,632 bytes.
+    /// It or its segments are too large. QEMU forwards whatever a guest gives its NIC, up to 69,632 bytes.
     Oversize,
 }
 
-/// A frame with a header that asks for nothing.
-pub(crate) fn plain(frame: &[u8]) -> Vec<u8> {
+/// Prefixes a frame with a header that requests no offloads.
+pub(crate) fn with_empty_header(frame: &[u8]) -> Vec<u8> {
     [&[0; OFFLOAD_BYTES], frame].concat()
 }
 
@@ -47,37 +47,37 @@ pub(crate) fn ethernet(frame: &[u8]) -> &[u8] {
     frame.get(OFFLOAD_BYTES..).unwrap_or_default()
 }
 
-/// Checks a frame for a card whose frames on a wire have at most `largest` bytes.
-pub(crate) fn fits(frame: &[u8], largest: usize) -> Result<(), Misfit> {
+/// Checks a frame for a NIC that sends at most `largest` bytes per frame after segmentation.
+pub(crate) fn check_size(frame: &[u8], largest: usize) -> Result<(), FrameSizeError> {
     let bytes = ethernet(frame).len();
     if bytes < FRAME_BYTES_MIN {
-        return Err(Misfit::Short);
+        return Err(FrameSizeError::Short);
     }
-    let segment = |header| usize::from(number(frame, CHECKSUMMED_AT)) + header + usize::from(number(frame, SEGMENT_AT));
-    let on_a_wire = match frame[SEGMENTS_AT] {
+    let segment = |header| usize::from(u16_at(frame, CHECKSUMMED_AT)) + header + usize::from(u16_at(frame, SEGMENT_AT));
+    let wire_bytes = match frame[SEGMENTS_AT] {
         0 => bytes,
         UDP_SEGMENTS => segment(UDP_HEADER_BYTES),
         _ => segment(TCP_HEADER_BYTES_MIN),
     };
-    if on_a_wire <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(Misfit::Oversize) }
+    if wire_bytes <= largest && bytes <= FRAME_BYTES_MAX { Ok(()) } else { Err(FrameSizeError::Oversize) }
 }
 
-/// Puts back the VLAN tag that the kernel has taken out of a frame. `spaced`: room for a tag, then the frame; afterwards
-/// all of it is the frame. The kernel finds no tag in one without both addresses.
-pub(crate) fn put_tag_back(spaced: &mut [u8], tag: [u8; TAG_BYTES]) {
-    if spaced.len() < TAG_AT + TAG_BYTES {
+/// Reinserts the VLAN tag that the kernel stripped. `buffer` has space for a tag, then the frame; afterwards all of it
+/// is the frame. The kernel finds no tag in a frame without both addresses.
+pub(crate) fn restore_vlan_tag(buffer: &mut [u8], tag: [u8; TAG_BYTES]) {
+    if buffer.len() < TAG_AT + TAG_BYTES {
         return;
     }
-    spaced.copy_within(TAG_BYTES..TAG_BYTES + TAG_AT, 0);
-    spaced[TAG_AT..][..TAG_BYTES].copy_from_slice(&tag);
-    let moved = [(HEADERS_AT, spaced[SEGMENTS_AT] != 0), (CHECKSUMMED_AT, spaced[0] & NEEDS_CHECKSUM != 0)];
+    buffer.copy_within(TAG_BYTES..TAG_BYTES + TAG_AT, 0);
+    buffer[TAG_AT..][..TAG_BYTES].copy_from_slice(&tag);
+    let moved = [(HEADERS_AT, buffer[SEGMENTS_AT] != 0), (CHECKSUMMED_AT, buffer[0] & NEEDS_CHECKSUM != 0)];
     for (at, _) in moved.into_iter().filter(|(_, counts)| *counts) {
-        let later = number(spaced, at).saturating_add(4);
-        spaced[at..at + 2].copy_from_slice(&later.to_ne_bytes());
+        let later = u16_at(buffer, at).saturating_add(4);
+        buffer[at..at + 2].copy_from_slice(&later.to_ne_bytes());
     }
 }
 
-fn number(frame: &[u8], at: usize) -> u16 {
+fn u16_at(frame: &[u8], at: usize) -> u16 {
     u16::from_ne_bytes([frame[at], frame[at + 1]])
 }
 
@@ -99,24 +99,26 @@ mod tests {
 
     #[test]
     fn a_frame_fits_if_it_or_each_of_its_segments_does() {
-        let of = |header: Vec<u8>, bytes| fits(&[header, vec![0; bytes]].concat(), 1_522);
+        let of = |header: Vec<u8>, bytes| check_size(&[header, vec![0; bytes]].concat(), 1_522);
         assert_eq!(
-            [13, 14, 1_522, 1_523].map(|bytes| of(plain(&[]), bytes)),
-            [Err(Misfit::Short), Ok(()), Ok(()), Err(Misfit::Oversize)]
+            [13, 14, 1_522, 1_523].map(|bytes| of(with_empty_header(&[]), bytes)),
+            [Err(FrameSizeError::Short), Ok(()), Ok(()), Err(FrameSizeError::Oversize)]
         );
         assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX), Ok(()));
-        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(Misfit::Oversize));
-        assert_eq!(of(segments(1_469, 34), 20_000), Err(Misfit::Oversize));
-        assert_eq!(fits(&[], 1_522), Err(Misfit::Short));
+        assert_eq!(of(segments(1_460, 34), FRAME_BYTES_MAX + 1), Err(FrameSizeError::Oversize));
+        assert_eq!(of(segments(1_469, 34), 20_000), Err(FrameSizeError::Oversize));
+        assert_eq!(check_size(&[], 1_522), Err(FrameSizeError::Short));
     }
 
     #[test]
-    fn a_tag_goes_behind_the_addresses_and_moves_what_follows() {
+    fn restored_tag_shifts_offload_offsets() {
         let (addresses, tag, rest) = (vec![7; 12], [0x81, 0, 0, 42], vec![9; 100]);
-        for (before, after) in [(plain(&[]), plain(&[])), (segments(1_460, 34), segments(1_460, 38))] {
-            let mut spaced = [vec![0; TAG_BYTES], before, addresses.clone(), rest.clone()].concat();
-            put_tag_back(&mut spaced, tag);
-            assert_eq!(spaced, [after, addresses.clone(), tag.to_vec(), rest.clone()].concat());
+        for (before, after) in
+            [(with_empty_header(&[]), with_empty_header(&[])), (segments(1_460, 34), segments(1_460, 38))]
+        {
+            let mut buffer = [vec![0; TAG_BYTES], before, addresses.clone(), rest.clone()].concat();
+            restore_vlan_tag(&mut buffer, tag);
+            assert_eq!(buffer, [after, addresses.clone(), tag.to_vec(), rest.clone()].concat());
         }
     }
 }

@@ -15,7 +15,7 @@
 
 use pollux_wire::id::Generation;
 
-/// Decides whether frames may pass. See the module's text. One per port, owned by the port's task.
+/// Passes only frames of the committed generation. One per port, owned by the port's task.
 #[derive(Debug, Clone, Default)]
 pub struct Gate {
     open_at: Option<Generation>,
@@ -27,20 +27,20 @@ pub struct Gate {
 /// The gate's decision about one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "a frame that was refused must not leave"]
-pub enum Verdict {
+pub enum GateVerdict {
     /// Let it through, now: the answer holds only until the gate is next changed.
     Pass,
     /// Drop it.
-    Refuse(Refusal),
+    Refuse(GateRefusal),
 }
 
 /// The reason why a frame does not pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum GateRefusal {
     /// The gate is closed.
     #[error("the gate is closed")]
     Closed,
-    /// The QEMU that emitted the frame runs under a generation that is over.
+    /// The frame's QEMU runs at a superseded generation.
     #[error("the frame was emitted under {stamp}, which {committed} has replaced")]
     Stale {
         /// The frame's.
@@ -60,12 +60,12 @@ pub enum Refusal {
 
 /// The gate was not opened, and is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum OpenRefused {
+pub enum GateOpenError {
     /// A higher generation was seen: another node has, or had, the right to act since.
-    #[error("refused to open the gate at {asked}: {highest} has been seen since; read the committed state again")]
+    #[error("refused to open the gate at {requested}: {highest} has been seen since; read the committed state again")]
     Superseded {
         /// The generation asked for.
-        asked: Generation,
+        requested: Generation,
         /// The highest one seen.
         highest: Generation,
     },
@@ -85,12 +85,12 @@ impl Gate {
     ///
     /// # Errors
     /// A higher generation was seen, or `generation` is 0. The gate is then as it was before.
-    pub fn open(&mut self, generation: Generation) -> Result<(), OpenRefused> {
+    pub fn open(&mut self, generation: Generation) -> Result<(), GateOpenError> {
         if generation == Generation(0) {
-            return Err(OpenRefused::NeverRan);
+            return Err(GateOpenError::NeverRan);
         }
         if generation < self.highest {
-            return Err(OpenRefused::Superseded { asked: generation, highest: self.highest });
+            return Err(GateOpenError::Superseded { requested: generation, highest: self.highest });
         }
         self.highest = generation;
         self.open_at = Some(generation);
@@ -110,17 +110,17 @@ impl Gate {
         }
     }
 
-    /// Judges one frame by the generation its QEMU runs under, and counts the answer.
-    pub fn check(&mut self, stamp: Generation) -> Verdict {
+    /// Checks one frame by the generation of its QEMU, and counts the verdict.
+    pub fn check(&mut self, stamp: Generation) -> GateVerdict {
         let verdict = match self.open_at {
-            None => Verdict::Refuse(Refusal::Closed),
-            Some(committed) if stamp < committed => Verdict::Refuse(Refusal::Stale { stamp, committed }),
-            Some(committed) if stamp > committed => Verdict::Refuse(Refusal::Ahead { stamp, committed }),
-            Some(_) => Verdict::Pass,
+            None => GateVerdict::Refuse(GateRefusal::Closed),
+            Some(committed) if stamp < committed => GateVerdict::Refuse(GateRefusal::Stale { stamp, committed }),
+            Some(committed) if stamp > committed => GateVerdict::Refuse(GateRefusal::Ahead { stamp, committed }),
+            Some(_) => GateVerdict::Pass,
         };
         match verdict {
-            Verdict::Pass => self.passed = self.passed.saturating_add(1),
-            Verdict::Refuse(_) => self.refused = self.refused.saturating_add(1),
+            GateVerdict::Pass => self.passed = self.passed.saturating_add(1),
+            GateVerdict::Refuse(_) => self.refused = self.refused.saturating_add(1),
         }
         verdict
     }

@@ -1,7 +1,7 @@
 use pollux_wire::id::Generation;
 use proptest::prelude::*;
 
-use super::{Gate, OpenRefused, Refusal, Verdict};
+use super::{Gate, GateOpenError, GateRefusal, GateVerdict};
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
@@ -11,7 +11,7 @@ const G3: Generation = Generation(3);
 fn a_new_gate_lets_nothing_through() {
     let mut gate = Gate::closed();
 
-    assert_eq!(gate.check(G1), Verdict::Refuse(Refusal::Closed));
+    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Closed));
     assert_eq!((gate.passed(), gate.refused()), (0, 1));
 }
 
@@ -20,9 +20,9 @@ fn only_the_committed_generation_passes() {
     let mut gate = Gate::closed();
     gate.open(G2).unwrap();
 
-    assert_eq!(gate.check(G1), Verdict::Refuse(Refusal::Stale { stamp: G1, committed: G2 }));
-    assert_eq!(gate.check(G2), Verdict::Pass);
-    assert_eq!(gate.check(G3), Verdict::Refuse(Refusal::Ahead { stamp: G3, committed: G2 }));
+    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Stale { stamp: G1, committed: G2 }));
+    assert_eq!(gate.check(G2), GateVerdict::Pass);
+    assert_eq!(gate.check(G3), GateVerdict::Refuse(GateRefusal::Ahead { stamp: G3, committed: G2 }));
     assert_eq!((gate.passed(), gate.refused()), (1, 2));
 }
 
@@ -32,10 +32,10 @@ fn a_closed_gate_reopens_at_the_same_generation_but_never_at_a_lower_one() {
     gate.open(G2).unwrap();
     gate.close();
 
-    assert_eq!(gate.open(G1), Err(OpenRefused::Superseded { asked: G1, highest: G2 }));
-    assert_eq!(gate.check(G1), Verdict::Refuse(Refusal::Closed), "a refused open leaves the gate closed");
+    assert_eq!(gate.open(G1), Err(GateOpenError::Superseded { requested: G1, highest: G2 }));
+    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Closed), "a refused open leaves the gate closed");
     gate.open(G2).unwrap();
-    assert_eq!(gate.check(G2), Verdict::Pass);
+    assert_eq!(gate.check(G2), GateVerdict::Pass);
 }
 
 #[test]
@@ -54,26 +54,26 @@ fn a_fence_closes_the_gate_of_an_older_owner_and_leaves_the_owner_itself_alone()
     gate.open(G2).unwrap();
 
     gate.fence(G2);
-    assert_eq!(gate.check(G2), Verdict::Pass);
+    assert_eq!(gate.check(G2), GateVerdict::Pass);
     gate.fence(G3);
-    assert_eq!(gate.check(G2), Verdict::Refuse(Refusal::Closed));
+    assert_eq!(gate.check(G2), GateVerdict::Refuse(GateRefusal::Closed));
     assert!(gate.open(G2).is_err());
     gate.open(G3).unwrap();
 }
 
 #[test]
-fn what_a_frame_claims_does_not_shut_out_the_owner() {
+fn frame_stamp_cannot_lock_out_owner() {
     let mut gate = Gate::closed();
     let _ = gate.check(Generation(u64::MAX));
 
     gate.open(G1).unwrap();
 
-    assert_eq!(gate.check(G1), Verdict::Pass);
+    assert_eq!(gate.check(G1), GateVerdict::Pass);
 }
 
 #[test]
 fn nobody_owns_the_frames_of_a_vm_that_never_ran() {
-    assert_eq!(Gate::closed().open(Generation(0)), Err(OpenRefused::NeverRan));
+    assert_eq!(Gate::closed().open(Generation(0)), Err(GateOpenError::NeverRan));
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -123,7 +123,7 @@ proptest! {
                 }
                 Step::Frame(stamp) => {
                     judged += 1;
-                    let passes = gate.check(Generation(stamp)) == Verdict::Pass;
+                    let passes = gate.check(Generation(stamp)) == GateVerdict::Pass;
                     prop_assert_eq!(passes, owner == Some(stamp));
                     prop_assert!(!passes || stamp == committed_max, "a frame of a generation that is over left");
                 }
@@ -134,43 +134,43 @@ proptest! {
     }
 }
 
-/// A host has heard that its VM moved away, and acts on an older answer of the log all the same. Returns whether a frame of its QEMU leaves.
-fn leaves_by_an_old_answer(open: fn(&mut Gate, Generation)) -> bool {
+/// A host knows that its VM has migrated away, but acts on an older log response. Returns whether a frame of its QEMU
+/// leaves.
+fn passes_after_stale_response(open: fn(&mut Gate, Generation)) -> bool {
     let mut gate = Gate::closed();
     gate.open(G1).unwrap();
     gate.fence(G2);
     open(&mut gate, G1);
-    gate.check(G1) == Verdict::Pass
+    gate.check(G1) == GateVerdict::Pass
 }
 
 #[test]
-fn an_old_answer_opens_no_gate_again() {
+fn stale_response_does_not_reopen_gate() {
     let open: fn(&mut Gate, Generation) = |gate, generation| {
         let _ = gate.open(generation);
     };
 
-    assert!(!leaves_by_an_old_answer(open));
+    assert!(!passes_after_stale_response(open));
 }
 
-/// Negative control: the same story with a gate that forgets what it has seen.
+/// Negative control: the same with a gate that forgets its highest generation.
 #[test]
-fn without_its_memory_a_gate_opens_again_for_a_former_owner() {
+fn forgetful_gate_reopens_for_former_owner() {
     let forgetful: fn(&mut Gate, Generation) = |gate, generation| {
         *gate = Gate::closed();
         gate.open(generation).unwrap();
     };
 
-    assert!(leaves_by_an_old_answer(forgetful));
+    assert!(passes_after_stale_response(forgetful));
 }
 
-/// One VM that moves from host to host. Each host keeps its QEMU running under the generation it started with, as a
-/// daemon would that slept through the move, and every host's gate hears of each commit. Says how many frames left from
-/// QEMUs that were no longer the owner's.
-fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> Verdict) -> usize {
-    const MOVES: u64 = 5;
+/// One VM migrates from host to host. Each host keeps its QEMU running at its original generation, as a stalled daemon
+/// would, and every gate sees each commit. Returns how many frames left from former owners.
+fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> GateVerdict) -> usize {
+    const MIGRATIONS: u64 = 5;
     let mut gates: Vec<Gate> = Vec::new();
     let mut escaped = 0;
-    for current in 1..=MOVES {
+    for current in 1..=MIGRATIONS {
         gates.push(Gate::closed());
         for gate in &mut gates {
             // The hole that the check is for: a shell that opens every gate on every commit. Only the stamp is left to
@@ -178,7 +178,7 @@ fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> Verdict) -> usize
             gate.open(Generation(current)).unwrap();
         }
         for (gate, stamp) in gates.iter_mut().zip(1..) {
-            let passes = judge(gate, Generation(stamp)) == Verdict::Pass;
+            let passes = judge(gate, Generation(stamp)) == GateVerdict::Pass;
             escaped += usize::from(passes && stamp != current);
             assert!(passes || stamp != current, "the owner itself was shut out");
         }
@@ -187,16 +187,16 @@ fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> Verdict) -> usize
 }
 
 #[test]
-fn a_former_owner_that_slept_through_the_move_emits_nothing() {
+fn former_owner_that_missed_migration_emits_nothing() {
     assert_eq!(frames_of_former_owners(Gate::check), 0);
 }
 
-/// Negative control: the same story with a gate that forgets to compare must end in frames of two owners.
+/// Negative control: a gate that skips the comparison must pass frames of two owners.
 #[test]
 fn without_the_generation_check_a_former_owner_emits() {
-    let blind: fn(&mut Gate, Generation) -> Verdict = |gate, _stamp| match gate.open_at() {
-        Some(_) => Verdict::Pass,
-        None => Verdict::Refuse(Refusal::Closed),
+    let blind: fn(&mut Gate, Generation) -> GateVerdict = |gate, _stamp| match gate.open_at() {
+        Some(_) => GateVerdict::Pass,
+        None => GateVerdict::Refuse(GateRefusal::Closed),
     };
 
     assert!(frames_of_former_owners(blind) > 0);

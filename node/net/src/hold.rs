@@ -12,9 +12,9 @@ use tokio::time::Instant;
 /// before.
 const HELD_BYTES_MAX: u64 = 128 << 20;
 
-/// Frames of one network card that wait.
+/// The held frames of one NIC.
 #[derive(Debug, Default)]
-pub struct Hold {
+pub struct HoldBuffer {
     frames: VecDeque<HeldFrame>,
     bytes: u64,
     /// The current epoch.
@@ -32,19 +32,19 @@ pub struct HeldFrame {
     pub bytes: Vec<u8>,
 }
 
-impl Hold {
+impl HoldBuffer {
     /// Holds what comes from here on, in epoch 1.
     pub fn new() -> Self {
         Self { epoch: 1, ..Self::default() }
     }
 
-    /// Begins again with `epoch`, for a secondary that has nothing of this card: waiting frames belong to that.
-    pub fn begin_anew(&mut self, epoch: u64) {
+    /// Restarts at `epoch`, for a secondary that has nothing of this NIC. Held frames join that epoch.
+    pub fn restart(&mut self, epoch: u64) {
         self.epoch = epoch;
         self.frames.iter_mut().for_each(|frame| frame.epoch = epoch);
     }
 
-    /// `false`: there is no room for it.
+    /// Returns `false` if the buffer is full.
     #[must_use]
     pub fn push(&mut self, frame: &[u8]) -> bool {
         let fits = self.bytes + frame.len() as u64 <= HELD_BYTES_MAX;
@@ -62,7 +62,7 @@ impl Hold {
     }
 
     /// The next frame of the epochs up to `epoch`.
-    pub fn next_of(&mut self, epoch: u64) -> Option<HeldFrame> {
+    pub fn pop_up_to(&mut self, epoch: u64) -> Option<HeldFrame> {
         let frame = self.frames.pop_front_if(|frame| frame.epoch <= epoch)?;
         self.bytes -= frame.bytes.len() as u64;
         Some(frame)
@@ -80,36 +80,36 @@ mod tests {
 
     #[test]
     fn frames_leave_by_epoch_and_in_order() {
-        let mut hold = Hold::new();
+        let mut hold = HoldBuffer::new();
         assert!(hold.push(b"one"));
         assert!(hold.push(b"two"));
         assert_eq!(hold.seal(), 1);
         assert!(hold.push(b"three"));
-        assert_eq!((hold.next_of(0), hold.bytes()), (None, 11));
+        assert_eq!((hold.pop_up_to(0), hold.bytes()), (None, 11));
 
-        let first: Vec<_> = std::iter::from_fn(|| hold.next_of(1)).map(|frame| frame.bytes).collect();
+        let first: Vec<_> = std::iter::from_fn(|| hold.pop_up_to(1)).map(|frame| frame.bytes).collect();
         assert_eq!(first, [b"one", b"two"]);
-        assert_eq!(hold.next_of(1), None, "the next epoch is not acknowledged");
-        assert_eq!((hold.next_of(u64::MAX).map(|frame| frame.bytes), hold.bytes()), (Some(b"three".to_vec()), 0));
+        assert_eq!(hold.pop_up_to(1), None, "the next epoch is not acknowledged");
+        assert_eq!((hold.pop_up_to(u64::MAX).map(|frame| frame.bytes), hold.bytes()), (Some(b"three".to_vec()), 0));
     }
 
     #[test]
-    fn a_card_that_comes_in_a_later_epoch_waits_for_that() {
-        // The control counts from the first, as the cards that were there do.
+    fn hotplugged_nic_waits_for_its_epoch() {
+        // The control counts from the first epoch, like the original NICs.
         for (begins, waits) in [(40, true), (1, false)] {
-            let mut hold = Hold::new();
-            hold.begin_anew(begins);
+            let mut hold = HoldBuffer::new();
+            hold.restart(begins);
             assert!(hold.push(b"one"));
-            assert_eq!(hold.next_of(39).is_none(), waits);
+            assert_eq!(hold.pop_up_to(39).is_none(), waits);
         }
     }
 
     #[test]
-    fn what_has_no_room_is_lost_and_the_rest_is_not() {
-        let mut hold = Hold::new();
+    fn overflow_drops_only_new_frames() {
+        let mut hold = HoldBuffer::new();
         let frame = vec![7; 1 << 20];
         assert_eq!((0..200).filter(|_| hold.push(&frame)).count(), 128);
-        assert_eq!(std::iter::from_fn(|| hold.next_of(1)).count(), 128);
+        assert_eq!(std::iter::from_fn(|| hold.pop_up_to(1)).count(), 128);
         assert!(hold.push(&frame));
     }
 }

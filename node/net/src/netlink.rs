@@ -13,8 +13,8 @@ use rustix::net::{
 
 use crate::bridge::BRIDGE;
 
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_BYTES_MAX: usize = 64 * 1024;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts for a dump that changes while it is being read.
 const DUMP_TRIES_MAX: usize = 5;
 
@@ -76,7 +76,7 @@ const RTEXT_FILTER_BRVLAN_COMPRESSED: u32 = 1 << 2;
 const AF_BRIDGE: u8 = 7;
 /// State of a bridge's port that lets everything pass.
 const FORWARDING: u8 = 3;
-/// Bridges tell times in hundredths of a second.
+/// Bridges report times in hundredths of a second.
 const TICK_MS: u64 = 10;
 const IFLA_INET6_ADDR_GEN_MODE: u16 = 8;
 const IN6_ADDR_GEN_MODE_NONE: u8 = 1;
@@ -86,7 +86,7 @@ const IFF_UP: u32 = 1;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 const NLA_F_NESTED: u16 = 0x8000;
 
-/// The eighth figure of `struct rtnl_link_stats64`.
+/// The eighth field of `struct rtnl_link_stats64`.
 const TX_DROPPED_AT: usize = 7 * size_of::<u64>();
 
 const HEADER_BYTES: usize = 16;
@@ -96,14 +96,14 @@ const VLAN_MESSAGE_BYTES: usize = 8;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct LinkInfo {
     pub(crate) index: u32,
     pub(crate) name: String,
     /// "bridge", "veth", "tun"; none for physical ones.
     pub(crate) kind: Option<String>,
     /// Largest frame, without its header, in bytes.
     pub(crate) mtu: u32,
-    /// True if it is switched on.
+    /// True if it is administratively up.
     pub(crate) up: bool,
     /// True if it has a link.
     pub(crate) carrier: bool,
@@ -112,12 +112,12 @@ pub(crate) struct Link {
     /// Outgoing frames that the kernel dropped.
     pub(crate) tx_dropped: u64,
     /// Its settings, if it is a bridge.
-    pub(crate) bridge: Option<Bridge>,
+    pub(crate) bridge: Option<BridgeSettings>,
     /// True if it is a port through which its bridge passes no frames, yet or at all.
-    pub(crate) held_back: bool,
+    pub(crate) blocked: bool,
 }
 
-impl Link {
+impl LinkInfo {
     /// True for a bridge that filters VLANs.
     pub(crate) fn filters_vlans(&self) -> bool {
         self.bridge.is_some_and(|bridge| bridge.vlan.is_some())
@@ -126,7 +126,7 @@ impl Link {
 
 /// Settings of a bridge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Bridge {
+pub(crate) struct BridgeSettings {
     /// It speaks the spanning tree protocol.
     pub(crate) stp: bool,
     /// Duration of each of the two steps before a new port passes frames, in milliseconds.
@@ -137,7 +137,7 @@ pub(crate) struct Bridge {
 
 /// Changes of an interface; `None` leaves a setting as it is.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Change {
+pub(crate) struct LinkChange {
     pub(crate) address: Option<[u8; 6]>,
     pub(crate) mtu: Option<u32>,
     pub(crate) bridge: Option<u32>,
@@ -146,22 +146,22 @@ pub(crate) struct Change {
 }
 
 /// The interface called `name`, if there is one.
-pub(crate) fn link(name: &str) -> io::Result<Option<Link>> {
-    let mut request = Request::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_ACK, 0, 0);
+pub(crate) fn link(name: &str) -> io::Result<Option<LinkInfo>> {
+    let mut request = NetlinkRequest::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_ACK, 0, 0);
     request.attribute(IFLA_IFNAME, &zero_terminated(name));
-    match request.ask() {
-        Ok(answer) => Ok(answer.links.into_iter().find(|link| link.name == name)),
+    match request.execute() {
+        Ok(reply) => Ok(reply.links.into_iter().find(|link| link.name == name)),
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error()) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 /// Every interface there is.
-pub(crate) fn links() -> io::Result<Vec<Link>> {
+pub(crate) fn links() -> io::Result<Vec<LinkInfo>> {
     for _ in 0..DUMP_TRIES_MAX {
-        let answer = Request::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_DUMP, 0, 0).ask()?;
-        if !answer.interrupted {
-            return Ok(answer.links);
+        let reply = NetlinkRequest::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_DUMP, 0, 0).execute()?;
+        if !reply.interrupted {
+            return Ok(reply.links);
         }
     }
     Err(io::Error::other("the interfaces changed faster than they could be listed"))
@@ -169,10 +169,10 @@ pub(crate) fn links() -> io::Result<Vec<Link>> {
 
 /// The VLANs of the ports of all bridges, by the port's number.
 pub(crate) fn vlans() -> io::Result<Vec<(u32, PortVlans)>> {
-    let mut request = Request::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
+    let mut request = NetlinkRequest::new(RTM_GETLINK, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
     request.bytes[HEADER_BYTES] = AF_BRIDGE;
     request.attribute(IFLA_EXT_MASK, &RTEXT_FILTER_BRVLAN_COMPRESSED.to_ne_bytes());
-    Ok(request.ask()?.vlans)
+    Ok(request.execute()?.vlans)
 }
 
 /// VLANs that a port carries.
@@ -187,18 +187,18 @@ impl PortVlans {
 
 /// An entry of a bridge's port for some VLANs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct VlanEntry {
     vlans: RangeInclusive<u16>,
     flags: u16,
 }
 
-impl Member {
-    /// Frames of this VLAN come and go without a tag.
+impl VlanEntry {
+    /// An entry for the port's untagged VLAN.
     pub(crate) const fn untagged(vlan: u16) -> Self {
         Self { vlans: vlan..=vlan, flags: VLAN_PVID | VLAN_UNTAGGED }
     }
 
-    /// Frames of these VLANs come and go with their tags.
+    /// An entry for tagged VLANs.
     pub(crate) const fn tagged(vlans: RangeInclusive<u16>) -> Self {
         Self { vlans, flags: 0 }
     }
@@ -210,40 +210,40 @@ impl Member {
 }
 
 /// The entries of port `index`.
-pub(crate) fn members(index: u32) -> io::Result<Vec<Member>> {
-    Ok(Request::about_vlans(RTM_GETVLAN, NLM_F_DUMP, index).ask()?.members)
+pub(crate) fn vlan_entries(index: u32) -> io::Result<Vec<VlanEntry>> {
+    Ok(NetlinkRequest::for_vlans(RTM_GETVLAN, NLM_F_DUMP, index).execute()?.vlan_entries)
 }
 
 /// Replaces the entries of port `index`. That takes several steps, so the port should be down.
-pub(crate) fn set_members(index: u32, new: &[Member]) -> io::Result<()> {
-    let old = members(index)?;
+pub(crate) fn set_vlan_entries(index: u32, new: &[VlanEntry]) -> io::Result<()> {
+    let old = vlan_entries(index)?;
     let steps = old.iter().map(|member| (RTM_DELVLAN, member)).chain(new.iter().map(|member| (RTM_NEWVLAN, member)));
-    for (kind, Member { vlans, flags }) in steps {
+    for (kind, VlanEntry { vlans, flags }) in steps {
         let info = [*flags, *vlans.start()].map(u16::to_ne_bytes);
         let mut entry = attribute(BRIDGE_VLANDB_ENTRY_INFO, info.as_flattened());
         if vlans.end() > vlans.start() {
             entry.extend(attribute(BRIDGE_VLANDB_ENTRY_RANGE, &vlans.end().to_ne_bytes()));
         }
-        let mut request = Request::about_vlans(kind, NLM_F_ACK, index);
+        let mut request = NetlinkRequest::for_vlans(kind, NLM_F_ACK, index);
         request.attribute(BRIDGE_VLANDB_ENTRY | NLA_F_NESTED, &entry);
-        request.ask()?;
+        request.execute()?;
     }
     Ok(())
 }
 
-/// Switches interface `index` off, and takes it from its bridge.
+/// Brings interface `index` down and removes it from its bridge.
 pub(crate) fn detach(index: u32) -> io::Result<()> {
-    let mut request = Request::new(RTM_NEWLINK, NLM_F_REQUEST | NLM_F_ACK, index, IFF_UP);
+    let mut request = NetlinkRequest::new(RTM_NEWLINK, NLM_F_REQUEST | NLM_F_ACK, index, IFF_UP);
     // The flag stays among those to change, and is cleared.
     request.bytes[HEADER_BYTES + 8..HEADER_BYTES + 12].fill(0);
     request.attribute(IFLA_MASTER, &0_u32.to_ne_bytes());
-    request.ask().map(drop)
+    request.execute().map(drop)
 }
 
 /// Changes interface `index`.
-pub(crate) fn change(index: u32, change: Change) -> io::Result<()> {
+pub(crate) fn set_link(index: u32, change: LinkChange) -> io::Result<()> {
     let flags = if change.up { IFF_UP } else { 0 };
-    let mut request = Request::new(RTM_NEWLINK, NLM_F_REQUEST | NLM_F_ACK, index, flags);
+    let mut request = NetlinkRequest::new(RTM_NEWLINK, NLM_F_REQUEST | NLM_F_ACK, index, flags);
     if let Some(address) = change.address {
         request.attribute(IFLA_ADDRESS, &address);
     }
@@ -257,24 +257,25 @@ pub(crate) fn change(index: u32, change: Change) -> io::Result<()> {
         let mode = attribute(IFLA_INET6_ADDR_GEN_MODE, &[IN6_ADDR_GEN_MODE_NONE]);
         request.attribute(IFLA_AF_SPEC, &attribute(AF_INET6, &mode));
     }
-    request.ask().map(drop)
+    request.execute().map(drop)
 }
 
-/// Leaves interface `index` without a queueing discipline, so that a sender hears of each frame that its driver drops.
-pub(crate) fn remove_queue(index: u32) -> io::Result<()> {
-    let mut request = Request::new(RTM_NEWQDISC, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, 0);
+/// Removes the queueing discipline of interface `index`, so that senders see every drop by its driver.
+pub(crate) fn remove_qdisc(index: u32) -> io::Result<()> {
+    let mut request =
+        NetlinkRequest::new(RTM_NEWQDISC, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, 0);
     // `struct tcmsg` has a handle and its parent where an interface has its flags, and one number more.
     request.bytes.truncate(HEADER_BYTES + LINK_BYTES - 4);
     request.bytes.extend([TC_H_ROOT, 0].map(u32::to_ne_bytes).as_flattened());
     request.attribute(TCA_KIND, &zero_terminated("noqueue"));
-    request.ask().map(drop)
+    request.execute().map(drop)
 }
 
 /// True if nftables has a chain at the forward hook. Unlike the other requests, this one goes to netfilter.
 pub(crate) fn has_forward_chain() -> io::Result<bool> {
-    let mut request = Request::new(NFT_MSG_GETCHAIN, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
+    let mut request = NetlinkRequest::new(NFT_MSG_GETCHAIN, NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
     request.bytes.truncate(HEADER_BYTES + NETFILTER_BYTES);
-    Ok(request.ask_by(Some(rustix::net::netlink::NETFILTER))?.has_forward_chain)
+    Ok(request.execute_on(Some(rustix::net::netlink::NETFILTER))?.has_forward_chain)
 }
 
 fn zero_terminated(name: &str) -> Vec<u8> {
@@ -294,20 +295,20 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-struct Request {
+struct NetlinkRequest {
     bytes: Vec<u8>,
 }
 
 #[derive(Default)]
-struct Answer {
-    links: Vec<Link>,
+struct NetlinkReply {
+    links: Vec<LinkInfo>,
     vlans: Vec<(u32, PortVlans)>,
-    members: Vec<Member>,
+    vlan_entries: Vec<VlanEntry>,
     has_forward_chain: bool,
     interrupted: bool,
 }
 
-impl Request {
+impl NetlinkRequest {
     /// Interface `index` (0: none in particular), with `up_flags` to be set.
     fn new(kind: u16, flags: u16, index: u32, up_flags: u32) -> Self {
         let mut bytes = Vec::with_capacity(128);
@@ -323,7 +324,7 @@ impl Request {
     }
 
     /// About the VLANs of port `index`.
-    fn about_vlans(kind: u16, flags: u16, index: u32) -> Self {
+    fn for_vlans(kind: u16, flags: u16, index: u32) -> Self {
         let mut request = Self::new(kind, NLM_F_REQUEST | flags, index, 0);
         request.bytes.truncate(HEADER_BYTES + VLAN_MESSAGE_BYTES);
         request.bytes[HEADER_BYTES] = AF_BRIDGE;
@@ -335,41 +336,41 @@ impl Request {
     }
 
     /// Sends it and reads the whole answer.
-    fn ask(self) -> io::Result<Answer> {
-        self.ask_by(None)
+    fn execute(self) -> io::Result<NetlinkReply> {
+        self.execute_on(None)
     }
 
-    fn ask_by(mut self, protocol: Option<rustix::net::Protocol>) -> io::Result<Answer> {
+    fn execute_on(mut self, protocol: Option<rustix::net::Protocol>) -> io::Result<NetlinkReply> {
         let length = u32::try_from(self.bytes.len()).expect("requests here are a few dozen bytes long");
         self.bytes[..4].copy_from_slice(&length.to_ne_bytes());
         crate::rtnl::assert_may_block();
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(REPLY_TIMEOUT))?;
         send(&socket, &self.bytes, SendFlags::empty())?;
-        read_answer(&socket)
+        read_reply(&socket)
     }
 }
 
-fn read_answer(socket: &OwnedFd) -> io::Result<Answer> {
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
-    let mut answer = Answer::default();
+fn read_reply(socket: &OwnedFd) -> io::Result<NetlinkReply> {
+    let mut buffer = vec![0; REPLY_BYTES_MAX];
+    let mut reply = NetlinkReply::default();
     loop {
         let (count, _) = recv(socket, &mut buffer, RecvFlags::empty())?;
-        if understand(&buffer[..count], &mut answer)? {
-            return Ok(answer);
+        if parse_datagram(&buffer[..count], &mut reply)? {
+            return Ok(reply);
         }
     }
 }
 
-/// Takes one datagram of messages into `answer`; true when the answer is complete.
-fn understand(mut bytes: &[u8], answer: &mut Answer) -> io::Result<bool> {
+/// Takes one datagram of messages into `reply`; true when the answer is complete.
+fn parse_datagram(mut bytes: &[u8], reply: &mut NetlinkReply) -> io::Result<bool> {
     while bytes.len() >= HEADER_BYTES {
         let length = usize::try_from(u32_at(bytes, 0)).unwrap_or(usize::MAX);
         if length < HEADER_BYTES || length > bytes.len() {
             return Err(io::Error::from(io::ErrorKind::InvalidData));
         }
         let body = &bytes[HEADER_BYTES..length];
-        answer.interrupted |= u16_at(bytes, 6) & NLM_F_DUMP_INTR != 0;
+        reply.interrupted |= u16_at(bytes, 6) & NLM_F_DUMP_INTR != 0;
         match u16_at(bytes, 4) {
             NLMSG_DONE => return Ok(true),
             NLMSG_ERROR if body.len() >= 4 => {
@@ -377,17 +378,17 @@ fn understand(mut bytes: &[u8], answer: &mut Answer) -> io::Result<bool> {
                 return if error == 0 { Ok(true) } else { Err(io::Error::from_raw_os_error(error.saturating_neg())) };
             }
             RTM_NEWLINK if body.len() >= LINK_BYTES && body[0] == AF_BRIDGE => {
-                answer.vlans.push((u32_at(body, 4), parse_vlans(body)));
+                reply.vlans.push((u32_at(body, 4), parse_vlans(body)));
             }
-            RTM_NEWLINK if body.len() >= LINK_BYTES => answer.links.extend(parse_link(body)),
+            RTM_NEWLINK if body.len() >= LINK_BYTES => reply.links.extend(parse_link(body)),
             NFT_MSG_NEWCHAIN if body.len() >= NETFILTER_BYTES => {
                 let hooks = attributes(&body[NETFILTER_BYTES..]).filter(|(kind, _)| *kind == NFTA_CHAIN_HOOK);
                 let mut fields = hooks.flat_map(|(_, hook)| attributes(hook));
-                answer.has_forward_chain |= fields.any(|field| field == (NFTA_HOOK_HOOKNUM, &NF_INET_FORWARD[..]));
+                reply.has_forward_chain |= fields.any(|field| field == (NFTA_HOOK_HOOKNUM, &NF_INET_FORWARD[..]));
             }
             RTM_NEWVLAN if body.len() >= VLAN_MESSAGE_BYTES => {
                 let entries = attributes(&body[VLAN_MESSAGE_BYTES..]).filter(|(kind, _)| *kind == BRIDGE_VLANDB_ENTRY);
-                answer.members.extend(entries.filter_map(|(_, entry)| parse_member(entry)));
+                reply.vlan_entries.extend(entries.filter_map(|(_, entry)| parse_vlan_entry(entry)));
             }
             _ => {}
         }
@@ -396,16 +397,16 @@ fn understand(mut bytes: &[u8], answer: &mut Answer) -> io::Result<bool> {
     Ok(false)
 }
 
-fn parse_link(body: &[u8]) -> Option<Link> {
+fn parse_link(body: &[u8]) -> Option<LinkInfo> {
     let (index, up) = (u32_at(body, 4), u32_at(body, 8) & IFF_UP != 0);
-    let mut link = Link { index, up, carrier: true, ..Link::default() };
+    let mut link = LinkInfo { index, up, carrier: true, ..LinkInfo::default() };
     for (kind, value) in attributes(&body[LINK_BYTES..]) {
         match kind {
             IFLA_IFNAME => link.name = text(value),
             IFLA_MTU if value.len() >= 4 => link.mtu = u32_at(value, 0),
             IFLA_STATS64 => {
-                let figure = value.get(TX_DROPPED_AT..).and_then(<[u8]>::first_chunk);
-                link.tx_dropped = figure.map_or(0, |figure| u64::from_ne_bytes(*figure));
+                let counter = value.get(TX_DROPPED_AT..).and_then(<[u8]>::first_chunk);
+                link.tx_dropped = counter.map_or(0, |counter| u64::from_ne_bytes(*counter));
             }
             IFLA_MASTER if value.len() >= 4 => link.master = Some(u32_at(value, 0)),
             IFLA_CARRIER => link.carrier = value.first() != Some(&0),
@@ -418,7 +419,7 @@ fn parse_link(body: &[u8]) -> Option<Link> {
                 let of_bridge = info(IFLA_INFO_SLAVE_KIND).map(text).as_deref() == Some(BRIDGE);
                 let mut port = info(IFLA_INFO_SLAVE_DATA).filter(|_| of_bridge).into_iter().flat_map(attributes);
                 let state = port.find(|(kind, _)| *kind == IFLA_BRPORT_STATE).and_then(|(_, value)| value.first());
-                link.held_back = state.is_some_and(|state| *state != FORWARDING);
+                link.blocked = state.is_some_and(|state| *state != FORWARDING);
             }
             _ => {}
         }
@@ -426,8 +427,8 @@ fn parse_link(body: &[u8]) -> Option<Link> {
     (!link.name.is_empty()).then_some(link)
 }
 
-fn parse_bridge(value: &[u8]) -> Bridge {
-    let (mut bridge, mut filters, mut vlan) = (Bridge::default(), false, 0);
+fn parse_bridge(value: &[u8]) -> BridgeSettings {
+    let (mut bridge, mut filters, mut vlan) = (BridgeSettings::default(), false, 0);
     for (kind, value) in attributes(value) {
         match kind {
             IFLA_BR_FORWARD_DELAY if value.len() >= 4 => {
@@ -459,12 +460,12 @@ fn parse_vlans(body: &[u8]) -> PortVlans {
     PortVlans(vlans)
 }
 
-fn parse_member(entry: &[u8]) -> Option<Member> {
+fn parse_vlan_entry(entry: &[u8]) -> Option<VlanEntry> {
     let of = |wanted, bytes| attributes(entry).find(|(kind, value)| *kind == wanted && value.len() >= bytes);
     let (_, info) = of(BRIDGE_VLANDB_ENTRY_INFO, 4)?;
     let first = u16_at(info, 2);
     let last = of(BRIDGE_VLANDB_ENTRY_RANGE, 2).map_or(first, |(_, last)| u16_at(last, 0));
-    Some(Member { vlans: first..=last, flags: u16_at(info, 0) & (VLAN_PVID | VLAN_UNTAGGED) })
+    Some(VlanEntry { vlans: first..=last, flags: u16_at(info, 0) & (VLAN_PVID | VLAN_UNTAGGED) })
 }
 
 /// The attributes in `bytes`, up to the first that does not fit.
@@ -501,7 +502,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_of_the_loopback_interface() {
+    fn loopback_interface_is_listed() {
         let loopback = link("lo").unwrap().expect("every namespace has lo");
 
         assert_eq!((loopback.index, loopback.kind, loopback.mtu, loopback.master), (1, None, 65_536, None));
@@ -509,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_is_not_there_is_no_error() {
+    fn missing_interface_is_not_an_error() {
         assert_eq!(link("no-such-thing").unwrap(), None);
     }
 
@@ -526,15 +527,15 @@ mod tests {
         let number = |kind, value: u32| attribute(kind, &value.to_ne_bytes());
         let vlan = |value: u16| attribute(39, &value.to_ne_bytes());
         let settings = |filters| [number(1, 1500), number(5, 1), attribute(7, &[filters]), vlan(1)].concat();
-        let bridge = Bridge { stp: true, forward_delay_ms: 15_000, vlan: Some(1) };
+        let bridge = BridgeSettings { stp: true, forward_delay_ms: 15_000, vlan: Some(1) };
         assert_eq!(parse_bridge(&settings(1)), bridge);
-        assert_eq!(parse_bridge(&settings(0)), Bridge { vlan: None, ..bridge });
+        assert_eq!(parse_bridge(&settings(0)), BridgeSettings { vlan: None, ..bridge });
     }
 
     proptest! {
         #[test]
         fn garbage_is_never_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..512)) {
-            let _ = understand(&bytes, &mut Answer::default());
+            let _ = parse_datagram(&bytes, &mut NetlinkReply::default());
         }
     }
 }

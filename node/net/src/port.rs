@@ -1,19 +1,18 @@
-//! A port: one NIC of one QEMU process, and the task that moves its frames.
+//! A port: the task that forwards the frames of one NIC of one QEMU process.
 //!
-//! The VM's actor starts it, holds its [`PortHandle`] and ends it. The task owns the wire, the TAP and the gate.
-//! Commands reach it through one bounded mailbox, which it checks before any frame; each command is answered when it
-//! has taken effect.
+//! The VM's actor starts it, holds its [`PortHandle`] and stops it. The task owns the wire, the TAP and the gate.
+//! Commands arrive in one bounded mailbox, which it checks before any frame; each is answered once it has taken effect.
 //!
 //! ```text
 //!   start --> frames flow, as far as the gate lets them --+--> stop(), or the last handle is dropped
 //!                                                         '--> QEMU closed its end
 //! ```
 //!
-//! However it ends, the TAP is gone before [`PortHandle::ended`] returns. If somebody else deletes the TAP the port
-//! does not end: the TAP is made again ([`crate::plug`]).
+//! Either way, the TAP is gone before [`PortHandle::wait_stopped`] returns. A TAP that someone else deletes is
+//! recreated ([`crate::monitor`]), and the port continues.
 //!
-//! Two generations must not be confused, see [`crate::Gate`]: the one *under which QEMU runs*
-//! ([`PortConfig::runs_under`], [`PortHandle::runs_under`]), and the *committed* one ([`PortHandle::open_gate`]).
+//! Do not confuse two generations (see [`crate::Gate`]): the one *at which QEMU runs* ([`PortConfig::generation`],
+//! [`PortHandle::set_generation`]), and the *committed* one ([`PortHandle::open_gate`]).
 
 use std::{
     io,
@@ -30,13 +29,13 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 
 use crate::{
-    counters::Counters,
-    fence::{Expired, Fence},
-    gate::{OpenRefused, Refusal},
-    plug::{Check, Plug},
-    pump::Pump,
+    counters::FrameCounters,
+    fence::{Fence, FenceExpired},
+    forwarder::FrameForwarder,
+    gate::{GateOpenError, GateRefusal},
     rtnl,
     tap::Tap,
+    tap_monitor::{TapCheck, TapMonitor},
     wire::Wire,
 };
 
@@ -51,16 +50,16 @@ pub struct PortConfig {
     /// Its number in the VM, from 0.
     pub nic: u8,
     /// The generation under which its QEMU runs, or will run once it is continued.
-    pub runs_under: Generation,
+    pub generation: Generation,
 }
 
 /// The reason why a port ended.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum PortEnd {
+pub enum PortExit {
     /// It was asked to, or nobody holds its handle any more.
     #[error("the port was stopped")]
     Stopped,
-    /// QEMU closed its end, most likely because it is no more.
+    /// QEMU closed its end, most likely by exiting.
     #[error("QEMU closed the NIC's wire")]
     QemuClosed,
     /// The wire failed otherwise.
@@ -71,7 +70,7 @@ pub enum PortEnd {
         source: Arc<io::Error>,
     },
     /// The task was dropped with its runtime, or panicked.
-    #[error("the port's task ended without a word")]
+    #[error("the port's task ended unexpectedly")]
     Lost,
 }
 
@@ -80,69 +79,69 @@ pub enum PortEnd {
 pub enum GateError {
     /// The gate refused.
     #[error(transparent)]
-    Refused(#[from] OpenRefused),
+    Refused(#[from] GateOpenError),
     /// There is no port any more.
-    #[error("the port has ended")]
-    Ended(#[source] PortEnd),
+    #[error("the port has stopped")]
+    Ended(#[source] PortExit),
 }
 
 /// Nothing was announced.
 #[derive(Debug, thiserror::Error)]
 pub enum AnnounceError {
-    /// Only the owner may speak for the guest.
+    /// Only the owner may announce the guest.
     #[error("the announcement was refused; open the gate first")]
-    Refused(#[source] Refusal),
+    Refused(#[source] GateRefusal),
     /// There is no port any more.
-    #[error("the port has ended")]
-    Ended(#[source] PortEnd),
+    #[error("the port has stopped")]
+    Ended(#[source] PortExit),
 }
 
-/// The result of [`PortHandle::drained`].
+/// The result of [`PortHandle::drain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Drained {
-    /// Frames that were still in it. Each went through the gate.
+pub struct DrainResult {
+    /// Frames that were still on the wire. Each went through the gate.
     pub frames: u64,
     /// The wire is empty. False only when QEMU emitted faster than it was read, which one that is stopped does not do.
     pub complete: bool,
 }
 
-enum Command {
-    Open(Generation, oneshot::Sender<Result<(), OpenRefused>>),
+enum PortCommand {
+    Open(Generation, oneshot::Sender<Result<(), GateOpenError>>),
     Close(oneshot::Sender<()>),
     Fence(Generation, oneshot::Sender<()>),
-    RunsUnder(Generation, oneshot::Sender<()>),
-    Drain(oneshot::Sender<Drained>),
-    Announce(MacAddr, oneshot::Sender<Result<(), Refusal>>),
-    Advance(Generation, oneshot::Sender<Result<(), OpenRefused>>),
+    SetGeneration(Generation, oneshot::Sender<()>),
+    Drain(oneshot::Sender<DrainResult>),
+    Announce(MacAddr, oneshot::Sender<Result<(), GateRefusal>>),
+    Advance(Generation, oneshot::Sender<Result<(), GateOpenError>>),
     Hold(u64, u64, oneshot::Sender<()>),
     Seal(oneshot::Sender<u64>),
     Release(u64, oneshot::Sender<Option<Duration>>),
-    LetGo(u64, oneshot::Sender<()>),
+    StopHolding(u64, oneshot::Sender<()>),
     Stop,
 }
 
-/// The task of one NIC. See the module's text.
+/// The task that forwards one NIC's frames.
 pub struct Port {
-    pump: Pump,
-    plug: Plug,
-    commands: mpsc::Receiver<Command>,
-    published: Arc<Mutex<Counters>>,
-    heard: watch::Sender<Option<Instant>>,
+    pump: FrameForwarder,
+    monitor: TapMonitor,
+    commands: mpsc::Receiver<PortCommand>,
+    published: Arc<Mutex<FrameCounters>>,
+    first_frame: watch::Sender<Option<Instant>>,
     held: watch::Sender<u64>,
 }
 
 /// Controls a port, for the VM's actor. Dropping it ends the port.
 #[derive(Debug)]
 pub struct PortHandle {
-    commands: mpsc::Sender<Command>,
-    published: Arc<Mutex<Counters>>,
-    heard: watch::Receiver<Option<Instant>>,
+    commands: mpsc::Sender<PortCommand>,
+    published: Arc<Mutex<FrameCounters>>,
+    first_frame: watch::Receiver<Option<Instant>>,
     held: watch::Receiver<u64>,
     /// The TAP's name.
     tap: String,
     fence: Option<Fence>,
-    trouble: watch::Receiver<Option<String>>,
-    end: watch::Receiver<Option<PortEnd>>,
+    problem: watch::Receiver<Option<String>>,
+    end: watch::Receiver<Option<PortExit>>,
 }
 
 impl Port {
@@ -150,15 +149,22 @@ impl Port {
     /// when it wakes: only tests omit it, to show why it is necessary.
     pub fn start(config: PortConfig, wire: Wire, tap: Tap, fence: Option<Fence>, tasks: &TaskTracker) -> PortHandle {
         let span = tracing::info_span!("port", vm = %config.vm, nic = config.nic, tap = tap.name());
-        let published = Arc::new(Mutex::new(Counters::default()));
+        let published = Arc::new(Mutex::new(FrameCounters::default()));
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         let (ended, end) = watch::channel(None);
-        let (first_heard, heard) = watch::channel(None);
+        let (first_frame_tx, first_frame) = watch::channel(None);
         let (holds, held) = watch::channel(0);
         let name = tap.name().to_owned();
-        let pump = Pump::new(wire, tap, config.runs_under);
-        let (plug, trouble) = Plug::new(fence.clone());
-        let port = Self { pump, plug, commands, published: Arc::clone(&published), heard: first_heard, held: holds };
+        let pump = FrameForwarder::new(wire, tap, config.generation);
+        let (monitor, problem) = TapMonitor::new(fence.clone());
+        let port = Self {
+            pump,
+            monitor,
+            commands,
+            published: Arc::clone(&published),
+            first_frame: first_frame_tx,
+            held: holds,
+        };
         tasks.spawn(
             async move {
                 let end = port.run().await; // which drops the port, and with it the TAP
@@ -167,18 +173,18 @@ impl Port {
             }
             .instrument(span),
         );
-        PortHandle { commands: sender, published, heard, held, tap: name, fence, trouble, end }
+        PortHandle { commands: sender, published, first_frame, held, tap: name, fence, problem, end }
     }
 
-    async fn run(mut self) -> PortEnd {
+    async fn run(mut self) -> PortExit {
         loop {
             let end = match self.next().await {
-                Ok(Some(Command::Stop) | None) => Err(PortEnd::Stopped),
+                Ok(Some(PortCommand::Stop) | None) => Err(PortExit::Stopped),
                 Ok(Some(command)) => self.apply(command),
-                Err(Woken::Frames) => self.pump.turn(),
-                Err(Woken::Checked(check)) => {
-                    self.pump.counters.lost_out += self.pump.wire.lost();
-                    self.plug.apply(*check, &mut self.pump).await;
+                Err(PortWakeup::Frames) => self.pump.forward(),
+                Err(PortWakeup::Checked(check)) => {
+                    self.pump.counters.lost_out += self.pump.wire.take_dropped();
+                    self.monitor.apply(*check, &mut self.pump).await;
                     Ok(())
                 }
             };
@@ -192,7 +198,7 @@ impl Port {
 
     /// Publishes the last counters, and deletes the TAP.
     async fn close(mut self) {
-        let check = self.plug.finish().await;
+        let check = self.monitor.finish().await;
         rtnl::run(move || {
             self.pump.update(Tap::status(self.pump.tap.name()));
             self.publish();
@@ -202,8 +208,8 @@ impl Port {
     }
 
     /// Waits for a command, or for anything else there is to do, which is then done by a turn of the pump.
-    async fn next(&mut self) -> Result<Option<Command>, Woken> {
-        let (due, stuck) = (self.pump.announcement_due(), self.pump.stuck_until());
+    async fn next(&mut self) -> Result<Option<PortCommand>, PortWakeup> {
+        let (due, stuck) = (self.pump.announcement_due(), self.pump.retry_at());
         tokio::select! {
             biased;
             command = self.commands.recv() => return Ok(command),
@@ -212,73 +218,73 @@ impl Port {
                     tracing::debug!(%reason, "the rest of the announcement is not sent");
                 }
                 // Its next frames depend on whether the bridge blocks the port.
-                self.plug.check_now();
+                self.monitor.check_now();
             }
-            check = self.plug.checked(&self.pump) => return Err(Woken::Checked(Box::new(check))),
-            // An error here is found again, and told apart, by the read or write that follows.
+            check = self.monitor.next_check(&self.pump) => return Err(PortWakeup::Checked(Box::new(check))),
+            // The read or write that follows will hit and classify any error.
             _ = self.pump.wire.readable() => {}
-            _ = self.pump.tap.readable(), if self.pump.takes_in() => {}
+            _ = self.pump.tap.readable(), if self.pump.accepts_inbound() => {}
             () = sleep_until(stuck.unwrap_or_else(Instant::now)), if stuck.is_some() => {}
         }
-        Err(Woken::Frames)
+        Err(PortWakeup::Frames)
     }
 
-    /// Whoever asked may be gone by the time of the answer; what was asked has happened all the same.
-    fn apply(&mut self, command: Command) -> Result<(), PortEnd> {
+    /// Executes a command, even if its sender has stopped waiting.
+    fn apply(&mut self, command: PortCommand) -> Result<(), PortExit> {
         match command {
-            Command::Open(generation, answer) => {
+            PortCommand::Open(generation, reply) => {
                 let opened = self.pump.gate.open(generation);
-                self.answer(answer, opened);
+                self.reply(reply, opened);
             }
-            Command::Close(answer) => {
+            PortCommand::Close(reply) => {
                 self.pump.gate.close();
-                self.answer(answer, ());
+                self.reply(reply, ());
             }
-            Command::Fence(generation, answer) => {
+            PortCommand::Fence(generation, reply) => {
                 self.pump.gate.fence(generation);
-                self.answer(answer, ());
+                self.reply(reply, ());
             }
-            Command::RunsUnder(generation, answer) => {
+            PortCommand::SetGeneration(generation, reply) => {
                 self.pump.restamp(generation)?;
-                self.answer(answer, ());
+                self.reply(reply, ());
             }
-            Command::Drain(answer) => {
+            PortCommand::Drain(reply) => {
                 let drained = self.pump.drain()?;
-                self.answer(answer, drained);
+                self.reply(reply, drained);
             }
-            Command::Announce(mac, answer) => {
+            PortCommand::Announce(mac, reply) => {
                 let announced = self.pump.announce(mac, Instant::now());
-                self.answer(answer, announced);
+                self.reply(reply, announced);
             }
-            Command::Advance(generation, answer) => {
+            PortCommand::Advance(generation, reply) => {
                 let advanced = self.pump.advance(generation);
-                self.answer(answer, advanced);
+                self.reply(reply, advanced);
             }
-            Command::Hold(number, epoch, answer) => {
+            PortCommand::Hold(number, epoch, reply) => {
                 self.pump.hold(number, epoch);
-                self.answer(answer, ());
+                self.reply(reply, ());
             }
-            Command::Seal(answer) => {
+            PortCommand::Seal(reply) => {
                 let sealed = self.pump.seal()?;
-                self.answer(answer, sealed);
+                self.reply(reply, sealed);
             }
-            Command::Release(epoch, answer) => {
+            PortCommand::Release(epoch, reply) => {
                 let waited = self.pump.release(epoch);
-                self.answer(answer, waited);
+                self.reply(reply, waited);
             }
-            Command::LetGo(number, answer) => {
-                self.pump.let_go(number);
-                self.answer(answer, ());
+            PortCommand::StopHolding(number, reply) => {
+                self.pump.stop_holding(number);
+                self.reply(reply, ());
             }
-            Command::Stop => return Err(PortEnd::Stopped),
+            PortCommand::Stop => return Err(PortExit::Stopped),
         }
         Ok(())
     }
 
-    /// The figures first: who has the answer may rely on them.
-    fn answer<T>(&self, to: oneshot::Sender<T>, answer: T) {
+    /// Publishes the counters before replying, so that the caller can rely on them.
+    fn reply<T>(&self, to: oneshot::Sender<T>, reply: T) {
         self.publish();
-        drop(to.send(answer));
+        drop(to.send(reply));
     }
 
     fn publish(&self) {
@@ -286,21 +292,21 @@ impl Port {
         let held = self.pump.held_bytes();
         self.held.send_if_modified(|known| std::mem::replace(known, held) != held);
         if self.pump.counters.frames_out > 0 {
-            self.heard.send_if_modified(|heard| {
-                let first = heard.is_none();
-                heard.get_or_insert_with(Instant::now);
+            self.first_frame.send_if_modified(|first_frame| {
+                let first = first_frame.is_none();
+                first_frame.get_or_insert_with(Instant::now);
                 first
             });
         }
     }
 }
 
-/// There is something to do that nobody asked for.
-enum Woken {
+/// A wakeup other than a command.
+enum PortWakeup {
     /// There may be frames to move.
     Frames,
     /// The TAP has been checked.
-    Checked(Box<Check>),
+    Checked(Box<TapCheck>),
 }
 
 impl PortHandle {
@@ -309,68 +315,66 @@ impl PortHandle {
     /// # Errors
     /// A higher generation was seen, or the port has ended.
     pub async fn open_gate(&self, generation: Generation) -> Result<(), GateError> {
-        let opened = self.ask(|answer| Command::Open(generation, answer)).await.map_err(GateError::Ended)?;
+        let opened = self.request(|reply| PortCommand::Open(generation, reply)).await.map_err(GateError::Ended)?;
         Ok(opened?)
     }
 
-    /// Closes the gate, and returns when no frame is under way any more: after this nothing leaves until the gate is
-    /// opened again. A port that has ended is as closed as can be.
+    /// Closes the gate, and returns once no frame is in flight: nothing leaves until it is reopened. A stopped port
+    /// counts as closed.
     ///
-    /// Not undone when the caller stops waiting: the gate may close all the same.
+    /// The gate may close even if this is cancelled.
     pub async fn close_gate(&self) {
-        // Both outcomes are the promised one: an ended port has no TAP.
-        drop(self.ask(Command::Close).await);
+        // Either outcome is fine: a stopped port has no TAP.
+        drop(self.request(PortCommand::Close).await);
         self.lock();
     }
 
-    /// Says that `generation` was committed, by whomever: the gate closes if it is open at a lower one, and never opens at
-    /// one again. A barrier like [`PortHandle::close_gate`].
+    /// Records that `generation` was committed, for any owner: the gate closes if open at a lower one, and never opens
+    /// at one again. A barrier like [`PortHandle::close_gate`].
     pub async fn fence(&self, generation: Generation) {
-        drop(self.ask(|answer| Command::Fence(generation, answer)).await);
-        // One that is still open is the owner's; then the next `renew` finds this, and the log is asked again.
+        drop(self.request(|reply| PortCommand::Fence(generation, reply)).await);
+        // A gate that is still open is the owner's; its next `renew` then fails, and ownership is confirmed again.
         self.lock();
     }
 
-    /// The log is about to be asked `question`; see [`Fence::note`].
-    pub fn note(&self, question: u32) {
-        self.fence.iter().for_each(|fence| fence.note(question));
+    /// Call before sending a log request; see [`Fence::stamp_request`].
+    pub fn stamp_request(&self, request: u32) {
+        self.fence.iter().for_each(|fence| fence.stamp_request(request));
     }
 
-    /// The log has answered `question`: the kernel may let this port's frames pass, as far as its gate does; see
-    /// [`Fence::unlock`].
+    /// The log has answered the request: the kernel may pass the frames that the gate passes; see [`Fence::unlock`].
     ///
     /// # Errors
-    /// The answer came too late.
-    pub fn unlock(&self, question: u32) -> Result<(), Expired> {
-        self.fence.iter().try_for_each(|fence| fence.unlock(question))
+    /// The response came too late.
+    pub fn unlock(&self, request: u32) -> Result<(), FenceExpired> {
+        self.fence.iter().try_for_each(|fence| fence.unlock(request))
     }
 
-    /// To be called more often than the fence's time is long, as long as the gate has a right to be open; see
-    /// [`Fence::renew`].
+    /// Call within every fence period, as long as the gate may be open; see [`Fence::renew`].
     ///
     /// # Errors
-    /// The time has run out: nothing leaves until [`PortHandle::unlock`].
-    pub fn renew(&self) -> Result<(), Expired> {
+    /// The fence has expired: nothing leaves until [`PortHandle::unlock`].
+    pub fn renew(&self) -> Result<(), FenceExpired> {
         self.fence.iter().try_for_each(Fence::renew)
     }
 
     /// Tells whether the bridge still blocks all traffic of this port.
-    pub fn is_held_back(&self) -> impl Future<Output = bool> + use<> {
+    pub fn is_blocked(&self) -> impl Future<Output = bool> + use<> {
         let tap = self.tap.clone();
-        rtnl::run(move || Tap::status(&tap).held_back)
+        rtnl::run(move || Tap::status(&tap).blocked)
     }
 
     fn lock(&self) {
         self.fence.iter().for_each(Fence::lock);
     }
 
-    /// Says that QEMU runs under `generation` from here on: before it is continued, after the entry was committed. What it
-    /// emitted before is read first, and judged by the former generation.
+    /// Sets the generation at which QEMU runs. Call after the commit and before resuming. Earlier frames are drained
+    /// first, and checked with the old generation.
     ///
     /// # Errors
-    /// The port has ended.
-    pub async fn runs_under(&self, generation: Generation) -> Result<(), PortEnd> {
-        self.ask(|answer| Command::RunsUnder(generation, answer)).await
+    /// The port has stopped.
+    pub async fn set_generation(&self, generation: Generation) -> Result<(), PortExit> {
+        self.request(|reply| PortCommand::SetGeneration(generation, reply)).await
     }
 
     /// Reads the wire until it is empty. After QEMU has answered `stop` this makes everything it emitted so far count
@@ -378,8 +382,8 @@ impl PortHandle {
     ///
     /// # Errors
     /// The port has ended.
-    pub async fn drained(&self) -> Result<Drained, PortEnd> {
-        self.ask(Command::Drain).await
+    pub async fn drain(&self) -> Result<DrainResult, PortExit> {
+        self.request(PortCommand::Drain).await
     }
 
     /// Tells the network that the guest with address `mac` is here now: three frames within 200 ms, as far as the gate
@@ -388,44 +392,44 @@ impl PortHandle {
     /// # Errors
     /// The gate is not open for this port's QEMU, or the port has ended.
     pub async fn announce(&self, mac: MacAddr) -> Result<(), AnnounceError> {
-        let announced = self.ask(|answer| Command::Announce(mac, answer)).await.map_err(AnnounceError::Ended)?;
+        let announced = self.request(|reply| PortCommand::Announce(mac, reply)).await.map_err(AnnounceError::Ended)?;
         announced.map_err(AnnounceError::Refused)
     }
 
-    /// The right to run the guest goes on under `generation`, which the caller knows to be committed, while it runs: no frame is lost.
+    /// Advances a running guest to the committed `generation`, without losing a frame.
     ///
     /// # Errors
-    /// A higher generation was seen, or the port has ended.
+    /// A higher generation was seen, or the port has stopped.
     pub async fn advance(&self, generation: Generation) -> Result<(), GateError> {
-        let advanced = self.ask(|answer| Command::Advance(generation, answer)).await.map_err(GateError::Ended)?;
+        let advanced = self.request(|reply| PortCommand::Advance(generation, reply)).await.map_err(GateError::Ended)?;
         Ok(advanced?)
     }
 
-    /// Holds what the guest sends from here on, by epochs, for the `number`th second node; `epoch` is the current one.
+    /// Starts holding the guest's frames by epoch, for the `number`th secondary; `epoch` is the current one.
     ///
     /// # Errors
-    /// The port has ended.
-    pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), PortEnd> {
-        self.ask(|answer| Command::Hold(number, epoch, answer)).await
+    /// The port has stopped.
+    pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), PortExit> {
+        self.request(|reply| PortCommand::Hold(number, epoch, reply)).await
     }
 
     /// Ends an epoch, while QEMU is stopped: everything it has sent belongs to it. Its number, from 1.
     ///
     /// # Errors
     /// The port has ended.
-    pub async fn seal(&self) -> Result<u64, PortEnd> {
-        self.ask(Command::Seal).await
+    pub async fn seal(&self) -> Result<u64, PortExit> {
+        self.request(PortCommand::Seal).await
     }
 
-    /// Lets out what is held of the epochs up to `epoch`, and tells how long the oldest of it had waited. A port that has ended holds
+    /// Releases the frames of all epochs up to `epoch`, and returns how long the oldest was held. A stopped port holds
     /// nothing.
     pub async fn release(&self, epoch: u64) -> Option<Duration> {
-        self.ask(|answer| Command::Release(epoch, answer)).await.ok().flatten()
+        self.request(|reply| PortCommand::Release(epoch, reply)).await.ok().flatten()
     }
 
-    /// Lets out all that is held, and holds nothing any more; unless it is held for a later second node than the `number`th by now.
-    pub async fn let_go(&self, number: u64) {
-        drop(self.ask(|answer| Command::LetGo(number, answer)).await);
+    /// Releases all frames and stops holding, unless they are now held for a later secondary than the `number`th.
+    pub async fn stop_holding(&self, number: u64) {
+        drop(self.request(|reply| PortCommand::StopHolding(number, reply)).await);
     }
 
     /// Size of all that is held, in bytes.
@@ -434,14 +438,14 @@ impl PortHandle {
         self.held.clone()
     }
 
-    /// From here on the kernel grants what it grants for `time`. What it grants now ends.
-    pub fn fence_for(&self, time: Duration) {
+    /// Revokes the kernel's current permission. Later ones last for `time`.
+    pub fn reset_fence(&self, time: Duration) {
         self.fence.iter().for_each(|fence| fence.reset(time));
     }
 
     /// The counters as of the last frames moved. Drops in the kernel are added once a second.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> FrameCounters {
         *self.published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -451,45 +455,44 @@ impl PortHandle {
         self.counters().frames_out
     }
 
-    /// The reason, for people, why this port passes nothing even with an open gate: it has ended, or its TAP is on no
-    /// bridge and cannot be put on one.
+    /// Why this port passes nothing even with an open gate: it has stopped, or its TAP is on no bridge and cannot be
+    /// attached.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
-        let end = self.end.borrow().as_ref().map(PortEnd::to_string);
-        end.or_else(|| self.trouble.borrow().clone())
+    pub fn problem(&self) -> Option<String> {
+        let end = self.end.borrow().as_ref().map(PortExit::to_string);
+        end.or_else(|| self.problem.borrow().clone())
     }
 
-    /// Waits for the first frame of the guest that left through this port, and says when that was. `None`: the port has
-    /// ended, and there was none.
-    pub fn heard(&self) -> impl Future<Output = Option<Instant>> + Send + use<> {
-        let mut heard = self.heard.clone();
-        async move { heard.wait_for(Option::is_some).await.ok().and_then(|first| *first) }
+    /// Waits until the guest's first frame has left, and returns when that was. `None` if the port stopped first.
+    pub fn first_frame(&self) -> impl Future<Output = Option<Instant>> + Send + use<> {
+        let mut first_frame = self.first_frame.clone();
+        async move { first_frame.wait_for(Option::is_some).await.ok().and_then(|first| *first) }
     }
 
     /// Waits until the port has ended and its TAP is gone, and says why.
-    pub async fn ended(&self) -> PortEnd {
+    pub async fn wait_stopped(&self) -> PortExit {
         let mut end = self.end.clone();
         match end.wait_for(Option::is_some).await {
-            Ok(end) => end.clone().unwrap_or(PortEnd::Lost),
-            Err(_) => PortEnd::Lost,
+            Ok(end) => end.clone().unwrap_or(PortExit::Lost),
+            Err(_) => PortExit::Lost,
         }
     }
 
-    /// Ends the port; returns when its TAP is gone, with the last figures.
-    pub async fn stop(self) -> Counters {
+    /// Stops the port, and returns the final counters once its TAP is gone.
+    pub async fn stop(self) -> FrameCounters {
         // A port that no longer takes commands has ended already.
-        drop(self.commands.send(Command::Stop).await);
-        self.ended().await;
+        drop(self.commands.send(PortCommand::Stop).await);
+        self.wait_stopped().await;
         self.counters()
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, PortEnd> {
-        let (answer, answered) = oneshot::channel();
-        if self.commands.send(command(answer)).await.is_ok()
-            && let Ok(answer) = answered.await
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> PortCommand) -> Result<T, PortExit> {
+        let (reply, response) = oneshot::channel();
+        if self.commands.send(command(reply)).await.is_ok()
+            && let Ok(reply) = response.await
         {
-            return Ok(answer);
+            return Ok(reply);
         }
-        Err(self.ended().await)
+        Err(self.wait_stopped().await)
     }
 }

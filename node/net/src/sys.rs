@@ -47,7 +47,7 @@ const _: () = assert!(size_of::<InterfaceRequest>() == 40, "struct ifreq has 40 
 
 /// Makes a non-persistent TAP called `name` in the calling thread's network namespace: it is gone when the file closes.
 /// The file is non-blocking and not inherited by child processes.
-pub(crate) fn make_tap(name: &str, offload_header: bool) -> io::Result<File> {
+pub(crate) fn create_tap(name: &str, offload_header: bool) -> io::Result<File> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(TUN_DEVICE)?;
     let flags = IFF_TAP | IFF_NO_PI | IFF_TUN_EXCL | if offload_header { IFF_VNET_HDR } else { 0 };
@@ -65,25 +65,27 @@ pub(crate) fn make_tap(name: &str, offload_header: bool) -> io::Result<File> {
     Ok(file)
 }
 
-/// Lets the kernel hand the reader of this TAP frames whose checksums and segments are still to be made.
-pub(crate) fn take_offloads(tap: &File) -> io::Result<()> {
+/// Enables checksum and segmentation offload towards this TAP's reader.
+pub(crate) fn enable_offloads(tap: &File) -> io::Result<()> {
     // SAFETY: TUNSETOFFLOAD takes its flags as the argument itself, and touches no memory of this process.
     Ok(unsafe { ioctl(tap, IntegerSetter::<TUNSETOFFLOAD>::new_usize(OFFLOADS)) }?)
 }
 
 /// Moves the calling thread to a new network namespace.
-pub(crate) fn leave_network() -> io::Result<()> {
+pub(crate) fn unshare_network() -> io::Result<()> {
     // SAFETY: the thread keeps sharing its table of descriptors, which is what other threads rely on.
     Ok(unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }?)
 }
 
-/// Has a new packet socket send on interface `index`, and take every frame that comes in there: with offload headers, and
-/// with word of VLAN tags.
-pub(crate) fn attach_packets(socket: &impl AsFd, index: u32) -> io::Result<()> {
+/// Binds a new packet socket to interface `index`, to send and to receive all inbound frames, with offload headers and
+/// VLAN metadata.
+pub(crate) fn bind_packet_socket(socket: &impl AsFd, index: u32) -> io::Result<()> {
     let (socket, on) = (socket.as_fd().as_raw_fd(), 1 as libc::c_int);
     for option in [libc::PACKET_VNET_HDR, libc::PACKET_AUXDATA, libc::PACKET_IGNORE_OUTGOING] {
         // SAFETY: the kernel reads as many bytes as `on` has, during the call.
-        checked(unsafe { libc::setsockopt(socket, libc::SOL_PACKET, option, (&raw const on).cast(), length(&on)) })?;
+        check_result(unsafe {
+            libc::setsockopt(socket, libc::SOL_PACKET, option, (&raw const on).cast(), length(&on))
+        })?;
     }
     let address = libc::sockaddr_ll {
         sll_family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,
@@ -95,24 +97,24 @@ pub(crate) fn attach_packets(socket: &impl AsFd, index: u32) -> io::Result<()> {
         sll_addr: [0; 8],
     };
     // SAFETY: the kernel reads as many bytes as `address` has, during the call.
-    checked(unsafe { libc::bind(socket, (&raw const address).cast(), length(&address)) })
+    check_result(unsafe { libc::bind(socket, (&raw const address).cast(), length(&address)) })
 }
 
-/// Number of frames for which a packet socket had no room since this was last asked.
+/// Number of frames that a packet socket dropped since the last call.
 pub(crate) fn packets_dropped(socket: &impl AsFd) -> io::Result<u32> {
     let mut counts = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
     let (socket, mut bytes) = (socket.as_fd().as_raw_fd(), length(&counts));
     let (option, into) = (libc::PACKET_STATISTICS, (&raw mut counts).cast());
     // SAFETY: the kernel writes at most `bytes` bytes to `counts`, which has that many, and any of them are valid.
-    checked(unsafe { libc::getsockopt(socket, libc::SOL_PACKET, option, into, &raw mut bytes) })?;
+    check_result(unsafe { libc::getsockopt(socket, libc::SOL_PACKET, option, into, &raw mut bytes) })?;
     Ok(counts.tp_drops)
 }
 
 /// The one control message that a packet socket is asked for.
 #[repr(C)]
-struct Control {
+struct AuxDataMessage {
     header: libc::cmsghdr,
-    about: libc::tpacket_auxdata,
+    aux: libc::tpacket_auxdata,
 }
 const _: () = assert!(size_of::<libc::cmsghdr>().is_multiple_of(size_of::<usize>()), "its data follows without a gap");
 
@@ -120,17 +122,17 @@ const _: () = assert!(size_of::<libc::cmsghdr>().is_multiple_of(size_of::<usize>
 /// that the kernel has taken out of it.
 pub(crate) fn receive_packet(socket: &impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<[u8; 4]>)> {
     // SAFETY: both consist of integers and pointers, for which zero is a valid value.
-    let (mut control, mut message): (Control, libc::msghdr) = unsafe { std::mem::zeroed() };
+    let (mut control, mut message): (AuxDataMessage, libc::msghdr) = unsafe { std::mem::zeroed() };
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
-    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<Control>());
+    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<AuxDataMessage>());
     // SAFETY: `message` points to `buffer` and `control` with their lengths; all three outlive the call, and any bytes
     // are valid in them.
     let bytes = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, libc::MSG_DONTWAIT) };
     let bytes = usize::try_from(bytes).map_err(|_| io::Error::last_os_error())?;
-    let Control { header, about } = control;
-    let is_tagged = header.cmsg_type == libc::PACKET_AUXDATA && about.tp_status & libc::TP_STATUS_VLAN_VALID != 0;
-    let ([a, b], [c, d]) = (about.tp_vlan_tpid.to_be_bytes(), about.tp_vlan_tci.to_be_bytes());
+    let AuxDataMessage { header, aux } = control;
+    let is_tagged = header.cmsg_type == libc::PACKET_AUXDATA && aux.tp_status & libc::TP_STATUS_VLAN_VALID != 0;
+    let ([a, b], [c, d]) = (aux.tp_vlan_tpid.to_be_bytes(), aux.tp_vlan_tci.to_be_bytes());
     Ok((bytes, is_tagged.then_some([a, b, c, d])))
 }
 
@@ -138,7 +140,7 @@ fn length<T>(value: &T) -> libc::socklen_t {
     libc::socklen_t::try_from(size_of_val(value)).expect("these structures have a few bytes")
 }
 
-fn checked(result: libc::c_int) -> io::Result<()> {
+fn check_result(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 

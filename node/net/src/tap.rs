@@ -12,15 +12,15 @@ use rustix::io::Errno;
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
-    bridge::{self, BRIDGE, Carried, MTU_DEFAULT, bridges, carried},
-    frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, plain},
-    netlink::{self, Change},
+    bridge::{self, BRIDGE, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
+    frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
+    netlink::{self, LinkChange},
     sys::{self, NAME_BYTES_MAX},
-    vlans::Vlans,
+    vlans::VlanConfig,
 };
 
-/// The first bytes of a TAP's own address: locally administered, and the highest there are. A bridge without a fixed
-/// address takes the lowest of its ports', so a TAP that comes or goes never changes it.
+/// Prefix of a TAP's own MAC: locally administered, and as high as possible. A bridge without a fixed address takes the
+/// lowest of its ports', so adding or removing a TAP never changes it.
 const ADDRESS_PREFIX: [u8; 3] = [0xfe, b'p', b'x'];
 /// Bytes a frame may have beyond its header and the MTU: two VLAN tags. The kernel takes the outer one out before it measures.
 const VLAN_TAGS_BYTES: usize = 8;
@@ -32,22 +32,22 @@ pub struct Tap {
     index: u32,
     bridge: String,
     mtu: u32,
-    vlans: Vlans,
+    vlans: VlanConfig,
     file: AsyncFd<File>,
 }
 
 /// The kernel's view of a TAP.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Status {
+pub(crate) struct TapStatus {
     /// Frames for the guest that were dropped because nobody read them.
     pub(crate) dropped: u64,
-    /// The bridge blocks all traffic of this port, for now or for good.
-    pub(crate) held_back: bool,
+    /// The bridge blocks all traffic of this port, temporarily or permanently.
+    pub(crate) blocked: bool,
 }
 
-/// The place where a TAP was found.
+/// How a TAP was found to be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum TapAttachment {
     /// On a bridge.
     OnBridge,
     /// On no bridge, or in other VLANs than its own; it has been restored.
@@ -60,57 +60,57 @@ pub(crate) enum Place {
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
     /// The name does not fit.
-    #[error("'{name}' cannot name a network interface: 1 to {max} bytes, no '/' and no white space", max = NAME_BYTES_MAX)]
+    #[error("'{name}' is not a valid interface name: 1 to {max} bytes, no '/' and no white space", max = NAME_BYTES_MAX)]
     BadName {
         /// The name asked for.
         name: String,
     },
     /// The bridge is not there.
     #[error(
-        "the bridge '{bridge}' is not on this host; make it with `ip link add {bridge} type bridge` and \
-         `ip link set {bridge} up`, or name another{}", known(.bridges)
+        "the bridge '{bridge}' is not on this host; create it with `ip link add {bridge} type bridge` and `ip link \
+         set {bridge} up`, or choose another{}", bridge_hint(.bridges)
     )]
     NoBridge {
         /// The bridge asked for.
         bridge: String,
-        /// Those there are.
+        /// The existing bridges.
         bridges: Vec<String>,
     },
     /// The interface is something else.
-    #[error("'{bridge}' is a network interface of this host, but not a bridge{}", known(.bridges))]
+    #[error("'{bridge}' is a network interface of this host, but not a bridge{}", bridge_hint(.bridges))]
     NotABridge {
         /// The interface asked for.
         bridge: String,
-        /// The bridges there are.
+        /// The existing bridges.
         bridges: Vec<String>,
     },
     /// Someone else has an interface of that name.
-    #[error("the interface '{name}' is there already; end the process that has it, or `ip link delete {name}`")]
+    #[error("the interface '{name}' already exists; stop the process that owns it, or run `ip link delete {name}`")]
     Busy {
         /// The name asked for.
         name: String,
     },
     /// The process may not make interfaces.
-    #[error("making the TAP '{name}' needs CAP_NET_ADMIN in this network namespace; run as root")]
+    #[error("creating the TAP '{name}' needs CAP_NET_ADMIN in this network namespace; run as root")]
     NotPermitted {
         /// The name asked for.
         name: String,
     },
     /// The kernel has no TAPs.
-    #[error("making the TAP '{name}' needs /dev/net/tun, which is not there; load it with `modprobe tun`")]
+    #[error("creating the TAP '{name}' needs /dev/net/tun, which is missing; load it with `modprobe tun`")]
     NoTunDevice {
         /// The name asked for.
         name: String,
     },
-    /// The bridge, or a port of it, carries smaller frames only.
+    /// The MTU of the bridge, or of one of its ports, is too small.
     #[error(
-        "the bridge '{bridge}' carries frames of {carried} bytes, by the MTU of '{by}', and a network card asks for {mtu}; \
-         `ip link set {by} mtu {mtu}` where the network behind it carries them, or make the card's MTU smaller"
+        "the bridge '{bridge}' is limited to {carried} bytes by the MTU of '{by}', but a NIC needs {mtu}; run `ip \
+         link set {by} mtu {mtu}` if the network supports it, or lower the NIC's MTU"
     )]
-    Narrow {
+    MtuTooSmall {
         /// The bridge asked for.
         bridge: String,
-        /// The interface that carries no more.
+        /// The limiting interface.
         by: String,
         /// The largest payload it carries, in bytes.
         carried: u32,
@@ -119,8 +119,8 @@ pub enum TapError {
     },
     /// The bridge would ignore the VLANs of the port.
     #[error(
-        "the bridge '{bridge}' does not filter VLANs, and a network card has some; use a bridge that does (`vlan_filtering 1`), or \
-         one bridge for each VLAN"
+        "the bridge '{bridge}' does not filter VLANs, but a NIC uses them; use a bridge that does (`vlan_filtering \
+         1`), or one bridge for each VLAN"
     )]
     NoFiltering {
         /// The bridge asked for.
@@ -145,10 +145,10 @@ pub enum TapError {
     },
     /// The bridge lets nothing pass between it and the network.
     #[error(
-        "the bridge '{bridge}' lets nothing of '{name}' pass yet: it speaks the spanning tree protocol, which keeps new ports back for \
-         twice its forward delay"
+        "the bridge '{bridge}' is not forwarding for '{name}' yet: the spanning tree protocol blocks new ports for \
+         twice the forward delay"
     )]
-    HeldBack {
+    Blocked {
         /// The TAP.
         name: String,
         /// Its bridge.
@@ -167,8 +167,8 @@ pub enum TapError {
     },
 }
 
-fn known(bridges: &[String]) -> String {
-    if bridges.is_empty() { String::new() } else { format!(" (there are: {})", bridges.join(", ")) }
+fn bridge_hint(bridges: &[String]) -> String {
+    if bridges.is_empty() { String::new() } else { format!(" (available: {})", bridges.join(", ")) }
 }
 
 /// The name of the TAP of NIC number `nic` of `vm`: `px12n0`.
@@ -181,8 +181,8 @@ pub fn tap_name(vm: VmId, nic: u8) -> Result<String, TapError> {
 }
 
 impl Tap {
-    /// Makes the TAP `name` in the calling thread's network namespace, attaches it to `bridge` with an MTU of `mtu` bytes,
-    /// and sets it up. A bridge is asked whether it carries that unless it is [`MTU_DEFAULT`], which goes without saying.
+    /// Creates the TAP `name` in the calling thread's network namespace, attaches it to `bridge` with an MTU of `mtu`
+    /// bytes, and brings it up. The bridge's MTU is checked unless `mtu` is [`MTU_DEFAULT`].
     ///
     /// # Errors
     /// See [`TapError`].
@@ -190,7 +190,7 @@ impl Tap {
     /// # Panics
     /// Outside a tokio runtime with I/O.
     pub fn open(name: &str, bridge: &str, mtu: u32) -> Result<Self, TapError> {
-        Self::open_in(name, bridge, mtu, Vlans::default())
+        Self::open_with_vlans(name, bridge, mtu, VlanConfig::default())
     }
 
     /// The same in these VLANs, and at no moment in another.
@@ -200,33 +200,33 @@ impl Tap {
     ///
     /// # Panics
     /// Outside a tokio runtime with I/O.
-    pub fn open_in(name: &str, bridge: &str, mtu: u32, vlans: Vlans) -> Result<Self, TapError> {
+    pub fn open_with_vlans(name: &str, bridge: &str, mtu: u32, vlans: VlanConfig) -> Result<Self, TapError> {
         let valid = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b'%';
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(valid) {
             return Err(TapError::BadName { name: name.to_owned() });
         }
         let failed = |what| move |source| TapError::Kernel { name: name.to_owned(), what, source };
         let bridge_index = find_bridge(name, bridge, mtu, &vlans)?;
-        let file = sys::make_tap(name, true).map_err(|source| refine(name, source))?;
-        sys::take_offloads(&file).map_err(failed("switching offloads on"))?;
-        let made = netlink::link(name)
+        let file = sys::create_tap(name, true).map_err(|source| classify_error(name, source))?;
+        sys::enable_offloads(&file).map_err(failed("enabling offloads"))?;
+        let created = netlink::link(name)
             .and_then(|link| link.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound)))
             .map_err(failed("finding the new interface"))?;
 
-        // Before it is up: it should not speak for itself, not even once. A kernel without IPv6 has nothing to silence.
-        let silence = Change { no_ipv6_address: true, ..Change::default() };
-        if let Err(error) = netlink::change(made.index, silence) {
+        // Before it is up, so that the host never sends on it. Not needed on a kernel without IPv6.
+        let no_ipv6 = LinkChange { no_ipv6_address: true, ..LinkChange::default() };
+        if let Err(error) = netlink::set_link(created.index, no_ipv6) {
             tracing::debug!(tap = name, %error, "the TAP keeps its IPv6 settings");
         }
-        let identity = Change { address: Some(own_address(name)), mtu: Some(mtu), ..Change::default() };
-        netlink::change(made.index, identity).map_err(|source| TapError::BadMtu {
+        let identity = LinkChange { address: Some(own_address(name)), mtu: Some(mtu), ..LinkChange::default() };
+        netlink::set_link(created.index, identity).map_err(|source| TapError::BadMtu {
             name: name.to_owned(),
             mtu,
             source,
         })?;
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
-        let tap = Self { name: name.to_owned(), index: made.index, bridge: bridge.to_owned(), mtu, vlans, file };
+        let tap = Self { name: name.to_owned(), index: created.index, bridge: bridge.to_owned(), mtu, vlans, file };
         tap.attach(bridge_index).map(|()| tap)
     }
 
@@ -234,81 +234,81 @@ impl Tap {
     /// with VLANs of its own is down until it has them.
     fn attach(&self, bridge: u32) -> Result<(), TapError> {
         let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
-        let attach = Change { bridge: Some(bridge), up: self.vlans.is_empty(), ..Change::default() };
+        let attach = LinkChange { bridge: Some(bridge), up: self.vlans.is_empty(), ..LinkChange::default() };
         if self.vlans.is_empty() {
-            return netlink::change(self.index, attach).map_err(failed("attaching to the bridge"));
+            return netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"));
         }
-        netlink::detach(self.index).map_err(failed("switching it off"))?;
-        netlink::change(self.index, attach).map_err(failed("attaching to the bridge"))?;
-        let up = Change { up: true, ..Change::default() };
-        let set =
-            netlink::set_members(self.index, &self.vlans.members()).and_then(|()| netlink::change(self.index, up));
+        netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
+        netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"))?;
+        let up = LinkChange { up: true, ..LinkChange::default() };
+        let set = netlink::set_vlan_entries(self.index, &self.vlans.entries())
+            .and_then(|()| netlink::set_link(self.index, up));
         if set.is_err() {
-            // So that the next look tries again. It is down in any case.
+            // So that the next check retries. It is down in any case.
             let _ = netlink::detach(self.index);
         }
         set.map_err(failed("setting the VLANs"))
     }
 
-    /// Puts it back on its bridge if it is on none any more: whoever deletes a bridge and makes it again leaves its ports behind. On
-    /// another bridge it is because somebody wants it there. One that has lost its VLANs gets them again, or stays off its bridge.
+    /// Reattaches it if it is on no bridge, as after its bridge was recreated. A move to another bridge is taken as
+    /// deliberate. If it has lost its VLANs they are restored, or it stays detached.
     ///
     /// # Errors
     /// See [`TapError`].
-    pub(crate) fn reattach(&self) -> Result<Place, TapError> {
+    pub(crate) fn reattach(&self) -> Result<TapAttachment, TapError> {
         let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
-        match netlink::link(&self.name).map_err(failed("looking at the interface"))? {
-            Some(link) if link.index != self.index => Ok(Place::Gone),
+        match netlink::link(&self.name).map_err(failed("querying the interface"))? {
+            Some(link) if link.index != self.index => Ok(TapAttachment::Gone),
             Some(link) if link.master.is_none() => self.restore(),
-            Some(link) if self.has_lost_vlans(&link).map_err(failed("looking at the VLANs"))? => {
-                netlink::detach(self.index).map_err(failed("switching it off"))?;
+            Some(link) if self.has_lost_vlans(&link).map_err(failed("querying the VLANs"))? => {
+                netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
                 self.restore()
             }
-            Some(link) => self.is_up(&link).map(|()| Place::OnBridge),
-            None => Ok(Place::Gone),
+            Some(link) => self.check_up(&link).map(|()| TapAttachment::OnBridge),
+            None => Ok(TapAttachment::Gone),
         }
     }
 
-    fn restore(&self) -> Result<Place, TapError> {
-        self.attach(find_bridge(&self.name, &self.bridge, self.mtu, &self.vlans)?).map(|()| Place::BackOnBridge)
+    fn restore(&self) -> Result<TapAttachment, TapError> {
+        self.attach(find_bridge(&self.name, &self.bridge, self.mtu, &self.vlans)?).map(|()| TapAttachment::BackOnBridge)
     }
 
-    /// True if it is up on its own bridge, and that does not keep it in its VLANs: somebody has attached it anew, or has
-    /// switched the filtering off.
-    fn has_lost_vlans(&self, tap: &netlink::Link) -> io::Result<bool> {
+    /// True if it is up on its own bridge, but not confined to its VLANs: it was reattached, or filtering was disabled.
+    fn has_lost_vlans(&self, tap: &netlink::LinkInfo) -> io::Result<bool> {
         if self.vlans.is_empty() || !tap.up {
             return Ok(false);
         }
         let Some(bridge) = netlink::link(&self.bridge)?.filter(|bridge| Some(bridge.index) == tap.master) else {
             return Ok(false);
         };
-        Ok(!bridge.filters_vlans() || !self.vlans.are(&netlink::members(self.index)?))
+        Ok(!bridge.filters_vlans() || !self.vlans.matches(&netlink::vlan_entries(self.index)?))
     }
 
     /// Its VLANs.
-    pub(crate) fn vlans(&self) -> &Vlans {
+    pub(crate) fn vlans(&self) -> &VlanConfig {
         &self.vlans
     }
 
-    /// Tells whether frames pass between it and its bridge. Who switched one of them off may have meant it, so nobody switches it on again.
-    fn is_up(&self, tap: &netlink::Link) -> Result<(), TapError> {
+    /// Checks that frames pass between it and its bridge. Either may be down deliberately, so neither is brought up
+    /// again.
+    fn check_up(&self, tap: &netlink::LinkInfo) -> Result<(), TapError> {
         let down = |name: &str| TapError::Down { name: name.to_owned() };
         if !tap.up {
             return Err(down(&self.name));
         }
         match netlink::link(&self.bridge) {
             Ok(Some(bridge)) if Some(bridge.index) == tap.master && !bridge.up => Err(down(&self.bridge)),
-            _ if tap.held_back => Err(TapError::HeldBack { name: self.name.clone(), bridge: self.bridge.clone() }),
+            _ if tap.blocked => Err(TapError::Blocked { name: self.name.clone(), bridge: self.bridge.clone() }),
             _ => Ok(()),
         }
     }
 
-    /// Makes it anew, after somebody has deleted it.
+    /// Recreates it after it was deleted.
     ///
     /// # Errors
     /// As [`Tap::open`].
-    pub(crate) fn again(&self) -> Result<Self, TapError> {
-        Self::open_in(&self.name, &self.bridge, self.mtu, self.vlans.clone())
+    pub(crate) fn recreate(&self) -> Result<Self, TapError> {
+        Self::open_with_vlans(&self.name, &self.bridge, self.mtu, self.vlans.clone())
     }
 
     /// The largest frame that it carries, in bytes: by the rule by which the kernel forwards to it.
@@ -318,9 +318,9 @@ impl Tap {
     }
 
     /// Queries the kernel; the default if the interface is gone.
-    pub(crate) fn status(name: &str) -> Status {
+    pub(crate) fn status(name: &str) -> TapStatus {
         let link = netlink::link(name).ok().flatten();
-        link.map_or_else(Status::default, |link| Status { dropped: link.tx_dropped, held_back: link.held_back })
+        link.map_or_else(TapStatus::default, |link| TapStatus { dropped: link.tx_dropped, blocked: link.blocked })
     }
 
     pub(crate) fn index(&self) -> u32 {
@@ -354,12 +354,15 @@ impl Tap {
     /// # Errors
     /// The interface is gone or down, or the frame is no frame.
     pub async fn send(&self, frame: &[u8]) -> io::Result<()> {
-        self.file.async_io(Interest::WRITABLE, |file| Ok(rustix::io::write(file, &plain(frame))?)).await.map(drop)
+        self.file
+            .async_io(Interest::WRITABLE, |file| Ok(rustix::io::write(file, &with_empty_header(frame))?))
+            .await
+            .map(drop)
     }
 
     /// Waits until there may be a frame to read.
     pub(crate) async fn readable(&self) -> io::Result<()> {
-        // The guard is let go without clearing: whoever reads next finds out, and clears then.
+        // Readiness is not cleared here; the next read does that.
         self.file.readable().await.map(drop)
     }
 
@@ -368,14 +371,14 @@ impl Tap {
         self.file.try_io(Interest::READABLE, |file| Ok(rustix::io::read(file, &mut *frame)?))
     }
 
-    /// One frame with its offload header, if the kernel takes it at once. A TAP takes a frame whole or not at all.
+    /// Sends one frame with its offload header, without waiting. A TAP never accepts part of a frame.
     pub(crate) fn try_send(&self, frame: &[u8]) -> io::Result<()> {
         Ok(rustix::io::write(self.file.get_ref(), frame).map(drop)?)
     }
 }
 
-/// The bridge's number, where it carries as large frames as are asked of it, and filters VLANs if there are any.
-fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &Vlans) -> Result<u32, TapError> {
+/// The bridge's index, provided it supports the MTU, and filters VLANs if any are used.
+fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &VlanConfig) -> Result<u32, TapError> {
     let failed = |source| TapError::Kernel { name: name.to_owned(), what: "looking for the bridge", source };
     let bridge = bridge.to_owned();
     let link = match netlink::link(&bridge).map_err(failed)? {
@@ -384,10 +387,10 @@ fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &Vlans) -> Result<u32,
         None => return Err(TapError::NoBridge { bridge, bridges: bridges().map_err(failed)? }),
     };
     if mtu != MTU_DEFAULT
-        && let Some(Carried { mtu: carried, by }) = carried(&bridge).map_err(failed)?
+        && let Some(BridgeMtu { mtu: carried, limited_by }) = bridge_mtu(&bridge).map_err(failed)?
         && carried < mtu
     {
-        return Err(TapError::Narrow { bridge, by, carried, mtu });
+        return Err(TapError::MtuTooSmall { bridge, by: limited_by, carried, mtu });
     }
     if !vlans.is_empty() && !link.filters_vlans() {
         return Err(TapError::NoFiltering { bridge });
@@ -395,18 +398,18 @@ fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &Vlans) -> Result<u32,
     Ok(link.index)
 }
 
-fn refine(name: &str, source: io::Error) -> TapError {
+fn classify_error(name: &str, source: io::Error) -> TapError {
     let name = name.to_owned();
     match Errno::from_io_error(&source) {
         Some(Errno::BUSY | Errno::EXIST) => TapError::Busy { name },
         Some(Errno::PERM | Errno::ACCESS) => TapError::NotPermitted { name },
         Some(Errno::NOENT | Errno::NODEV | Errno::NXIO) => TapError::NoTunDevice { name },
-        _ => TapError::Kernel { name, what: "making the interface", source },
+        _ => TapError::Kernel { name, what: "creating the interface", source },
     }
 }
 
 /// Tells whether an interface is the TAP of a guest on this host.
-pub(crate) fn is_ours(link: &netlink::Link) -> bool {
+pub(crate) fn is_guest_tap(link: &netlink::LinkInfo) -> bool {
     let number = link.name.strip_prefix("px").and_then(|rest| rest.split_once('n')).map(|(vm, nic)| [vm, nic]);
     let numbered = number.is_some_and(|parts| parts.iter().all(|part| part.parse::<u64>().is_ok()));
     numbered && link.kind.as_deref() == Some(bridge::TAP)
@@ -428,14 +431,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taps_name_tells_its_vm_and_nic_and_always_fits() {
+    fn tap_name_encodes_vm_and_nic() {
         assert_eq!(tap_name(VmId(7), 0).unwrap(), "px7n0");
         assert_eq!(tap_name(VmId(9_999_999_999), 15).unwrap(), "px9999999999n15");
         assert!(matches!(tap_name(VmId(u64::MAX), 0), Err(TapError::BadName { .. })));
     }
 
     #[test]
-    fn a_taps_own_address_is_local_unicast_and_its_own() {
+    fn tap_address_is_unique_local_unicast() {
         let address = own_address("px1n0");
 
         assert_eq!(address[0] & 0b11, 0b10, "locally administered, not multicast");

@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::netlink::Member;
+use crate::netlink::VlanEntry;
 
 /// The EtherType of a tag.
 const TAG: [u8; 2] = [0x81, 0];
@@ -17,14 +17,14 @@ const TAG_BYTES: usize = 4;
 
 /// The VLANs of a port. The default has none, and leaves the port as its bridge makes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Vlans {
+pub struct VlanConfig {
     /// The VLAN of frames without a tag.
     pub untagged: Option<u16>,
     /// The VLANs whose frames keep their tags: rising ranges without `untagged`.
     pub tagged: Vec<RangeInclusive<u16>>,
 }
 
-impl Vlans {
+impl VlanConfig {
     /// True for the default.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -32,35 +32,35 @@ impl Vlans {
     }
 
     /// The numbers of all of them.
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u16> {
         self.untagged.into_iter().chain(self.tagged.iter().cloned().flatten())
     }
 
     /// The entries that the bridge needs for them.
-    pub(crate) fn members(&self) -> Vec<Member> {
-        let untagged = self.untagged.map(Member::untagged);
-        untagged.into_iter().chain(self.tagged.iter().cloned().map(Member::tagged)).collect()
+    pub(crate) fn entries(&self) -> Vec<VlanEntry> {
+        let untagged = self.untagged.map(VlanEntry::untagged);
+        untagged.into_iter().chain(self.tagged.iter().cloned().map(VlanEntry::tagged)).collect()
     }
 
     /// True if a port with these entries is in exactly these VLANs.
-    pub(crate) fn are(&self, members: &[Member]) -> bool {
-        let each = |members: &[Member]| {
-            let mut all: Vec<_> = members.iter().flat_map(Member::each).collect();
+    pub(crate) fn matches(&self, members: &[VlanEntry]) -> bool {
+        let each = |members: &[VlanEntry]| {
+            let mut all: Vec<_> = members.iter().flat_map(VlanEntry::each).collect();
             all.sort_unstable();
             all
         };
-        each(members) == each(&self.members())
+        each(members) == each(&self.entries())
     }
 
     /// True if a frame of the guest has a tag that the bridge would not check. Where its VLAN has no tag of its own, such as the native one of
     /// a switch, that tag would choose another.
-    pub(crate) fn hides_a_tag(&self, frame: &[u8]) -> bool {
+    pub(crate) fn has_hidden_tag(&self, frame: &[u8]) -> bool {
         let is_tag = |(_, rest): (_, &[u8])| rest.starts_with(&TAG) || rest.starts_with(&SERVICE_TAG);
-        !self.is_empty() && around_tag(frame).is_some_and(is_tag)
+        !self.is_empty() && split_at_tag(frame).is_some_and(is_tag)
     }
 
     /// A frame without a tag, once for each VLAN, as the guest would send it there.
-    pub(crate) fn copies(&self, frame: &[u8]) -> Vec<Vec<u8>> {
+    pub(crate) fn tagged_copies(&self, frame: &[u8]) -> Vec<Vec<u8>> {
         let (addresses, rest) = frame.split_at(TAG_AT.min(frame.len()));
         let plain = (self.untagged.is_some() || self.is_empty()).then(|| frame.to_vec());
         let tagged = self.tagged.iter().cloned().flatten();
@@ -69,13 +69,13 @@ impl Vlans {
 }
 
 /// The addresses of a frame, and everything behind its tag, if it has one.
-pub(crate) fn around_tag(frame: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_at_tag(frame: &[u8]) -> Option<(&[u8], &[u8])> {
     let (addresses, rest) = frame.split_at_checked(TAG_AT)?;
     Some((addresses, if rest.starts_with(&TAG) { rest.get(TAG_BYTES..)? } else { rest }))
 }
 
-/// VLANs for people: `5, 10-30`.
-pub(crate) fn in_words(numbers: impl Iterator<Item = u16>) -> String {
+/// Formats VLANs as `5, 10-30`.
+pub(crate) fn format_ranges(numbers: impl Iterator<Item = u16>) -> String {
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
@@ -83,6 +83,7 @@ pub(crate) fn in_words(numbers: impl Iterator<Item = u16>) -> String {
             _ => ranges.push((number, number)),
         }
     }
-    let word = |(first, last): (u16, u16)| if first == last { first.to_string() } else { format!("{first}-{last}") };
-    ranges.into_iter().map(word).collect::<Vec<_>>().join(", ")
+    let format_range =
+        |(first, last): (u16, u16)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    ranges.into_iter().map(format_range).collect::<Vec<_>>().join(", ")
 }

@@ -1,8 +1,9 @@
-//! The wire between a QEMU and its port ([ADR 0035]): QEMU has a TAP that is on no bridge, and the port a packet socket on it.
+//! The wire between a QEMU and its port ([ADR 0035]): QEMU has a TAP that is on no bridge, and the port has a packet
+//! socket on it.
 //!
-//! That TAP is alone in a network namespace without a name or an address, so a frame of the guest reaches nothing but the
-//! port. Namespace and TAP exist for as long as their files are open. The kernel cuts up frames for a guest whose driver
-//! takes no large ones.
+//! The TAP is alone in an unnamed network namespace without addresses, so guest frames reach only the port. Namespace
+//! and TAP exist while their files are open. The kernel segments frames for a guest whose driver cannot take large
+//! ones.
 //!
 //! [ADR 0035]: ../../../docs/adr/0035-a-wire-is-a-tap-of-its-own.md
 
@@ -18,16 +19,16 @@ use tokio::{
 };
 
 use crate::{
-    frames::{FRAME_BYTES_MAX, OFFLOAD_BYTES, TAG_BYTES, put_tag_back},
-    netlink::{self, Change},
+    frames::{FRAME_BYTES_MAX, OFFLOAD_BYTES, TAG_BYTES, restore_vlan_tag},
+    netlink::{self, LinkChange},
     sys,
 };
 
 const NAME: &str = "wire";
-/// The highest MTU of a TAP. The port and the TAP on the bridge apply the card's.
+/// The highest MTU of a TAP. The port and the bridged TAP enforce the NIC's.
 const MTU: u32 = 65_521;
-/// Room for the guest's frames while the daemon is busy, in bytes of the kernel's buffers. Further ones are lost.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+/// Kernel buffer for guest frames while the daemon is busy, in bytes. Further frames are lost.
+const RECV_BUFFER_BYTES: usize = 4 << 20;
 /// Room for a tag, a header, and a frame that is too large by one byte.
 const BUFFER_BYTES: usize = TAG_BYTES + OFFLOAD_BYTES + FRAME_BYTES_MAX + 1;
 
@@ -48,8 +49,8 @@ pub struct WireError {
 }
 
 impl Wire {
-    /// Makes a wire. Returns QEMU's end too, for `-netdev tap,fd=`. With `offloads` its card offers the guest to make
-    /// checksums and segments; a device state of such a card loads only where it has them, too.
+    /// Creates a wire, and also returns QEMU's end for `-netdev tap,fd=`. With `offloads` the NIC offers checksum and
+    /// segmentation offload, and its state loads only into a NIC that does too.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -57,11 +58,12 @@ impl Wire {
     /// # Panics
     /// Outside a tokio runtime with I/O.
     pub async fn open(offloads: bool) -> Result<(Self, OwnedFd), WireError> {
-        let (tell, made) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         // A thread of its own, for it stays in that namespace until its end.
-        let maker = std::thread::Builder::new().name("wire".into()).spawn(move || drop(tell.send(make(offloads))));
-        maker.map_err(failed("start a thread"))?;
-        let (socket, tap) = made.await.map_err(io::Error::other).map_err(failed("make the wire"))??;
+        let spawned =
+            std::thread::Builder::new().name("wire".into()).spawn(move || drop(result_tx.send(create(offloads))));
+        spawned.map_err(failed("start a thread"))?;
+        let (socket, tap) = result_rx.await.map_err(io::Error::other).map_err(failed("create the wire"))??;
         let socket = sys::watch(socket.into()).map_err(failed("watch the wire's socket"))?;
         Ok((Self { socket, buffer: vec![0; BUFFER_BYTES].into_boxed_slice() }, tap.into()))
     }
@@ -75,18 +77,18 @@ impl Wire {
             self.readable().await?;
             match self.try_recv() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                taken => return taken.map(|place| &self.buffer[place]),
+                taken => return taken.map(|range| &self.buffer[range]),
             }
         }
     }
 
     /// Waits until there may be a frame to read, or QEMU has closed its end.
     pub(crate) async fn readable(&self) -> io::Result<()> {
-        // The guard is let go without clearing: whoever reads next finds out, and clears then.
+        // Readiness is not cleared here; the next read does that.
         self.socket.ready(Interest::READABLE | Interest::ERROR).await.map(drop)
     }
 
-    /// Takes the next frame of the guest, if the runtime knows of one. Returns its place for [`Self::frame`].
+    /// Reads the next guest frame, if the runtime knows of one. Returns its range for [`Self::frame`].
     pub(crate) fn try_recv(&mut self) -> io::Result<std::ops::Range<usize>> {
         let mut taken = self.socket.try_io(Interest::READABLE, |socket| receive(socket, &mut self.buffer));
         if taken.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
@@ -101,8 +103,8 @@ impl Wire {
     }
 
     /// The frame that was taken last, with its offload header.
-    pub(crate) fn frame(&self, place: std::ops::Range<usize>) -> &[u8] {
-        &self.buffer[place]
+    pub(crate) fn frame(&self, range: std::ops::Range<usize>) -> &[u8] {
+        &self.buffer[range]
     }
 
     /// Hands a frame with its offload header to QEMU. `WouldBlock`: its guest has not taken the earlier ones, and nothing
@@ -115,8 +117,8 @@ impl Wire {
         }
     }
 
-    /// Number of the guest's frames that found no room since this was last asked.
-    pub(crate) fn lost(&self) -> u64 {
+    /// Number of guest frames dropped by overflow since the last call.
+    pub(crate) fn take_dropped(&self) -> u64 {
         sys::packets_dropped(self.socket.get_ref()).map_or(0, u64::from)
     }
 }
@@ -130,7 +132,7 @@ fn receive(socket: &File, buffer: &mut [u8]) -> io::Result<std::ops::Range<usize
     let (bytes, tag) = sys::receive_packet(socket, &mut buffer[TAG_BYTES..])?;
     let end = TAG_BYTES + bytes;
     let Some(tag) = tag else { return Ok(TAG_BYTES..end) };
-    put_tag_back(&mut buffer[..end], tag);
+    restore_vlan_tag(&mut buffer[..end], tag);
     Ok(0..end)
 }
 
@@ -139,27 +141,27 @@ fn failed<E: Into<io::Error>>(step: &'static str) -> impl FnOnce(E) -> WireError
 }
 
 /// Moves the calling thread to a new network namespace, and makes the socket and the TAP there.
-fn make(offloads: bool) -> Result<(OwnedFd, File), WireError> {
-    sys::leave_network().map_err(failed("make a network namespace for the wire"))?;
-    // This kernel would only answer the guest itself. It may have no IPv6, or its settings may be read-only.
+fn create(offloads: bool) -> Result<(OwnedFd, File), WireError> {
+    sys::unshare_network().map_err(failed("create a network namespace for the wire"))?;
+    // Keeps the host kernel from answering the guest. It may have no IPv6, or read-only settings.
     let _ = std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
-    let tap = sys::make_tap(NAME, offloads).map_err(failed("make the wire's TAP"))?;
+    let tap = sys::create_tap(NAME, offloads).map_err(failed("create the wire's TAP"))?;
     let link = netlink::link(NAME).and_then(|link| link.ok_or_else(|| io::ErrorKind::NotFound.into()));
     let index = link.map_err(failed("find the wire's TAP"))?.index;
-    let _ = netlink::change(index, Change { no_ipv6_address: true, ..Change::default() });
-    if let Err(error) = netlink::remove_queue(index) {
+    let _ = netlink::set_link(index, LinkChange { no_ipv6_address: true, ..LinkChange::default() });
+    if let Err(error) = netlink::remove_qdisc(index) {
         tracing::debug!(%error, "frames for a guest that does not keep up are dropped only after they were copied");
     }
-    netlink::change(index, Change { mtu: Some(MTU), up: true, ..Change::default() })
-        .map_err(failed("switch the wire's TAP on"))?;
+    netlink::set_link(index, LinkChange { mtu: Some(MTU), up: true, ..LinkChange::default() })
+        .map_err(failed("bring the wire's TAP up"))?;
 
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket =
-        socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None).map_err(failed("make a packet socket"))?;
-    // Past the host's limit where we may, up to it where we may not.
-    sockopt::set_socket_recv_buffer_size_force(&socket, WAITING_BYTES_MAX)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES_MAX))
+        socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None).map_err(failed("create a packet socket"))?;
+    // Exceed the host's limit if permitted, otherwise go up to it.
+    sockopt::set_socket_recv_buffer_size_force(&socket, RECV_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECV_BUFFER_BYTES))
         .map_err(failed("enlarge the wire's socket"))?;
-    sys::attach_packets(&socket, index).map_err(failed("attach the wire's socket"))?;
+    sys::bind_packet_socket(&socket, index).map_err(failed("attach the wire's socket"))?;
     Ok((socket, tap))
 }

@@ -1,4 +1,4 @@
-//! The kernel's fence on a TAP, against a process that is put to sleep. Needs root: each test makes a network namespace.
+//! Tests the kernel fence against a process stopped by a signal. Needs root: each test creates a network namespace.
 
 use std::{
     fs::File,
@@ -8,12 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::world::*;
+use crate::fixture::*;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_net::{Expired, Fence, Tap, tap_name};
+use pollux_net::{Fence, FenceExpired, Tap, tap_name};
 use pollux_wire::id::{Generation, VmId};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::{
@@ -23,22 +23,22 @@ use tokio::{
 
 const G1: Generation = Generation(1);
 /// The time of the fences here.
-const TIME: Duration = Duration::from_millis(600);
+const FENCE_PERIOD: Duration = Duration::from_millis(600);
 /// Environment variables that tell the sleeper its parent's socket, and whether it has a fence.
 const SOCKET: &str = "POLLUX_TEST_SLEEPER";
 const UNFENCED: &str = "POLLUX_TEST_UNFENCED";
 
 /// A port in a process of its own, which keeps its fence unlocked as long as it is awake.
-struct Sleeper {
+struct PortProcess {
     process: Child,
     /// QEMU's end of its wire.
     qemu: File,
-    says: Lines<BufReader<unix::OwnedReadHalf>>,
-    hears: unix::OwnedWriteHalf,
+    replies: Lines<BufReader<unix::OwnedReadHalf>>,
+    commands: unix::OwnedWriteHalf,
     _dir: tempfile::TempDir,
 }
 
-impl Sleeper {
+impl PortProcess {
     async fn start(fenced: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sleeper");
@@ -49,12 +49,12 @@ impl Sleeper {
             command.env(UNFENCED, "yes");
         }
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-        let (says, hears) = listener.accept().await.unwrap().0.into_split();
-        let mut says = BufReader::new(says).lines();
-        let number = says.next_line().await.unwrap().expect("the sleeper lives").parse().unwrap();
+        let (replies, commands) = listener.accept().await.unwrap().0.into_split();
+        let mut replies = BufReader::new(replies).lines();
+        let number = replies.next_line().await.unwrap().expect("the sleeper lives").parse().unwrap();
         let pidfd = pidfd_open(rustix::process::Pid::from_child(&process), PidfdFlags::empty()).unwrap();
         let qemu = pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty()).unwrap().into();
-        Self { process, qemu, says, hears, _dir: dir }
+        Self { process, qemu, replies, commands, _dir: dir }
     }
 
     fn signal(&self, signal: Signal) {
@@ -70,44 +70,44 @@ impl Sleeper {
         })
     }
 
-    /// Asks it something; each question is one word and each answer one line.
-    async fn ask(&mut self, word: &str) -> String {
-        self.hears.write_all(format!("{word}\n").as_bytes()).await.unwrap();
-        self.says.next_line().await.unwrap().expect("the sleeper lives")
+    /// Sends it a one-line command, and returns the one-line reply.
+    async fn request(&mut self, message: &str) -> String {
+        self.commands.write_all(format!("{message}\n").as_bytes()).await.unwrap();
+        self.replies.next_line().await.unwrap().expect("the sleeper lives")
     }
 
-    fn emits(&mut self, number: u32) {
-        self.qemu.write_all(&plain(&frame(WORLD, GUEST, number, 60))).unwrap();
+    fn send_frame(&mut self, number: u32) {
+        self.qemu.write_all(&plain(&frame(PEER, GUEST, number, 60))).unwrap();
     }
 
     /// Waits until its own gate has let that many frames out.
-    async fn has_written(&mut self, frames: u64) {
-        let deadline = Instant::now() + PATIENCE / 2;
-        while self.ask("written").await != frames.to_string() {
+    async fn wait_written(&mut self, frames: u64) {
+        let deadline = Instant::now() + TIMEOUT / 2;
+        while self.request("written").await != frames.to_string() {
             assert!(Instant::now() < deadline, "the sleeper never wrote {frames} frames");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     /// Stops it, lets its guest emit frame 2 and time pass, wakes it.
-    async fn sleeps_over_a_frame(&mut self, pause: Duration) {
+    async fn stall_with_frame(&mut self, pause: Duration) {
         self.signal(Signal::SIGSTOP);
-        until("it stopped", || self.is_stopped()).await;
-        self.emits(2);
+        wait_until("it stopped", || self.is_stopped()).await;
+        self.send_frame(2);
         tokio::time::sleep(pause).await; // the kernel's clock is what is tested
         self.signal(Signal::SIGCONT);
-        self.has_written(2).await;
+        self.wait_written(2).await;
     }
 }
 
-impl Drop for Sleeper {
+impl Drop for PortProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Not a test: the process that the tests here put to sleep. Its first word is the descriptor of QEMU's end of its wire.
+/// Not a test: the process that these tests stop. Its first line is the descriptor of QEMU's end of its wire.
 #[test]
 #[ignore = "a part of other tests, which start it"]
 fn sleeper() {
@@ -117,116 +117,116 @@ fn sleeper() {
         let tap = Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU).unwrap();
         let fence = match std::env::var(UNFENCED) {
             Ok(_) => None,
-            Err(_) => Some(Fence::raise(&tap, TIME).await.unwrap()),
+            Err(_) => Some(Fence::install(&tap, FENCE_PERIOD).await.unwrap()),
         };
-        let Guest { port, qemu, .. } = Guest::behind(tap, fence.clone(), G1).await;
+        let FakeGuest { port, qemu, .. } = FakeGuest::with_tap(tap, fence.clone(), G1).await;
         port.open_gate(G1).await.unwrap();
-        let mut questions = 1;
-        port.note(questions);
-        port.unlock(questions).unwrap();
-        let (hears, mut says) = UnixStream::connect(path).await.unwrap().into_split();
-        says.write_all(format!("{}\n", qemu.as_raw_fd()).as_bytes()).await.unwrap();
-        let mut hears = BufReader::new(hears).lines();
-        let mut kept = Ok(());
-        let mut beat = tokio::time::interval(TIME / 6);
+        let mut requests = 1;
+        port.stamp_request(requests);
+        port.unlock(requests).unwrap();
+        let (commands, mut replies) = UnixStream::connect(path).await.unwrap().into_split();
+        replies.write_all(format!("{}\n", qemu.as_raw_fd()).as_bytes()).await.unwrap();
+        let mut commands = BufReader::new(commands).lines();
+        let mut renewed = Ok(());
+        let mut renewal = tokio::time::interval(FENCE_PERIOD / 6);
         loop {
-            let word = tokio::select! {
-                word = hears.next_line() => word.unwrap(),
-                _ = beat.tick() => {
-                    if kept.is_ok() {
-                        kept = port.renew();
+            let message = tokio::select! {
+                message = commands.next_line() => message.unwrap(),
+                _ = renewal.tick() => {
+                    if renewed.is_ok() {
+                        renewed = port.renew();
                     }
                     continue;
                 }
             };
-            let answer = match word.as_deref() {
+            let reply = match message.as_deref() {
                 Some("written") => port.counters().frames_out.to_string(),
                 Some("dropped") => fence.as_ref().unwrap().dropped().to_string(),
-                Some("kept") => kept.is_ok().to_string(),
+                Some("kept") => renewed.is_ok().to_string(),
                 Some("ask the log") => {
-                    questions += 1;
-                    port.note(questions);
-                    kept = port.unlock(questions);
-                    kept.is_ok().to_string()
+                    requests += 1;
+                    port.stamp_request(requests);
+                    renewed = port.unlock(requests);
+                    renewed.is_ok().to_string()
                 }
                 _ => return,
             };
-            says.write_all(format!("{answer}\n").as_bytes()).await.unwrap();
+            replies.write_all(format!("{reply}\n").as_bytes()).await.unwrap();
         }
     });
 }
 
 #[test]
-fn a_daemon_that_slept_too_long_emits_nothing_until_it_has_asked_again() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let mut sleeper = Sleeper::start(true).await;
-        sleeper.emits(1);
-        assert_eq!(world.sees_number().await, 1);
+fn stalled_daemon_emits_nothing_until_reconfirmed() {
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
+        let mut sleeper = PortProcess::start(true).await;
+        sleeper.send_frame(1);
+        assert_eq!(peer.recv_number().await, 1);
 
-        sleeper.sleeps_over_a_frame(TIME * 2).await;
-        assert_eq!(sleeper.ask("dropped").await, "1");
-        assert_eq!(sleeper.ask("kept").await, "false", "nothing but a question opens the fence again");
-        assert_eq!(sleeper.ask("ask the log").await, "true");
-        sleeper.emits(3);
+        sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
+        assert_eq!(sleeper.request("dropped").await, "1");
+        assert_eq!(sleeper.request("kept").await, "false", "only a log request reopens the fence");
+        assert_eq!(sleeper.request("ask the log").await, "true");
+        sleeper.send_frame(3);
 
-        assert_eq!(world.sees_number().await, 3, "the frame of the sleep was let out");
+        assert_eq!(peer.recv_number().await, 3, "the frame of the sleep was let out");
     });
 }
 
 #[test]
-fn a_short_nap_costs_nothing() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let mut sleeper = Sleeper::start(true).await;
-        sleeper.emits(1);
-        assert_eq!(world.sees_number().await, 1);
+fn short_stall_loses_no_frame() {
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
+        let mut sleeper = PortProcess::start(true).await;
+        sleeper.send_frame(1);
+        assert_eq!(peer.recv_number().await, 1);
 
-        sleeper.sleeps_over_a_frame(Duration::from_millis(1)).await;
+        sleeper.stall_with_frame(Duration::from_millis(1)).await;
 
-        assert_eq!(world.sees_number().await, 2);
-        assert_eq!(sleeper.ask("kept").await, "true");
+        assert_eq!(peer.recv_number().await, 2);
+        assert_eq!(sleeper.request("kept").await, "true");
     });
 }
 
-/// Negative control: the first story without the fence.
+/// Negative control: the first test without the fence.
 #[test]
 fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let mut sleeper = Sleeper::start(false).await;
-        sleeper.emits(1);
-        assert_eq!(world.sees_number().await, 1);
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
+        let mut sleeper = PortProcess::start(false).await;
+        sleeper.send_frame(1);
+        assert_eq!(peer.recv_number().await, 1);
 
-        sleeper.sleeps_over_a_frame(TIME * 2).await;
+        sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
 
-        assert_eq!(world.sees_number().await, 2, "the control itself is broken");
+        assert_eq!(peer.recv_number().await, 2, "the control itself is broken");
     });
 }
 
 /// Lockstep shortens the fence's timeout (safety rule 11).
 #[test]
 fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
-    in_a_namespace(|| async {
-        let world = World::join();
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, Duration::from_secs(3600)).await.unwrap();
-        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
+        let fence = Fence::install(&tap, Duration::from_secs(3600)).await.unwrap();
+        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.fence_for(TIME);
+        guest.port.reset_fence(FENCE_PERIOD);
 
         ip(&["link", "delete", "px1n0"]);
-        guest.repeats_until_written(1).await;
-        guest.port.drained().await.unwrap();
+        guest.send_until_written(1).await;
+        guest.port.drain().await.unwrap();
         let dropped = fence.dropped();
         assert!(dropped > 0);
 
-        fence.note(1);
+        fence.stamp_request(1);
         fence.unlock(1).unwrap();
-        guest.says(2);
-        assert_eq!(world.sees_number().await, 2);
-        until("the permission has expired", || {
-            guest.says(3);
+        guest.send(2);
+        assert_eq!(peer.recv_number().await, 2);
+        wait_until("the permission has expired", || {
+            guest.send(3);
             fence.dropped() > dropped
         })
         .await;
@@ -234,38 +234,38 @@ fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
 }
 
 #[test]
-fn nothing_of_a_killed_daemons_fence_stays() {
-    in_a_namespace(|| async {
-        let world = World::join();
+fn killed_daemon_leaves_no_fence() {
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
         let open = || Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU);
-        let mut sleeper = Sleeper::start(true).await;
-        sleeper.emits(1);
-        assert_eq!(world.sees_number().await, 1);
-        sleeper.sleeps_over_a_frame(TIME * 2).await;
-        assert_eq!(sleeper.ask("dropped").await, "1");
+        let mut sleeper = PortProcess::start(true).await;
+        sleeper.send_frame(1);
+        assert_eq!(peer.recv_number().await, 1);
+        sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
+        assert_eq!(sleeper.request("dropped").await, "1");
         assert!(open().is_err(), "the TAP is there as long as its process");
 
         drop(sleeper);
         let tap = open().expect("the TAP went with its process");
-        tap.send(&frame(WORLD, GUEST, 3, 60)).await.unwrap();
-        assert_eq!(world.sees_number().await, 3);
+        tap.send(&frame(PEER, GUEST, 3, 60)).await.unwrap();
+        assert_eq!(peer.recv_number().await, 3);
     });
 }
 
 /// A second fence stands in for the BPF program of other software. Only the first program sees a frame that both would drop.
 #[test]
 fn a_fence_moves_back_in_front_of_another_bpf_program() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, TIME).await.unwrap();
-        let other = Fence::raise(&tap, TIME).await.unwrap();
-        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap();
+        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let other = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap();
         assert_eq!((other.dropped(), fence.dropped()), (1, 0));
 
-        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
+        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
-        until("the fence is first again", || {
-            guest.says(2);
+        wait_until("the fence is first again", || {
+            guest.send(2);
             fence.dropped() > 0
         })
         .await;
@@ -274,26 +274,26 @@ fn a_fence_moves_back_in_front_of_another_bpf_program() {
 
 #[test]
 fn a_frame_of_many_segments_is_fenced_like_any_other() {
-    in_a_namespace(|| async {
-        let world = World::join();
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, PATIENCE).await.unwrap();
-        let guest = Guest::behind(tap, Some(fence.clone()), G1).await;
+        let fence = Fence::install(&tap, TIMEOUT).await.unwrap();
+        let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
-        guest.hands_over(&stream(WORLD, GUEST, &[], 65_000));
-        until("its fence has refused it", || fence.dropped() == 1).await;
-        guest.port.note(1);
+        guest.send_raw(&stream(PEER, GUEST, &[], 65_000));
+        wait_until("its fence has refused it", || fence.dropped() == 1).await;
+        guest.port.stamp_request(1);
         guest.port.unlock(1).unwrap();
-        guest.hands_over(&stream(WORLD, GUEST, &[], 64_000));
+        guest.send_raw(&stream(PEER, GUEST, &[], 64_000));
 
-        assert_eq!(world.sees().await.len(), 54 + 64_000);
+        assert_eq!(peer.recv().await.len(), 54 + 64_000);
     });
 }
 
 #[test]
 fn whether_a_host_can_do_it_is_tried_without_a_trace() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         let before = interfaces();
         Fence::preflight().await.expect("this host can");
 
@@ -313,63 +313,63 @@ fn a_shifted_boot_clock_is_refused() {
 }
 
 #[test]
-fn an_answer_unlocks_once_and_only_while_it_is_young() {
-    in_a_namespace(|| async {
+fn response_unlocks_once_and_only_while_fresh() {
+    in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, TIME).await.unwrap();
+        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
 
-        assert!(matches!(fence.unlock(1), Err(Expired)), "nobody asked that");
-        fence.note(1);
-        fence.note(1);
-        tokio::time::sleep(TIME + TIME / 4).await;
-        assert!(matches!(fence.unlock(1), Err(Expired)), "that was asked too long ago");
+        assert!(matches!(fence.unlock(1), Err(FenceExpired)), "nobody asked that");
+        fence.stamp_request(1);
+        fence.stamp_request(1);
+        tokio::time::sleep(FENCE_PERIOD + FENCE_PERIOD / 4).await;
+        assert!(matches!(fence.unlock(1), Err(FenceExpired)), "that was asked too long ago");
 
-        fence.note(2);
-        fence.note(3);
+        fence.stamp_request(2);
+        fence.stamp_request(3);
         fence.unlock(2).unwrap();
-        assert!(matches!(fence.unlock(2), Err(Expired)), "that answer was used");
+        assert!(matches!(fence.unlock(2), Err(FenceExpired)), "that answer was used");
         fence.renew().unwrap();
         fence.lock();
         fence.lock();
-        assert!(matches!(fence.renew(), Err(Expired)), "what is locked cannot be renewed");
+        assert!(matches!(fence.renew(), Err(FenceExpired)), "what is locked cannot be renewed");
         fence.unlock(3).unwrap();
     });
 }
 
 #[test]
-fn what_is_kept_lasts_longer_than_its_time_and_what_is_not_ends() {
-    in_a_namespace(|| async {
-        let world = World::join();
+fn fence_expires_unless_renewed() {
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, TIME).await.unwrap();
-        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap(); // locked
-        fence.note(1);
+        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap(); // locked
+        fence.stamp_request(1);
         fence.unlock(1).unwrap();
         for _ in 0..8 {
-            tokio::time::sleep(TIME / 4).await;
+            tokio::time::sleep(FENCE_PERIOD / 4).await;
             fence.renew().unwrap();
         }
-        tap.send(&frame(WORLD, GUEST, 2, 60)).await.unwrap();
-        tokio::time::sleep(TIME + TIME / 4).await;
-        tap.send(&frame(WORLD, GUEST, 3, 60)).await.unwrap();
-        fence.note(2);
+        tap.send(&frame(PEER, GUEST, 2, 60)).await.unwrap();
+        tokio::time::sleep(FENCE_PERIOD + FENCE_PERIOD / 4).await;
+        tap.send(&frame(PEER, GUEST, 3, 60)).await.unwrap();
+        fence.stamp_request(2);
         fence.unlock(2).unwrap();
-        tap.send(&frame(WORLD, GUEST, 4, 60)).await.unwrap();
+        tap.send(&frame(PEER, GUEST, 4, 60)).await.unwrap();
 
-        assert_eq!((world.sees_number().await, world.sees_number().await), (2, 4));
+        assert_eq!((peer.recv_number().await, peer.recv_number().await), (2, 4));
     });
 }
 
 #[test]
 fn the_fence_and_the_hosts_firewall_do_not_see_each_other() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::raise(&tap, TIME).await.unwrap();
+        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
         assert_eq!(nft("list ruleset"), "");
 
         nft("flush ruleset");
 
-        tap.send(&frame(WORLD, GUEST, 1, 60)).await.unwrap();
+        tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap();
         assert_eq!(fence.dropped(), 1);
     });
 }

@@ -1,8 +1,8 @@
 //! The integration tests of this package. They are one program, so that they are compiled and linked once.
 
 mod fence;
-mod outlook;
+mod fixture;
 mod port;
 mod tap;
+mod uplink_check;
 mod vlans;
-mod world;

@@ -1,14 +1,14 @@
-//! Making TAPs, and the refusals. Needs root: each test makes a network namespace.
+//! TAP creation and its errors. Needs root: each test creates a network namespace.
 
 use std::{process::Command, time::Duration};
 
-use crate::world::*;
-use pollux_net::{Carried, Tap, TapError, bridges, carried};
+use crate::fixture::*;
+use pollux_net::{BridgeMtu, Tap, TapError, bridge_mtu, bridges};
 use pollux_wire::id::Generation;
 
 #[test]
-fn a_tap_is_there_until_it_is_dropped() {
-    in_a_namespace(|| async {
+fn tap_exists_until_dropped() {
+    in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         assert!(has_interface("px1n0"));
 
@@ -20,13 +20,13 @@ fn a_tap_is_there_until_it_is_dropped() {
 }
 
 #[test]
-fn a_bridge_that_is_not_there_is_named_with_what_to_do() {
-    in_a_namespace(|| async {
+fn missing_bridge_error_gives_advice() {
+    in_namespace(|| async {
         let error = Tap::open("px1n0", "lan0", MTU).unwrap_err();
 
         assert!(matches!(error, TapError::NoBridge { .. }));
         let text = error.to_string();
-        for part in ["'lan0'", "ip link add lan0 type bridge", "there are: br0"] {
+        for part in ["'lan0'", "ip link add lan0 type bridge", "available: br0"] {
             assert!(text.contains(part), "{part:?} is missing in: {text}");
         }
         assert!(!has_interface("px1n0"));
@@ -34,8 +34,8 @@ fn a_bridge_that_is_not_there_is_named_with_what_to_do() {
 }
 
 #[test]
-fn what_is_no_bridge_is_not_taken_for_one() {
-    in_a_namespace(|| async {
+fn non_bridge_interface_is_rejected() {
+    in_namespace(|| async {
         let error = Tap::open("px1n0", "lo", MTU).unwrap_err();
 
         assert!(matches!(error, TapError::NotABridge { .. }), "refused otherwise: {error}");
@@ -44,33 +44,33 @@ fn what_is_no_bridge_is_not_taken_for_one() {
 
 #[test]
 fn a_name_in_use_is_not_shared() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         let _first = Tap::open("px1n0", BRIDGE, MTU).unwrap();
 
         assert!(matches!(Tap::open("px1n0", BRIDGE, MTU), Err(TapError::Busy { .. })));
 
-        // Nor is one that somebody made to stay.
+        // Nor is a persistent TAP.
         ip(&["tuntap", "add", "px2n0", "mode", "tap"]);
         assert!(matches!(Tap::open("px2n0", BRIDGE, MTU), Err(TapError::Busy { .. })));
     });
 }
 
 #[test]
-fn a_name_or_mtu_that_cannot_be_leaves_nothing_behind() {
-    in_a_namespace(|| async {
+fn invalid_name_or_mtu_leaks_nothing() {
+    in_namespace(|| async {
         for name in ["", "sixteen-bytes-ab", "a/b", "a b", "px%d"] {
             assert!(matches!(Tap::open(name, BRIDGE, MTU), Err(TapError::BadName { .. })), "{name:?} was taken");
         }
 
-        assert!(matches!(Tap::open("px1n0", BRIDGE, 10_000_000), Err(TapError::Narrow { .. })));
+        assert!(matches!(Tap::open("px1n0", BRIDGE, 10_000_000), Err(TapError::MtuTooSmall { .. })));
         assert!(matches!(Tap::open("px1n0", BRIDGE, 40), Err(TapError::BadMtu { .. })));
         assert!(!has_interface("px1n0"));
     });
 }
 
 #[test]
-fn a_tap_that_comes_and_goes_leaves_the_bridges_address_alone() {
-    in_a_namespace(|| async {
+fn new_tap_keeps_bridge_address_unchanged() {
+    in_namespace(|| async {
         ip(&["link", "add", "uplink", "address", "02:00:00:00:00:01", "type", "veth", "peer", "name", "far"]);
         ip(&["link", "set", "uplink", "master", BRIDGE, "up"]);
         let line = || Command::new("ip").args(["-br", "link", "show", BRIDGE]).output().unwrap().stdout;
@@ -85,7 +85,7 @@ fn a_tap_that_comes_and_goes_leaves_the_bridges_address_alone() {
 
 #[test]
 fn the_bridges_listed_are_those_of_this_namespace() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         ip(&["link", "add", "another", "type", "bridge"]);
         ip(&["link", "add", "no-bridge", "type", "veth", "peer", "name", "far"]);
 
@@ -94,52 +94,56 @@ fn the_bridges_listed_are_those_of_this_namespace() {
 }
 
 #[test]
-fn a_bridge_carries_what_its_narrowest_uplink_does() {
-    in_a_namespace(|| async {
-        let by = |by: &str, mtu| Some(Carried { mtu, by: by.to_owned() });
-        assert_eq!(carried("lan0").unwrap(), None);
-        assert_eq!(carried(BRIDGE).unwrap(), by(BRIDGE, 1500));
+fn bridge_mtu_is_smallest_uplink_mtu() {
+    in_namespace(|| async {
+        let by = |by: &str, mtu| Some(BridgeMtu { mtu, limited_by: by.to_owned() });
+        assert_eq!(bridge_mtu("lan0").unwrap(), None);
+        assert_eq!(bridge_mtu(BRIDGE).unwrap(), by(BRIDGE, 1500));
         ip(&["link", "add", "uplink", "mtu", "9000", "type", "veth", "peer", "name", "far"]);
         ip(&["link", "set", "uplink", "master", BRIDGE, "up"]);
-        assert_eq!(carried(BRIDGE).unwrap().unwrap().mtu, 9000, "its MTU follows its ports' while nobody has set it");
+        assert_eq!(
+            bridge_mtu(BRIDGE).unwrap().unwrap().mtu,
+            9000,
+            "its MTU follows its ports' while nobody has set it"
+        );
 
         let _guest = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        assert_eq!(carried(BRIDGE).unwrap(), by(BRIDGE, 1500), "also a guest's");
+        assert_eq!(bridge_mtu(BRIDGE).unwrap(), by(BRIDGE, 1500), "also a guest's");
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
-        assert_eq!(carried(BRIDGE).unwrap().unwrap().mtu, 9000, "one guest's card is not another's limit");
+        assert_eq!(bridge_mtu(BRIDGE).unwrap().unwrap().mtu, 9000, "one guest's NIC does not limit another");
 
         ip(&["link", "set", "uplink", "mtu", "4000"]);
-        assert_eq!(carried(BRIDGE).unwrap(), by("uplink", 4000));
+        assert_eq!(bridge_mtu(BRIDGE).unwrap(), by("uplink", 4000));
         let error = Tap::open("px2n0", BRIDGE, 9000).unwrap_err();
-        assert!(matches!(error, TapError::Narrow { carried: 4000, mtu: 9000, .. }), "refused otherwise: {error}");
+        assert!(matches!(error, TapError::MtuTooSmall { carried: 4000, mtu: 9000, .. }), "refused otherwise: {error}");
         assert!(error.to_string().contains("ip link set uplink mtu 9000"), "{error}");
         assert!(!has_interface("px2n0"));
         Tap::open("px2n0", BRIDGE, 4000).expect("that much it carries");
     });
 }
 
-/// A host whose bridge carries less than Ethernet's own has run VMs of the default, and goes on.
+/// VMs with the default MTU have always run on bridges with a smaller one, and still must.
 #[test]
-fn the_default_is_asked_of_no_bridge() {
-    in_a_namespace(|| async {
+fn default_mtu_is_not_checked() {
+    in_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "1400"]);
 
         Tap::open("px1n0", BRIDGE, MTU).expect("as ever");
-        assert!(matches!(Tap::open("px2n0", BRIDGE, 1450), Err(TapError::Narrow { .. })));
+        assert!(matches!(Tap::open("px2n0", BRIDGE, 1450), Err(TapError::MtuTooSmall { .. })));
     });
 }
 
 #[test]
-fn the_host_itself_says_nothing_to_the_guest() {
-    in_a_namespace(|| async {
-        let world = World::join();
-        let guest = Guest::start(Generation(1)).await;
+fn host_sends_nothing_to_the_guest() {
+    in_namespace(|| async {
+        let peer = BridgePeer::join();
+        let guest = FakeGuest::start(Generation(1)).await;
         guest.port.open_gate(Generation(1)).await.unwrap();
 
         // The kernel's own IPv6 traffic would come within its first second on an interface.
         tokio::time::sleep(Duration::from_millis(1200)).await;
-        world.says(1, 60).await;
+        peer.send(1, 60).await;
 
-        assert_eq!(number(&guest.sees().await), Some(1), "something came before the world's first frame");
+        assert_eq!(number(&guest.recv().await), Some(1), "something came before the world's first frame");
     });
 }

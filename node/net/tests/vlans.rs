@@ -1,9 +1,9 @@
-//! Cards in VLANs, on bridges that filter them. Not every kernel can do that, so these stories run on Debian's, in QEMU.
+//! NICs in VLANs, on filtering bridges. Not every kernel supports that, so these tests run on Debian's, in QEMU.
 
 use std::{os::fd::OwnedFd, path::Path, process::Command};
 
-use crate::world::*;
-use pollux_net::{CutOff, NoVlans, Tap, TapError, Vlans, lacks_vlans, outlook};
+use crate::fixture::*;
+use pollux_net::{Tap, TapError, UplinkProblem, VlanConfig, VlanProblem, check_uplink, check_vlans};
 use pollux_wire::id::{Generation, MacAddr};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, netlink::SocketAddrNetlink, socket_with,
@@ -11,95 +11,95 @@ use rustix::net::{
 };
 
 const G1: Generation = Generation(1);
-const EVERYBODY: MacAddr = MacAddr([0xff; 6]);
-const CARD: &str = "px1n0";
+const BROADCAST: MacAddr = MacAddr([0xff; 6]);
+const NIC: &str = "px1n0";
 
 #[test]
 fn a_bridge_that_does_not_filter_is_refused_and_left_as_it_is() {
-    in_a_namespace(|| async {
+    in_namespace(|| async {
         let before = interfaces();
-        assert!(matches!(Tap::open_in(CARD, BRIDGE, MTU, access(20)), Err(TapError::NoFiltering { .. })));
-        assert_eq!(lacks_vlans(BRIDGE, &access(20)).unwrap(), Some(NoVlans::NoFiltering { bridge: BRIDGE.into() }));
-        assert_eq!((lacks_vlans(BRIDGE, &Vlans::default()).unwrap(), interfaces()), (None, before));
+        assert!(matches!(Tap::open_with_vlans(NIC, BRIDGE, MTU, access(20)), Err(TapError::NoFiltering { .. })));
+        assert_eq!(check_vlans(BRIDGE, &access(20)).unwrap(), Some(VlanProblem::NoFiltering { bridge: BRIDGE.into() }));
+        assert_eq!((check_vlans(BRIDGE, &VlanConfig::default()).unwrap(), interfaces()), (None, before));
     });
 }
 
 #[test]
-fn cards_keep_to_their_vlans_on_debians_kernel() {
+fn nics_stay_in_their_vlans_on_debians_kernel() {
     // The guest runs this very test, and is the only place where the program has this name.
     let program = std::env::current_exe().unwrap();
     if program == Path::new("/bin/program") {
-        in_a_namespace(a_card_speaks_and_hears_in_its_vlan_alone);
-        in_a_namespace(a_card_without_a_vlan_is_in_the_default_one);
-        in_a_namespace(a_trunk_passes_its_own_tags_alone);
-        in_a_namespace(async || assert_eq!(after_two_tags(access(1)).await, (2, None)));
+        in_namespace(nic_is_confined_to_its_vlan);
+        in_namespace(nic_without_vlan_uses_the_default);
+        in_namespace(trunk_passes_only_its_tags);
+        in_namespace(async || assert_eq!(after_two_tags(access(1)).await, (2, None)));
         // The control: the bridge alone lets that frame into VLAN 30.
-        in_a_namespace(async || assert_eq!(after_two_tags(Vlans::default()).await, (1, Some(30))));
-        in_a_namespace(each_vlan_hears_the_announcement_in_lockstep_too);
-        in_a_namespace(a_card_gets_its_vlan_back_and_is_never_up_in_another);
-        return in_a_namespace(an_uplink_must_carry_the_vlans);
+        in_namespace(async || assert_eq!(after_two_tags(VlanConfig::default()).await, (1, Some(30))));
+        in_namespace(each_vlan_gets_the_announcement);
+        in_namespace(vlan_is_restored_without_leaking);
+        return in_namespace(an_uplink_must_carry_the_vlans);
     }
     let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
     let ran = guest.arg(program).args(["on_debians_kernel", "--nocapture"]).output().unwrap();
-    let said = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
-    assert!(ran.status.success() && said.contains("1 passed"), "{said}");
+    let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+    assert!(ran.status.success() && output.contains("1 passed"), "{output}");
 }
 
-async fn a_card_speaks_and_hears_in_its_vlan_alone() {
-    let (world, guest) = network(access(20)).await;
+async fn nic_is_confined_to_its_vlan() {
+    let (peer, guest) = network(access(20)).await;
 
     for (number, vlan) in [(1, Some(1)), (2, Some(30)), (3, None)] {
-        guest.hands_over(&plain(&tagged(GUEST, number, vlan)));
+        guest.send_raw(&plain(&tagged(GUEST, number, vlan)));
     }
-    assert_eq!(heard(async || world.sees().await).await, (3, Some(20)));
+    assert_eq!(next_test_frame(async || peer.recv().await).await, (3, Some(20)));
 
     for (number, vlan) in [(4, None), (5, Some(30)), (6, Some(20))] {
-        world.hands_over(&tagged(WORLD, number, vlan)).await;
+        peer.send_raw(&tagged(PEER, number, vlan)).await;
     }
-    assert_eq!(heard(async || guest.sees().await).await, (6, None));
+    assert_eq!(next_test_frame(async || guest.recv().await).await, (6, None));
 }
 
-/// The control: the world does hear the default VLAN, and a card is in that unless something takes it out.
-async fn a_card_without_a_vlan_is_in_the_default_one() {
-    let (world, guest) = network(Vlans::default()).await;
-    guest.hands_over(&plain(&tagged(GUEST, 1, None)));
-    assert_eq!(heard(async || world.sees().await).await, (1, None));
-    world.hands_over(&tagged(WORLD, 2, None)).await;
-    assert_eq!(heard(async || guest.sees().await).await, (2, None));
+/// The control: the peer does receive the default VLAN, and a NIC is in it unless removed.
+async fn nic_without_vlan_uses_the_default() {
+    let (peer, guest) = network(VlanConfig::default()).await;
+    guest.send_raw(&plain(&tagged(GUEST, 1, None)));
+    assert_eq!(next_test_frame(async || peer.recv().await).await, (1, None));
+    peer.send_raw(&tagged(PEER, 2, None)).await;
+    assert_eq!(next_test_frame(async || guest.recv().await).await, (2, None));
 }
 
-async fn a_trunk_passes_its_own_tags_alone() {
-    let (world, guest) = network(Vlans { untagged: None, tagged: vec![10..=12, 30..=30] }).await;
+async fn trunk_passes_only_its_tags() {
+    let (peer, guest) = network(VlanConfig { untagged: None, tagged: vec![10..=12, 30..=30] }).await;
 
     for (number, vlan) in [(1, None), (2, Some(1)), (3, Some(20)), (4, Some(11))] {
-        guest.hands_over(&plain(&tagged(GUEST, number, vlan)));
+        guest.send_raw(&plain(&tagged(GUEST, number, vlan)));
     }
-    assert_eq!(heard(async || world.sees().await).await, (4, Some(11)));
+    assert_eq!(next_test_frame(async || peer.recv().await).await, (4, Some(11)));
 
     for (number, vlan) in [(5, None), (6, Some(13)), (7, Some(30))] {
-        world.hands_over(&tagged(WORLD, number, vlan)).await;
+        peer.send_raw(&tagged(PEER, number, vlan)).await;
     }
-    assert_eq!(heard(async || guest.sees().await).await, (7, Some(30)));
+    assert_eq!(next_test_frame(async || guest.recv().await).await, (7, Some(30)));
 }
 
-/// The first that the world hears of a frame with its own tag around another, and of a plain one.
-async fn after_two_tags(vlans: Vlans) -> (u32, Option<u16>) {
-    let (world, guest) = network(vlans).await;
+/// Sends a double-tagged frame and a plain one. Returns the first that the peer receives.
+async fn after_two_tags(vlans: VlanConfig) -> (u32, Option<u16>) {
+    let (peer, guest) = network(vlans).await;
     let mut doubled = tagged(GUEST, 1, Some(30));
     doubled.splice(12..12, [0x81, 0, 0, 1]);
-    guest.hands_over(&plain(&doubled));
-    guest.hands_over(&plain(&tagged(GUEST, 2, None)));
-    heard(async || world.sees().await).await
+    guest.send_raw(&plain(&doubled));
+    guest.send_raw(&plain(&tagged(GUEST, 2, None)));
+    next_test_frame(async || peer.recv().await).await
 }
 
-async fn each_vlan_hears_the_announcement_in_lockstep_too() {
-    let (world, guest) = network(Vlans { untagged: Some(20), tagged: vec![10..=11] }).await;
-    let three = async || [tag(&world.sees().await), tag(&world.sees().await), tag(&world.sees().await)];
+async fn each_vlan_gets_the_announcement() {
+    let (peer, guest) = network(VlanConfig { untagged: Some(20), tagged: vec![10..=11] }).await;
+    let three = async || [tag(&peer.recv().await), tag(&peer.recv().await), tag(&peer.recv().await)];
     guest.port.announce(GUEST).await.unwrap();
     for _ in 0..3 {
         assert_eq!(three().await, [Some(20), Some(10), Some(11)]);
     }
-    let asked = [tag(&guest.sees().await), tag(&guest.sees().await), tag(&guest.sees().await)];
+    let asked = [tag(&guest.recv().await), tag(&guest.recv().await), tag(&guest.recv().await)];
     assert_eq!(asked, [None, Some(10), Some(11)], "the guest is asked for its groups in each");
 
     guest.port.hold(1, 1).await.unwrap();
@@ -109,57 +109,60 @@ async fn each_vlan_hears_the_announcement_in_lockstep_too() {
     assert_eq!(guest.port.counters().frames_out, 0, "none of them is the guest's");
 }
 
-async fn a_card_gets_its_vlan_back_and_is_never_up_in_another() {
-    let (_world, guest) = network(access(20)).await;
+async fn vlan_is_restored_without_leaking() {
+    let (_peer, guest) = network(access(20)).await;
     let is_back = || {
-        let shown = Command::new("bridge").args(["vlan", "show", "dev", CARD]).output().unwrap().stdout;
-        String::from_utf8_lossy(&shown).split_whitespace().skip(2).eq([CARD, "20", "PVID", "Egress", "Untagged"])
+        let shown = Command::new("bridge").args(["vlan", "show", "dev", NIC]).output().unwrap().stdout;
+        String::from_utf8_lossy(&shown).split_whitespace().skip(2).eq([NIC, "20", "PVID", "Egress", "Untagged"])
     };
-    let is_up = || !Command::new("ip").args(["link", "show", "dev", CARD, "up"]).output().unwrap().stdout.is_empty();
-    let monitor = Monitor::start();
+    let is_up = || !Command::new("ip").args(["link", "show", "dev", NIC, "up"]).output().unwrap().stdout.is_empty();
+    let monitor = LinkMonitor::start();
 
-    ip(&["link", "set", CARD, "nomaster"]);
-    until("it is back on its bridge", is_back).await;
-    ip(&["link", "delete", CARD]);
-    until("it is made again", || is_back() && is_up()).await;
+    ip(&["link", "set", NIC, "nomaster"]);
+    wait_until("it is back on its bridge", is_back).await;
+    ip(&["link", "delete", NIC]);
+    wait_until("it is made again", || is_back() && is_up()).await;
     assert!(!monitor.saw_it_up_in_the_default_vlan());
 
-    // The control of that monitor: somebody attaches it anew while it is up.
-    let monitor = Monitor::start();
-    ip(&["link", "set", CARD, "nomaster"]);
-    ip(&["link", "set", CARD, "master", BRIDGE]);
-    until("it has its own VLAN alone again", is_back).await;
+    // The control for the monitor: reattach the TAP while it is up.
+    let monitor = LinkMonitor::start();
+    ip(&["link", "set", NIC, "nomaster"]);
+    ip(&["link", "set", NIC, "master", BRIDGE]);
+    wait_until("it has its own VLAN alone again", is_back).await;
     assert!(monitor.saw_it_up_in_the_default_vlan());
 
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "0"]);
-    until("it is cut off", || guest.port.trouble().is_some_and(|why| why.contains("does not filter VLANs"))).await;
+    wait_until("it is cut off", || guest.port.problem().is_some_and(|why| why.contains("does not filter VLANs"))).await;
     assert!(!is_back());
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "1"]);
-    until("it is back", || guest.port.trouble().is_none() && is_back()).await;
+    wait_until("it is back", || guest.port.problem().is_none() && is_back()).await;
 }
 
 async fn an_uplink_must_carry_the_vlans() {
-    let lacks = |vlans| lacks_vlans(BRIDGE, &vlans).unwrap().map(|why| why.to_string());
+    let problem = |vlans| check_vlans(BRIDGE, &vlans).unwrap().map(|why| why.to_string());
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "1"]);
-    assert_eq!(lacks(access(50)), None, "a bridge for guests alone");
+    assert_eq!(problem(access(50)), None, "a bridge for guests alone");
 
-    let (_world, _guest) = network(access(50)).await;
-    assert_eq!(lacks(Vlans { untagged: Some(20), tagged: vec![10..=12, 30..=30] }), None);
+    let (_peer, _guest) = network(access(50)).await;
+    assert_eq!(problem(VlanConfig { untagged: Some(20), tagged: vec![10..=12, 30..=30] }), None);
     assert_eq!(
-        lacks(Vlans { untagged: Some(50), tagged: vec![28..=33, 40..=40] }).unwrap(),
-        "no port of its bridge br0 that leads out of the host (world) carries VLAN 50, 31-33, 40"
+        problem(VlanConfig { untagged: Some(50), tagged: vec![28..=33, 40..=40] }).unwrap(),
+        "no uplink of its bridge br0 (world) carries VLAN 50, 31-33, 40"
     );
 
-    // The default VLAN is nothing to a card with its own.
+    // The default VLAN is irrelevant to a NIC with its own.
     bridge(&["vlan", "delete", "dev", "world", "vid", "1"]);
-    assert_eq!(outlook(BRIDGE, &access(20)).unwrap().cut_off, None);
-    assert!(matches!(outlook(BRIDGE, &Vlans::default()).unwrap().cut_off, Some(CutOff::Vlan { vlan: 1, .. })));
+    assert_eq!(check_uplink(BRIDGE, &access(20)).unwrap().problem, None);
+    assert!(matches!(
+        check_uplink(BRIDGE, &VlanConfig::default()).unwrap().problem,
+        Some(UplinkProblem::Vlan { vlan: 1, .. })
+    ));
 }
 
 /// The kernel's notices about the ports of bridges, each with the port's flags and VLANs at that moment.
-struct Monitor(OwnedFd);
+struct LinkMonitor(OwnedFd);
 
-impl Monitor {
+impl LinkMonitor {
     fn start() -> Self {
         const RTMGRP_LINK: u32 = 1;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::NONBLOCK, None).unwrap();
@@ -175,7 +178,7 @@ impl Monitor {
             notice[4] == 16
                 && notice[16] == 7
                 && notice[24] & 1 == 1
-                && has(CARD.as_bytes())
+                && has(NIC.as_bytes())
                 && has(&[8, 0, 2, 0, 6, 0, 1, 0])
         };
         let mut notice = [0; 8192];
@@ -184,18 +187,18 @@ impl Monitor {
     }
 }
 
-fn access(vlan: u16) -> Vlans {
-    Vlans { untagged: Some(vlan), tagged: Vec::new() }
+fn access(vlan: u16) -> VlanConfig {
+    VlanConfig { untagged: Some(vlan), tagged: Vec::new() }
 }
 
-/// The bridge filters. The world has the default VLAN without a tag, and 10 to 30 with theirs.
-async fn network(vlans: Vlans) -> (World, Guest) {
+/// A filtering bridge. The peer has the default VLAN untagged, and 10 to 30 tagged.
+async fn network(vlans: VlanConfig) -> (BridgePeer, FakeGuest) {
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "1"]);
-    let world = World::join();
+    let peer = BridgePeer::join();
     bridge(&["vlan", "add", "dev", "world", "vid", "10-30"]);
-    let guest = Guest::behind(Tap::open_in(CARD, BRIDGE, MTU, vlans).unwrap(), None, G1).await;
+    let guest = FakeGuest::with_tap(Tap::open_with_vlans(NIC, BRIDGE, MTU, vlans).unwrap(), None, G1).await;
     guest.port.open_gate(G1).await.unwrap();
-    (world, guest)
+    (peer, guest)
 }
 
 fn bridge(arguments: &[&str]) {
@@ -204,7 +207,7 @@ fn bridge(arguments: &[&str]) {
 
 /// A broadcast with a number.
 fn tagged(from: MacAddr, number: u32, vlan: Option<u16>) -> Vec<u8> {
-    let mut frame = frame(EVERYBODY, from, number, 60);
+    let mut frame = frame(BROADCAST, from, number, 60);
     frame.splice(12..12, vlan.into_iter().flat_map(|vlan| [[0x81, 0], vlan.to_be_bytes()]).flatten());
     frame
 }
@@ -214,9 +217,9 @@ fn tag(frame: &[u8]) -> Option<u16> {
 }
 
 /// The number and the tag of the next frame of the test's own.
-async fn heard(sees: impl AsyncFn() -> Vec<u8>) -> (u32, Option<u16>) {
+async fn next_test_frame(recv: impl AsyncFn() -> Vec<u8>) -> (u32, Option<u16>) {
     loop {
-        let frame = sees().await;
+        let frame = recv().await;
         let vlan = tag(&frame);
         if let Some(number) = number(&frame[if vlan.is_some() { 4 } else { 0 }..]) {
             return (number, vlan);

@@ -4,9 +4,9 @@ use maud::{Markup, html};
 use pollux_api::UserRole;
 use serde_json::{Value, json};
 
-use crate::{overview::Scene, parts::prose};
+use crate::{overview::RenderContext, widgets::prose};
 
-/// The rule for names of VMs, volumes, pools and snapshots, as browsers check it and as people read it.
+/// The name rule for VMs, volumes, pools and snapshots, as a pattern and as text.
 const NAME_PATTERN: &str = r"[a-z][a-z0-9\-]{0,39}";
 const NAME_RULE: &str = "Up to 40 of a-z, 0-9 and -, beginning with a letter.";
 
@@ -21,76 +21,76 @@ pub(crate) struct Action {
     /// The method and the path.
     pub(crate) request: String,
     body: Value,
-    /// Without `pollux`, and without the words of the fields.
+    /// Without `pollux` and the fields' arguments.
     command: String,
-    fields: Vec<Field>,
-    pub(crate) least: UserRole,
+    fields: Vec<FormField>,
+    pub(crate) min_role: UserRole,
     style: &'static str,
-    /// The function in `assets/` that carries it out, if one request is not all.
+    /// The function in `assets/` that runs it, if it takes more than one request.
     flow: Option<&'static str>,
 }
 
 /// One input of a dialog.
 #[derive(Debug, Clone)]
-pub(crate) struct Field {
+pub(crate) struct FormField {
     label: String,
-    /// Its place in the request's body, with dots between the levels; empty: it is not sent.
+    /// Its dotted path in the request body; empty: it is not sent.
     name: &'static str,
     /// The text before its value in the command.
     flag: &'static str,
     hint: &'static str,
-    input: Input,
+    input: FormInput,
 }
 
 /// The kinds of input. An empty one adds nothing to the command and to the request.
 #[derive(Debug, Clone)]
-pub(crate) enum Input {
-    /// The name of something new, with a proposal.
+pub(crate) enum FormInput {
+    /// The name of a new object, with a default.
     Name(String),
     Text {
         required: bool,
     },
-    /// A whole number from 1, with a proposal.
+    /// A positive integer, with a default.
     Count(Option<u64>),
-    /// An amount that people give in GiB, and the API takes in units of `unit` bytes; with a proposal in those.
+    /// A size entered in GiB. The API and the default use units of `unit` bytes.
     Size {
         unit: u64,
         value: Option<u64>,
     },
     Check,
-    /// Values with their labels. The first is chosen.
+    /// Values with their labels. The first is preselected.
     Choice(Vec<(String, String)>),
-    /// The first is chosen.
+    /// The first is preselected.
     Preset(Vec<Preset>),
-    /// A file of the user's machine, with the endings that it may have.
+    /// A local file, with its allowed extensions.
     File(&'static str),
     /// This name has to be typed.
     Confirm(String),
 }
 
-/// A choice that is more than one value.
+/// A choice that sets several values.
 #[derive(Debug, Clone)]
 pub(crate) struct Preset {
     label: &'static str,
     /// Its part of the command, and of the request.
-    words: String,
+    args: String,
     body: Value,
     /// Values for other fields, by their names, unless the user has typed some.
-    proposes: Value,
+    defaults: Value,
 }
 
 impl Preset {
-    pub(crate) fn new(label: &'static str, words: impl Into<String>, body: Value) -> Self {
-        Self { label, words: words.into(), body, proposes: json!({}) }
+    pub(crate) fn new(label: &'static str, args: impl Into<String>, body: Value) -> Self {
+        Self { label, args: args.into(), body, defaults: json!({}) }
     }
 
-    pub(crate) fn proposing(self, proposes: Value) -> Self {
-        Self { proposes, ..self }
+    pub(crate) fn with_defaults(self, defaults: Value) -> Self {
+        Self { defaults, ..self }
     }
 }
 
 impl Action {
-    /// One for operators, with an empty body and no fields.
+    /// An operator action with an empty body and no fields.
     pub(crate) fn new(label: &'static str, title: String, request: String, command: String) -> Self {
         let (about, body, fields) = (String::new(), json!({}), Vec::new());
         Self {
@@ -102,7 +102,7 @@ impl Action {
             body,
             command,
             fields,
-            least: UserRole::Operator,
+            min_role: UserRole::Operator,
             style: "",
             flow: None,
         }
@@ -120,19 +120,19 @@ impl Action {
         Self { body, ..self }
     }
 
-    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: Input) -> Self {
-        self.explained(label, "", name, flag, input)
+    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: FormInput) -> Self {
+        self.field_with_hint(label, "", name, flag, input)
     }
 
-    pub(crate) fn explained(
+    pub(crate) fn field_with_hint(
         mut self,
         label: &str,
         hint: &'static str,
         name: &'static str,
         flag: &'static str,
-        input: Input,
+        input: FormInput,
     ) -> Self {
-        self.fields.push(Field { label: label.to_owned(), name, flag, hint, input });
+        self.fields.push(FormField { label: label.to_owned(), name, flag, hint, input });
         self
     }
 
@@ -145,21 +145,21 @@ impl Action {
     }
 
     pub(crate) fn for_admins(self) -> Self {
-        Self { least: UserRole::Admin, ..self }
+        Self { min_role: UserRole::Admin, ..self }
     }
 
-    /// It loses data: it is for admins, who type the name of the object.
-    pub(crate) fn destroys(self, name: &str) -> Self {
+    /// Marks an action that loses data: only admins may run it, after typing the object's name.
+    pub(crate) fn destructive(self, name: &str) -> Self {
         let typed =
-            self.for_admins().field(&format!("Type {name} to confirm"), "", "", Input::Confirm(name.to_owned()));
+            self.for_admins().field(&format!("Type {name} to confirm"), "", "", FormInput::Confirm(name.to_owned()));
         Self { style: "danger", ..typed }
     }
 
     /// Nothing for a user without the role.
-    pub(crate) fn button(&self, scene: Scene<'_>) -> Markup {
+    pub(crate) fn button(&self, ctx: RenderContext<'_>) -> Markup {
         let id = format!("do-{}", self.command.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
-        html! { @if scene.may(self.least) { span.action id=(id) {
-            button.(self.style) type="button" aria-haspopup="dialog" title={ "pollux " (self.command) } disabled[!scene.cluster.quorum] { (self.label) }
+        html! { @if ctx.has_role(self.min_role) { span.action id=(id) {
+            button.(self.style) type="button" aria-haspopup="dialog" title={ "pollux " (self.command) } disabled[!ctx.cluster.quorum] { (self.label) }
             template { (self.form()) }
         } } }
     }
@@ -172,7 +172,7 @@ impl Action {
                 @if !self.about.is_empty() { p { (prose(&self.about)) } }
                 fieldset { @for field in &self.fields { (field.html()) } }
                 .outlook role="status" {}
-                .command { code aria-label="The same as a command" {} button.quiet type="button" data-copy { "Copy" } }
+                .command { code aria-label="Equivalent command" {} button.quiet type="button" data-copy { "Copy" } }
                 p.failure role="alert" {}
                 .buttons { button type="button" data-close { "Close" } button.(style) { (self.submit) } }
             }
@@ -180,31 +180,32 @@ impl Action {
     }
 }
 
-impl Field {
+impl FormField {
     fn html(&self) -> Markup {
         let (name, flag) = (Some(self.name).filter(|name| !name.is_empty()), self.flag);
-        let hint = if matches!(self.input, Input::Name(_)) { NAME_RULE } else { self.hint };
+        let hint = if matches!(self.input, FormInput::Name(_)) { NAME_RULE } else { self.hint };
         let input = html! { @match &self.input {
-            Input::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
-            Input::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
-            Input::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
-            Input::Size { unit, value } => {
+            FormInput::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
+            FormInput::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
+            FormInput::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
+            FormInput::Size { unit, value } => {
                 @let scale = (1_u64 << 30) / unit;
                 input type="number" name=[name] data-flag=(flag) data-scale=(scale) value=[value.map(|it| it as f64 / scale as f64)] min="0" step="any" required[value.is_some()];
             },
-            Input::Check => input type="checkbox" name=[name] data-flag=(flag);,
-            Input::Choice(all) => select name=[name] data-flag=(flag) { @for (value, label) in all { option value=(value) { (label) } } },
-            Input::Preset(all) => select data-preset { @for it in all { option data-flag=(it.words) data-body=(it.body) data-proposes=(it.proposes) { (it.label) } } },
-            Input::File(endings) => input type="file" data-flag=(flag) accept=(endings);,
-            Input::Confirm(name) => input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off";,
+            FormInput::Check => input type="checkbox" name=[name] data-flag=(flag);,
+            FormInput::Choice(all) => select name=[name] data-flag=(flag) { @for (value, label) in all { option value=(value) { (label) } } },
+            FormInput::Preset(all) => select data-preset { @for it in all { option data-flag=(it.args) data-body=(it.body) data-proposes=(it.defaults) { (it.label) } } },
+            FormInput::File(extensions) => input type="file" data-flag=(flag) accept=(extensions);,
+            FormInput::Confirm(name) => input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off";,
         } };
-        let is_short = matches!(self.input, Input::Count(_) | Input::Size { .. }) || self.name.ends_with("bridge");
+        let is_short =
+            matches!(self.input, FormInput::Count(_) | FormInput::Size { .. }) || self.name.ends_with("bridge");
         html! { label.short[is_short] { span { (self.label) } (input) @if !hint.is_empty() { small { (prose(hint)) } } } }
     }
 }
 
-impl Input {
-    /// A choice of names, after one for none of them if that has a label.
+impl FormInput {
+    /// A choice of names, preceded by an empty option if `none` labels one.
     pub(crate) fn names<'a>(none: Option<&str>, names: impl IntoIterator<Item = &'a String>) -> Self {
         let none = none.map(|label| (String::new(), label.to_owned()));
         Self::Choice(none.into_iter().chain(names.into_iter().map(|name| (name.clone(), name.clone()))).collect())

@@ -1,4 +1,5 @@
-//! All that the page offers. Overrides, such as `vm release` and `node remove --lost`, are not among it: they need somebody who has looked at a host.
+//! The web UI's actions. Overrides such as `vm release` and `node remove --lost` are excluded: they require checking
+//! the host first.
 
 pub(crate) mod devices;
 pub(crate) mod host;

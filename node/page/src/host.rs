@@ -1,28 +1,28 @@
-//! Hosts: their table, and the page of one.
+//! The host table and the host page.
 
 use maud::{Markup, html};
 use pollux_api::{Health, LogState, NodeView, PoolState, PoolView, Usage};
-use pollux_words::units::{bytes, mib, span};
+use pollux_words::units::{bytes, format_ms, mib};
 
 use crate::{
     actions,
-    charts::{self, PROCESSORS},
-    overview::{Overview, Scene},
-    parts::{self, Tone, badge, facts, host_link, meter, prose, section},
+    charts::{self, CPU},
+    overview::{ClusterOverview, RenderContext},
     tables,
+    widgets::{self, StatusTone, badge, host_link, meter, property_list, prose, section},
 };
 
 fn state(node: &NodeView) -> Markup {
     match (node.health, &node.drain) {
         (Health::Down, _) => {
-            badge(Tone::Bad, &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", span(ms))))
+            badge(StatusTone::Bad, &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))))
         }
-        _ if node.log == LogState::Failed => badge(Tone::Bad, "cannot write its log"),
-        (Health::Suspect, _) => badge(Tone::Warning, "does not answer"),
-        (Health::Unknown, _) => badge(Tone::Warning, "unknown"),
-        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(Tone::Off, "drained"),
-        (Health::Alive, Some(_)) => badge(Tone::Busy, "draining"),
-        (Health::Alive, None) => badge(Tone::Good, "up"),
+        _ if node.log == LogState::Failed => badge(StatusTone::Bad, "cannot write its log"),
+        (Health::Suspect, _) => badge(StatusTone::Warning, "not responding"),
+        (Health::Unknown, _) => badge(StatusTone::Warning, "unknown"),
+        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusTone::Off, "drained"),
+        (Health::Alive, Some(_)) => badge(StatusTone::Busy, "draining"),
+        (Health::Alive, None) => badge(StatusTone::Good, "up"),
     }
 }
 
@@ -35,18 +35,18 @@ fn roles(node: &NodeView) -> String {
         .join(", ")
 }
 
-/// The memory of its VMs, and of those whose second node it is.
-fn promised_mib(overview: &Overview, node: &NodeView) -> u64 {
-    let seconded =
-        overview.vms.iter().filter(|vm| vm.secondary.as_ref().is_some_and(|second| second.node == node.name));
-    overview.vms_on(node).chain(seconded).map(|vm| vm.memory_mib).sum()
+/// The memory of its VMs, including those for which it is the secondary.
+fn allocated_mib(overview: &ClusterOverview, node: &NodeView) -> u64 {
+    let standbys =
+        overview.vms.iter().filter(|vm| vm.secondary.as_ref().is_some_and(|secondary| secondary.node == node.name));
+    overview.vms_on(node).chain(standbys).map(|vm| vm.memory_mib).sum()
 }
 
-fn pools_of<'a>(overview: &'a Overview, node: &'a NodeView) -> impl Iterator<Item = &'a PoolView> {
+fn pools_of<'a>(overview: &'a ClusterOverview, node: &'a NodeView) -> impl Iterator<Item = &'a PoolView> {
     overview.pools.iter().filter(|pool| pool.node == node.name)
 }
 
-pub(crate) fn table(overview: &Overview) -> Markup {
+pub(crate) fn table(overview: &ClusterOverview) -> Markup {
     let row = |node: &NodeView| {
         let usage = overview.usage.nodes.get(&node.name);
         let free: Option<u64> = pools_of(overview, node).map(|pool| pool.free_bytes).sum();
@@ -55,28 +55,28 @@ pub(crate) fn table(overview: &Overview) -> Markup {
             state(node),
             html! { (overview.vms_on(node).count()) },
             html! { @if let Some(usage) = usage {
-                (meter((PROCESSORS.of)(usage), 100, &format!("{} of {}", PROCESSORS.told(usage), node.processors)))
+                (meter((CPU.value)(usage), 100, &format!("{} of {}", CPU.display(usage), node.processors)))
             } },
             html! { @if let Some(usage) = usage {
                 (meter(usage.memory_bytes >> 20, node.memory_mib, &format!("{} of {}", bytes(usage.memory_bytes), mib(node.memory_mib))))
             } },
-            html! { (mib(promised_mib(overview, node))) },
+            html! { (mib(allocated_mib(overview, node))) },
             html! { @if pools_of(overview, node).next().is_none() { "no pool" } @else if let Some(free) = free { (bytes(free)) " free" } },
         ];
         (format!("host-{}", node.id), cells)
     };
-    let headings = ["Name", "State", "VMs", "Processors", "Memory used", "Promised to VMs", "Pools"];
-    parts::table(headings, overview.cluster.nodes.iter().map(row), "")
+    let headings = ["Name", "State", "VMs", "CPU", "Memory used", "Allocated to VMs", "Pools"];
+    widgets::table(headings, overview.cluster.nodes.iter().map(row), "")
 }
 
-pub(crate) fn page(scene: Scene<'_>, node: &NodeView, hour: &[Usage]) -> Markup {
-    let about = facts(
+pub(crate) fn page(ctx: RenderContext<'_>, node: &NodeView, history: &[Usage]) -> Markup {
+    let about = property_list(
         [
             ("Role", roles(node)),
             ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),
             ("Address", node.address.clone()),
-            ("Processors", format!("{} ({})", node.processors, node.accelerator)),
-            ("Memory", format!("{}, {} promised to VMs", mib(node.memory_mib), mib(promised_mib(&scene, node)))),
+            ("CPUs", format!("{} ({})", node.processors, node.accelerator)),
+            ("Memory", format!("{}, {} allocated to VMs", mib(node.memory_mib), mib(allocated_mib(&ctx, node)))),
             ("Bridges", node.bridges.join(", ")),
             ("Labels", node.labels.join(", ")),
             ("Log", node.log_trouble.clone()),
@@ -87,29 +87,29 @@ pub(crate) fn page(scene: Scene<'_>, node: &NodeView, hour: &[Usage]) -> Markup 
         .into_iter()
         .chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))),
     );
-    let vms = scene.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
+    let vms = ctx.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
     html! {
         header.title {
             h1 { small { "Host " } (node.name) } (state(node))
-            .buttons { @if !node.witness { (actions::host::drain(node).button(scene)) } }
+            .buttons { @if !node.witness { (actions::host::drain(node).button(ctx)) } }
         }
-        (tables::under_way(scene, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
-        (charts::usage(hour, node.memory_mib))
+        (tables::active_operations(ctx, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
+        (charts::usage(history, node.memory_mib))
         @if !node.witness {
-            (section("vms", "Virtual machines", &html! {}, &tables::vms(&scene, vms, "None is here.")))
-            (section("pools", "Pools", &actions::host::add_pool(&[node]).button(scene), &pools(&scene, node)))
+            (section("vms", "Virtual machines", &html! {}, &tables::vms(&ctx, vms, "No VMs on this host.")))
+            (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools(&ctx, node)))
         }
         (section("about", "About", &html! {}, &about))
-        (tables::last_events(&scene, |event| event.node.as_ref() == Some(&node.name)))
+        (tables::last_events(&ctx, |event| event.node.as_ref() == Some(&node.name)))
     }
 }
 
-fn pools(overview: &Overview, node: &NodeView) -> Markup {
+fn pools(overview: &ClusterOverview, node: &NodeView) -> Markup {
     let row = |pool: &PoolView| {
         let state = match pool.state {
-            PoolState::Ready => badge(Tone::Good, "ready"),
-            PoolState::Failed => badge(Tone::Bad, "failed"),
-            PoolState::Unknown => badge(Tone::Warning, "unknown"),
+            PoolState::Ready => badge(StatusTone::Good, "ready"),
+            PoolState::Failed => badge(StatusTone::Bad, "failed"),
+            PoolState::Unknown => badge(StatusTone::Warning, "unknown"),
         };
         let cells = [
             html! { (pool.name) small { (pool.path) } },
@@ -121,6 +121,6 @@ fn pools(overview: &Overview, node: &NodeView) -> Markup {
         ];
         (format!("pool-{}", pool.name), cells)
     };
-    let none = "None: this host keeps no disks of VMs.";
-    parts::table(["Name", "State", "Space", "Promised to volumes"], pools_of(overview, node).map(row), none)
+    let none = "None: this host stores no VM disks.";
+    widgets::table(["Name", "State", "Space", "Provisioned"], pools_of(overview, node).map(row), none)
 }

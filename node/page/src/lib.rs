@@ -1,35 +1,35 @@
-//! The web page: HTML for a state of the cluster, and the scripts and styles that go with it.
+//! The web UI: renders cluster state as HTML, and holds its scripts and styles.
 //!
 //! ```text
-//!   browser -- GET /vms/web, once a second --> the port: reads an [`Overview`] --> [`render`] --> HTML, which the script merges in
+//!   browser -- GET /vms/web, once a second --> HTTPS server: reads an [`ClusterOverview`] --> [`render`] --> HTML, merged by the script
 //!           -- POST /v1/vms/web/migrate -----> the API, as for any program
 //! ```
 //!
-//! The page has no way to change anything but the API, so it has the API's roles, checks and audit. Each button is described once, in
-//! `actions`: its request, its fields and its command. The scripts in `assets/` know no verb, except for those that send a file.
+//! The UI makes changes only through the API, so it shares the API's roles, checks and audit log. `actions` defines
+//! each button's request, fields and command. The scripts in `assets/` know no verbs, except those that upload a file.
 //!
-//! **In:** views of the API. **Out:** text. It must never depend on the daemon, on HTTP or on a clock.
+//! **In:** API views. **Out:** text. It must never depend on the daemon, on HTTP or on a clock.
 
 mod action;
 mod actions;
+pub mod assets;
 mod charts;
-pub mod files;
-mod frame;
+mod dashboard;
 mod health;
-mod home;
 mod host;
+mod layout;
 mod overview;
-mod parts;
 mod tables;
 #[cfg(test)]
 mod tests;
 mod vm;
+mod widgets;
 
 use pollux_api::{Usage, UserView};
 
-pub use frame::sign_in;
-pub use overview::Overview;
-use overview::Scene;
+pub use layout::sign_in;
+pub use overview::ClusterOverview;
+use overview::RenderContext;
 
 /// One of the pages. Those of a VM and of a host come with its usage in the last hour.
 #[derive(Debug, Clone, Copy)]
@@ -48,23 +48,23 @@ pub enum Page<'a> {
 #[derive(Debug)]
 pub struct NotFound(pub String);
 
-/// A whole page for a user.
+/// Renders a complete page for a user.
 ///
 /// # Errors
 /// No VM or host has that name.
-pub fn render(page: Page<'_>, overview: &Overview, user: &UserView) -> Result<String, NotFound> {
-    let scene = Scene { overview, user };
-    let missing = |kind, name: &str| NotFound(frame::around(scene, "Not found", &frame::missing(kind, name)));
+pub fn render(page: Page<'_>, overview: &ClusterOverview, user: &UserView) -> Result<String, NotFound> {
+    let ctx = RenderContext { overview, user };
+    let missing = |kind, name: &str| NotFound(layout::wrap(ctx, "Not found", &layout::missing(kind, name)));
     match page {
-        Page::Home => Ok(frame::around(scene, "Cluster", &home::home(scene))),
-        Page::Events => Ok(frame::around(scene, "Events", &home::events(scene))),
-        Page::Vm(name, hour) => {
+        Page::Home => Ok(layout::wrap(ctx, "Cluster", &dashboard::home(ctx))),
+        Page::Events => Ok(layout::wrap(ctx, "Events", &dashboard::events(ctx))),
+        Page::Vm(name, history) => {
             let found = overview.vm(name).ok_or_else(|| missing("VM", name))?;
-            Ok(frame::around(scene, name, &vm::page(scene, found, hour)))
+            Ok(layout::wrap(ctx, name, &vm::page(ctx, found, history)))
         }
-        Page::Host(name, hour) => {
+        Page::Host(name, history) => {
             let found = overview.node(name).ok_or_else(|| missing("host", name))?;
-            Ok(frame::around(scene, name, &host::page(scene, found, hour)))
+            Ok(layout::wrap(ctx, name, &host::page(ctx, found, history)))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The state from which all pages are made.
+//! The state from which all pages are rendered.
 
 use std::ops::Deref;
 
@@ -7,13 +7,13 @@ use pollux_api::{
     UserRole, UserView, VmView, VolumeView,
 };
 
-/// The knowledge of one node at one moment, with or without a quorum. It is the same for all users.
+/// One node's view of the cluster at one instant, with or without a quorum. It is the same for all users.
 #[derive(Debug, Clone)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// The moment, in milliseconds since 1970.
     pub now: u64,
     /// The time after which open pages get a newer one, in milliseconds.
-    pub lasts_ms: u64,
+    pub ttl_ms: u64,
     /// The cluster, with its nodes.
     pub cluster: ClusterView,
     /// All VMs.
@@ -30,11 +30,11 @@ pub struct Overview {
     pub events: Vec<EventView>,
     /// The latest usage.
     pub usage: UsageView,
-    /// The nodes' ports for users.
+    /// The nodes' HTTPS endpoints.
     pub ports: Vec<PortView>,
 }
 
-impl Overview {
+impl ClusterOverview {
     pub(crate) fn vm(&self, name: &str) -> Option<&VmView> {
         self.vms.iter().find(|vm| vm.name == name)
     }
@@ -44,7 +44,7 @@ impl Overview {
     }
 
     /// The nodes that take VMs.
-    pub(crate) fn open_hosts(&self) -> impl Iterator<Item = &NodeView> {
+    pub(crate) fn schedulable_hosts(&self) -> impl Iterator<Item = &NodeView> {
         self.cluster.nodes.iter().filter(|node| !node.witness && node.drain.is_none() && node.health != Health::Down)
     }
 
@@ -53,46 +53,48 @@ impl Overview {
         self.vms.iter().filter(|vm| vm.node.as_ref() == Some(&node.name))
     }
 
-    /// True if the VM runs, and would go on or boot again if its host died now.
+    /// True if the VM runs, and would continue or reboot elsewhere if its host died now.
     pub(crate) fn is_protected(&self, vm: &VmView) -> bool {
         let is_up = |name: &String| self.node(name).is_some_and(|node| node.health == Health::Alive);
-        let has_place = match vm.protection {
+        let has_target = match vm.protection {
             Protection::None => false,
-            Protection::Lockstep => vm.secondary.as_ref().is_some_and(|second| second.protects && is_up(&second.node)),
+            Protection::Lockstep => {
+                vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && is_up(&secondary.node))
+            }
             Protection::Restart => !self.cluster.cannot_restart.contains(&vm.name),
         };
-        has_place && !vm.at_risk && vm.node.as_ref().is_some_and(is_up)
+        has_target && !vm.at_risk && vm.node.as_ref().is_some_and(is_up)
     }
 
-    /// True if the leader has told which nodes are up.
-    pub(crate) fn is_judged(&self) -> bool {
+    /// True if the leader has reported which nodes are up.
+    pub(crate) fn is_health_known(&self) -> bool {
         self.cluster.may_lose.is_some()
     }
 
     /// True if the VM's owner counts as dead.
-    pub(crate) fn is_stranded(&self, vm: &VmView) -> bool {
+    pub(crate) fn is_host_down(&self, vm: &VmView) -> bool {
         vm.node.as_ref().and_then(|node| self.node(node)).is_some_and(|node| node.health == Health::Down)
     }
 }
 
-/// An overview, and the user who looks at it.
+/// An overview and the user viewing it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Scene<'a> {
-    pub(crate) overview: &'a Overview,
+pub(crate) struct RenderContext<'a> {
+    pub(crate) overview: &'a ClusterOverview,
     pub(crate) user: &'a UserView,
 }
 
-impl Scene<'_> {
-    /// For showing only: the port's guard decides.
-    pub(crate) fn may(self, least: UserRole) -> bool {
-        self.user.role >= least
+impl RenderContext<'_> {
+    /// For display only: the server enforces access.
+    pub(crate) fn has_role(self, min_role: UserRole) -> bool {
+        self.user.role >= min_role
     }
 }
 
-impl Deref for Scene<'_> {
-    type Target = Overview;
+impl Deref for RenderContext<'_> {
+    type Target = ClusterOverview;
 
-    fn deref(&self) -> &Overview {
+    fn deref(&self) -> &ClusterOverview {
         self.overview
     }
 }

@@ -1,14 +1,14 @@
-//! The claims of the page about made-up clusters. The stories in `tests/system/tests/page.rs` use it in a browser.
+//! Rendering tests with fixture clusters. The system tests drive the web UI in a browser.
 
 use pollux_api::{
     ClusterView, FailoversView, Health, NodeView, Problem, Protection, SecondaryView, Usage, UsageView, VmView,
 };
 use pollux_examples::views::{node, web};
 
-use crate::{Overview, charts, files, health::sentence, parts::Tone};
+use crate::{ClusterOverview, assets, charts, health::summary, widgets::StatusTone};
 
-/// Three nodes that are well, with `web` in lockstep on n1 and n2.
-fn well() -> Overview {
+/// Three healthy nodes, with `web` in lockstep on n1 and n2.
+fn healthy() -> ClusterOverview {
     let nodes = ["n1", "n2", "n3"].map(|name| NodeView { name: name.into(), ..node() });
     let cluster = ClusterView {
         id: String::new(),
@@ -30,7 +30,7 @@ fn well() -> Overview {
         failovers: FailoversView::default(),
         unprotected: None,
     };
-    let second = SecondaryView {
+    let secondary = SecondaryView {
         node: "n2".into(),
         protects: true,
         since: 0,
@@ -39,11 +39,11 @@ fn well() -> Overview {
         cost: None,
         comparison: None,
     };
-    Overview {
+    ClusterOverview {
         now: 0,
-        lasts_ms: 1_000,
+        ttl_ms: 1_000,
         cluster,
-        vms: vec![VmView { protection: Protection::Lockstep, secondary: Some(second), ..web() }],
+        vms: vec![VmView { protection: Protection::Lockstep, secondary: Some(secondary), ..web() }],
         pools: Vec::new(),
         volumes: Vec::new(),
         snapshots: Vec::new(),
@@ -54,42 +54,42 @@ fn well() -> Overview {
     }
 }
 
-fn but(change: impl FnOnce(&mut Overview)) -> Overview {
-    let mut overview = well();
+fn modified(change: impl FnOnce(&mut ClusterOverview)) -> ClusterOverview {
+    let mut overview = healthy();
     change(&mut overview);
     overview
 }
 
 #[test]
-fn the_sentence_promises_no_more_than_is_known() {
+fn health_summary_does_not_overstate() {
     let problem = Problem::new(pollux_api::ProblemCode::NodeDown, "", "");
-    for (overview, tone, words) in [
-        (well(), Tone::Good, "survives the loss of any one host"),
-        (but(|it| it.vms[0].protection = Protection::None), Tone::Good, "but 1 VM would stop"),
-        (but(|it| it.cluster.may_lose = Some(0)), Tone::Good, "takes three nodes"),
-        (but(|it| it.cluster.may_lose = None), Tone::Warning, "has not told"),
-        (but(|it| it.cluster.problems.push(problem)), Tone::Warning, "1 problem needs"),
-        (but(|it| it.cluster.quorum = false), Tone::Bad, "No quorum"),
+    for (overview, tone, expected) in [
+        (healthy(), StatusTone::Good, "survives the loss of any one host"),
+        (modified(|it| it.vms[0].protection = Protection::None), StatusTone::Good, "but 1 VM would stop"),
+        (modified(|it| it.cluster.may_lose = Some(0)), StatusTone::Good, "takes three nodes"),
+        (modified(|it| it.cluster.may_lose = None), StatusTone::Warning, "has not reported"),
+        (modified(|it| it.cluster.problems.push(problem)), StatusTone::Warning, "1 problem needs"),
+        (modified(|it| it.cluster.quorum = false), StatusTone::Bad, "No quorum"),
     ] {
-        let said = sentence(&overview);
-        assert!(said.0 == tone && said.1.contains(words), "{said:?}");
+        let actual = summary(&overview);
+        assert!(actual.0 == tone && actual.1.contains(expected), "{actual:?}");
     }
 }
 
 #[test]
 fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
-    let is_protected = |overview: Overview| overview.is_protected(&overview.vms[0]);
-    assert!(is_protected(well()) && is_protected(but(|it| it.vms[0].protection = Protection::Restart)));
-    assert!(!is_protected(but(|it| it.cluster.nodes[1].health = Health::Down)), "its second node");
-    assert!(!is_protected(but(|it| it.cluster.nodes[0].health = Health::Down)), "its own");
-    assert!(!is_protected(but(|it| it.vms[0].at_risk = true)));
-    assert!(!is_protected(but(
+    let is_protected = |overview: ClusterOverview| overview.is_protected(&overview.vms[0]);
+    assert!(is_protected(healthy()) && is_protected(modified(|it| it.vms[0].protection = Protection::Restart)));
+    assert!(!is_protected(modified(|it| it.cluster.nodes[1].health = Health::Down)), "its secondary");
+    assert!(!is_protected(modified(|it| it.cluster.nodes[0].health = Health::Down)), "its own");
+    assert!(!is_protected(modified(|it| it.vms[0].at_risk = true)));
+    assert!(!is_protected(modified(
         |it| (it.vms[0].protection, it.cluster.cannot_restart) = (Protection::Restart, vec!["web".into()])
     )));
 }
 
 #[test]
-fn a_chart_draws_no_line_where_it_has_no_figures() {
+fn chart_breaks_the_line_at_gaps() {
     let at = |at, cpu_percent| Usage { at, cpu_percent, ..Usage::default() };
     let drawn = charts::usage(&[at(0, 0.0), at(5_000, 50.0), at(55_000, 200.0), at(60_000, 100.0)], 1).into_string();
     assert!(
@@ -103,6 +103,6 @@ fn a_chart_draws_no_line_where_it_has_no_figures() {
 fn each_file_in_assets_is_served() {
     for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/assets")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
-        assert!(files::at(&files::url(&name)).is_some(), "{name} is not in files.rs");
+        assert!(assets::lookup(&assets::url(&name)).is_some(), "{name} is not in assets.rs");
     }
 }

@@ -11,9 +11,9 @@ use pollux_cli::LogFormat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing_subscriber::EnvFilter;
 
-/// Default filter, without POLLUX_LOG. openraft logs every heartbeat at `info`, and as an error every request to a node that
-/// is down, and every one that comes after its store failed. Which nodes are down is in `pollux cluster status`, and of a log that
-/// failed the daemon tells itself, once.
+/// Default filter, without `POLLUX_LOG`. openraft logs every heartbeat at `info`, and an error for every request to a
+/// node that is down or after its store has failed. `pollux cluster status` shows which nodes are down, and the daemon
+/// reports a failed log itself, once.
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::replication=off,openraft::core=off,openraft::raft=off";
 /// Chooses what is logged.
 const FILTER_VARIABLE: &str = "POLLUX_LOG";
@@ -25,26 +25,25 @@ pub(crate) fn start(format: LogFormat) -> Result<(), ApiError> {
         ApiError::invalid(format!("{FILTER_VARIABLE} is not a log filter: {error}"))
             .todo("try `info`, or `info,pollux=debug`")
     })?;
-    let writer = Mutex::new(Lossy { out: io::stderr(), format, dropped: 0 });
-    // A line that cannot be written, for the disk behind it is full, is lost. To complain about that on standard error would end
-    // the process.
+    let writer = Mutex::new(LossyWriter { out: io::stderr(), format, dropped: 0 });
+    // Drop lines that cannot be written, as on a full disk. Reporting that on standard error would kill the process.
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).log_internal_errors(false);
-    let begun = match format {
+    let result = match format {
         LogFormat::Text => builder.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-    begun.map_err(|error| ApiError::internal(format!("cannot start logging: {error}")))
+    result.map_err(|error| ApiError::internal(format!("cannot start logging: {error}")))
 }
 
 /// Drops lines while their reader, such as journald, is stalled: waiting for it would stall heartbeats and guests. There is no
 /// queue, which would lose the last lines before a crash.
-struct Lossy<W> {
+struct LossyWriter<W> {
     out: W,
     format: LogFormat,
     dropped: u64,
 }
 
-impl<W: Write + AsFd> Write for Lossy<W> {
+impl<W: Write + AsFd> Write for LossyWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if poll(&mut [PollFd::new(&self.out, PollFlags::OUT)], Some(&Timespec::default())) == Ok(0) {
             self.dropped += 1;
@@ -72,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_reader_costs_lines_and_learns_how_many() {
+    fn stalled_reader_gets_count_of_dropped_lines() {
         let (out, mut reader) = UnixStream::pair().unwrap();
-        let mut log = Lossy { out, format: LogFormat::Json, dropped: 0 };
+        let mut log = LossyWriter { out, format: LogFormat::Json, dropped: 0 };
         (0..100_000).for_each(|_| log.write_all(b"\n").unwrap());
         let mut buffer = vec![0; 100_000];
         let kept = reader.read(&mut buffer).unwrap();

@@ -1,10 +1,10 @@
-//! One binary: the daemon on every host and the command line of the cluster. It puts the two together.
+//! The `pollux` binary, which combines the daemon and the CLI.
 
-mod here;
+mod local_daemon;
 mod logging;
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    pollux_cli::main(&here::Here)
+    pollux_cli::main(&local_daemon::LocalDaemon)
 }

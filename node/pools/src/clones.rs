@@ -6,37 +6,37 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{CreateError, PointInTime};
+use pollux_disk::{CreateError, PointInTimeClone};
 use pollux_state::{
     UnixMs,
     id::{ReplicaId, VolumeId},
     level::BACKGROUND_CLONES_SINCE,
 };
-use pollux_volume::Place;
+use pollux_volume::ReplicaPath;
 
-use super::{PoolFault, Volumes, name_of};
+use super::{NodeStorage, PoolOpenError, replica_name};
 
 /// Time for which a pin waits for the entry of its snapshot.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Preserved contents, by their replica and the moment of their snapshot.
-pub(super) type Pins = BTreeMap<(ReplicaId, UnixMs), Arc<PointInTime>>;
+/// Pinned contents, by replica and snapshot time.
+pub(super) type SnapshotPins = BTreeMap<(ReplicaId, UnixMs), Arc<PointInTimeClone>>;
 
 /// A replica was not cloned.
 #[derive(Debug, thiserror::Error)]
 pub enum CloneError {
     /// The log has no such replica on this node.
-    #[error("the replica to be cloned is gone")]
+    #[error("the source replica no longer exists")]
     Gone,
     /// The source has changed since the snapshot's moment.
     #[error("the snapshot was interrupted; delete it, and take another")]
     NotPinned,
     /// The pool is full.
-    #[error("{}", pollux_mirror::Failure::NoSpace)]
+    #[error("{}", pollux_mirror::ReplicaFailure::NoSpace)]
     NoSpace,
     /// The pool cannot be used.
     #[error(transparent)]
-    Pool(#[from] Arc<PoolFault>),
+    Pool(#[from] Arc<PoolOpenError>),
     /// The file system has refused.
     #[error(transparent)]
     Create(CreateError),
@@ -48,8 +48,8 @@ impl From<CreateError> for CloneError {
     }
 }
 
-impl Volumes {
-    pub(super) fn pins(&self) -> MutexGuard<'_, Pins> {
+impl NodeStorage {
+    pub(super) fn pins(&self) -> MutexGuard<'_, SnapshotPins> {
         self.0.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -62,7 +62,7 @@ impl Volumes {
         let state = self.state();
         let pool = state.volumes.get(&volume).and_then(|it| state.pools.get(&it.replicas.get(&replica)?.pool));
         let pool = self.0.pools.try_get(pool.filter(|pool| pool.node == self.0.me.node).ok_or(CloneError::Gone)?)?;
-        let point = tokio::task::spawn_blocking(move || pool.point_in_time(&name_of(volume, replica)));
+        let point = tokio::task::spawn_blocking(move || pool.point_in_time(&replica_name(volume, replica)));
         let point = point.await.map_err(|_| CloneError::NotPinned)??;
         self.pins().entry((replica, moment)).or_insert(point);
         let volumes = self.clone();
@@ -74,15 +74,15 @@ impl Volumes {
         Ok(())
     }
 
-    /// Makes `replica` of `volume` as a clone of `source`, unless it exists. Blocks, possibly for minutes.
+    /// Creates `replica` of `volume` as a clone of `source`, unless it exists. Blocks, possibly for minutes.
     pub(super) fn clone_replica(
         &self,
         volume: VolumeId,
         replica: ReplicaId,
         source: ReplicaId,
-        place: &Place,
+        location: &ReplicaPath,
     ) -> Result<(), CloneError> {
-        if place.pool.find(&place.name).is_some() {
+        if location.pool.find(&location.name).is_some() {
             return Ok(());
         }
         let state = self.state();
@@ -91,10 +91,10 @@ impl Volumes {
             self.pins().remove(&(source, snapshot.moment)).ok_or(CloneError::NotPinned)?
         } else {
             // The source is a snapshot, or its guest is paused until this is done.
-            let of = state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(CloneError::Gone)?;
-            place.pool.point_in_time(&name_of(of.id, source))?
+            let origin = state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(CloneError::Gone)?;
+            location.pool.point_in_time(&replica_name(origin.id, source))?
         };
         let is_known = || self.state().volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(&replica));
-        Ok(place.copy(&point, it.stored_bytes(), &|| is_known() && !self.0.cancel.is_cancelled())?)
+        Ok(location.create_clone(&point, it.stored_bytes(), &|| is_known() && !self.0.cancel.is_cancelled())?)
     }
 }

@@ -1,5 +1,4 @@
-//! Block devices as pools. Each device gets a file system of its own, which nobody else fills, mounted in a directory
-//! of this daemon:
+//! Block devices as pools. Each device gets a dedicated file system, mounted in a directory of this daemon:
 //!
 //! ```text
 //!   /dev/disk/by-id/...  --mkfs, once-->  XFS, labelled `pollux`  --mount-->  DIR/pools/NAME
@@ -7,9 +6,9 @@
 //! ```
 //!
 //! A device is formatted only if nothing at all is recognised on it. A former pool of this node is mounted as it is;
-//! its mark says which pool it is. A pool of another host is never mounted ([`super::origin`]): that host may have it
-//! mounted, and two writers destroy a file system. A mount that an earlier incarnation left is used if it is writable.
-//! The device is unmounted when the pool is removed and when the daemon ends.
+//! its marker identifies it. Another host's pool is never mounted ([`super::owner`]): that host may have it mounted,
+//! and two writers destroy a file system. A mount left by an earlier incarnation is reused if it is writable. The
+//! device is unmounted when the pool is removed and when the daemon exits.
 
 use std::{
     collections::BTreeSet,
@@ -31,33 +30,33 @@ use nix::{
 use rustix::fs::{StatVfsMountFlags, statfs, statvfs};
 
 use super::{
-    origin::Origin,
-    places::{Place, Places},
+    device_owner::DeviceOwner,
+    name_locks::{NameGuard, NameLocks},
 };
 
 /// Label of the file system.
 const LABEL: &str = "pollux";
-/// Type of the file system. XFS takes writes into the page cache without a thread that may have to wait for that; ext4
-/// does not. A replica on XFS takes half as many small writes again (docs/performance.md).
-const KIND: &str = "xfs";
+/// Type of the file system. XFS supports non-blocking writes into the page cache; ext4 does not. A replica on XFS
+/// handles 50% more small writes (docs/performance.md).
+const FS_TYPE: &str = "xfs";
 /// The kernel's number for that type (`XFS_SUPER_MAGIC`).
 const XFS_MAGIC: i64 = 0x5846_5342;
 /// Length of the beginning of a device that is read, in bytes. On an empty device it has only zeros, because all
 /// formats begin there.
-const BEGINNING_BYTES: usize = 1 << 20;
+const HEAD_BYTES: usize = 1 << 20;
 /// Length of the beginning of an XFS that is read, in bytes: its magic, its UUID at 32 and its label at 108 (`struct
 /// xfs_dsb`).
 const SUPERBLOCK_BYTES: usize = 512;
 /// Maximum number of file systems that are unmounted from one mount point, where they may lie on top of each other.
 const LAYERS_MAX: usize = 16;
 /// Maximum length of a tool's error message that is reported, in bytes.
-const COMPLAINT_BYTES_MAX: usize = 300;
+const STDERR_BYTES_MAX: usize = 300;
 
 /// The reason why a block device cannot be a pool.
 #[derive(Debug, thiserror::Error)]
-pub enum DeviceFault {
+pub enum PoolDeviceError {
     /// The device is not empty.
-    #[error("{device} holds {what} already, and is left alone")]
+    #[error("{device} already holds {what} and was left untouched")]
     Occupied {
         /// The device.
         device: PathBuf,
@@ -65,24 +64,24 @@ pub enum DeviceFault {
         what: String,
     },
     /// The device is empty, although it should be a pool.
-    #[error("{device} holds no pool's file system; is it the right device?")]
+    #[error("{device} holds no pool file system; is it the right device?")]
     Empty {
         /// The device.
         device: PathBuf,
     },
     /// A required program failed.
-    #[error("`{program}` failed on {device}: {why}")]
+    #[error("`{program}` failed on {device}: {reason}")]
     Tool {
         /// The program.
         program: &'static str,
         /// The device.
         device: PathBuf,
         /// Its error message, or the reason why it could not be started.
-        why: String,
+        reason: String,
     },
     /// The kernel refused an operation.
     #[error("{what} {path}")]
-    Kernel {
+    Io {
         /// The operation.
         what: &'static str,
         /// The device or directory.
@@ -94,20 +93,20 @@ pub enum DeviceFault {
 
 /// Mounted devices of this node, by the name of the pool.
 #[derive(Debug)]
-pub(super) struct Devices {
+pub(super) struct PoolDevices {
     base: PathBuf,
-    origin: Origin,
+    owner: DeviceOwner,
     /// Names of pools that are being added. The cluster may not know them yet.
-    added: Mutex<BTreeSet<String>>,
-    places: Places,
+    adding: Mutex<BTreeSet<String>>,
+    locks: NameLocks,
     /// Number of calls of [`Self::retain`].
     retained: AtomicU64,
 }
 
-impl Devices {
-    /// Devices that belong to `origin`, mounted in directories of `base`.
-    pub(super) fn new(base: PathBuf, origin: Origin) -> Self {
-        Self { base, origin, added: Mutex::default(), places: Places::default(), retained: AtomicU64::new(0) }
+impl PoolDevices {
+    /// Devices that belong to `owner`, mounted in directories of `base`.
+    pub(super) fn new(base: PathBuf, owner: DeviceOwner) -> Self {
+        Self { base, owner, adding: Mutex::default(), locks: NameLocks::default(), retained: AtomicU64::new(0) }
     }
 
     /// The directory of all mount points.
@@ -116,73 +115,73 @@ impl Devices {
     }
 
     /// The mount point for a pool of this name.
-    pub(super) fn at(&self, name: &str) -> PathBuf {
+    pub(super) fn mount_point(&self, name: &str) -> PathBuf {
         self.base.join(name)
     }
 
     /// Locks a pool's name: nobody else mounts or unmounts a pool of this name until the result is dropped. Waits until
     /// the name is free, for as long as storage hangs.
-    pub(super) fn enter(&self, name: &str) -> Place<'_> {
-        self.places.enter(name)
+    pub(super) fn lock(&self, name: &str) -> NameGuard<'_> {
+        self.locks.lock(name)
     }
 
     /// Locks a pool's name without waiting. If it is not free, returns the time at which it was locked.
-    pub(super) fn try_enter(&self, name: &str) -> Result<Place<'_>, SystemTime> {
-        self.places.try_enter(name)
+    pub(super) fn try_lock(&self, name: &str) -> Result<NameGuard<'_>, SystemTime> {
+        self.locks.try_lock(name)
     }
 
     /// Returns the pool's directory: `path` itself, or the mount point if it is a device, which is mounted if
-    /// necessary. The device then belongs to this node, and the mark says to which of its pools. `place` is the lock of
-    /// the pool's name.
-    pub(super) fn directory(&self, place: &Place<'_>, path: &Path) -> Result<PathBuf, DeviceFault> {
-        let Some(device) = number(path) else { return Ok(path.to_owned()) };
-        let at = self.at(place.name());
+    /// necessary. The device then belongs to this node, and its marker identifies the pool. `guard` is the lock on the
+    /// pool's name.
+    pub(super) fn ensure_mounted(&self, guard: &NameGuard<'_>, path: &Path) -> Result<PathBuf, PoolDeviceError> {
+        let Some(device) = device_number(path) else { return Ok(path.to_owned()) };
+        let at = self.mount_point(guard.name());
         if is_mounted(device, &at) {
             return Ok(at);
         }
         // Another device that had the name before, or a read-only mount: one that hung, and that the kernel completed
         // after its daemon was gone.
-        self.leave(place);
+        self.unmount(guard);
         // A link may lead elsewhere by the time of the mount.
-        let path = &fs::canonicalize(path).map_err(failed("finding the device of", path))?;
-        match pool_on(path)? {
-            Some(uuid) => self.must_be_ours(path, &uuid)?,
-            None => match recognised(path)? {
+        let path = &fs::canonicalize(path).map_err(io_error("resolving the device path", path))?;
+        match pool_uuid(path)? {
+            Some(uuid) => self.check_owner(path, &uuid)?,
+            None => match probe_signature(path)? {
                 Some(found) => return Err(occupied(path, found.to_string())),
-                None => return Err(DeviceFault::Empty { device: path.clone() }),
+                None => return Err(PoolDeviceError::Empty { device: path.clone() }),
             },
         }
-        fs::create_dir_all(&at).map_err(failed("making the directory", &at))?;
+        fs::create_dir_all(&at).map_err(io_error("creating the directory", &at))?;
         let flags = MsFlags::MS_NOATIME | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID;
-        mount(Some(path), &at, Some(KIND), flags, None::<&str>)
-            .map_err(|error| failed("mounting the device", path)(error.into()))?;
+        mount(Some(path), &at, Some(FS_TYPE), flags, None::<&str>)
+            .map_err(|error| io_error("mounting the device", path)(error.into()))?;
         Ok(at)
     }
 
     /// All other devices of this host that are pools of this node.
-    pub(super) fn others(&self, path: &Path) -> Vec<PathBuf> {
+    pub(super) fn other_devices(&self, path: &Path) -> Vec<PathBuf> {
         // Without the kernel's list no device can be found.
         let Ok(all) = fs::read_dir("/sys/class/block") else { return Vec::new() };
         let all = all.flatten().map(|entry| Path::new("/dev").join(entry.file_name()));
-        let ours = |device: &PathBuf| matches!(pool_on(device), Ok(Some(uuid)) if self.origin.made(&uuid));
+        let ours = |device: &PathBuf| matches!(pool_uuid(device), Ok(Some(uuid)) if self.owner.owns(&uuid));
         all.filter(|device| device != path && ours(device)).collect()
     }
 
     /// Checks that a file system belongs to this node. Others are not touched.
-    fn must_be_ours(&self, device: &Path, uuid: &str) -> Result<(), DeviceFault> {
-        if self.origin.made(uuid) {
+    fn check_owner(&self, device: &Path, uuid: &str) -> Result<(), PoolDeviceError> {
+        if self.owner.owns(uuid) {
             return Ok(());
         }
-        Err(occupied(device, format!("a pool of another node, or of another cluster ({uuid}),")))
+        Err(occupied(device, format!("a pool of another node or cluster ({uuid})")))
     }
 
     /// Unmounts everything from the mount point of a pool: it is the wrong device, or no longer needed. Open files
     /// remain usable until they are closed.
-    pub(super) fn leave(&self, place: &Place<'_>) {
-        let at = self.at(place.name());
+    pub(super) fn unmount(&self, guard: &NameGuard<'_>) {
+        let at = self.mount_point(guard.name());
         for _ in 0..LAYERS_MAX {
             // Neither another file system that somebody mounted there nor the target of a link is a pool's.
-            if !statfs(&at).is_ok_and(|seen| seen.f_type == XFS_MAGIC) {
+            if !statfs(&at).is_ok_and(|stat| stat.f_type == XFS_MAGIC) {
                 break;
             }
             match umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
@@ -197,54 +196,52 @@ impl Devices {
             }
         }
         if let Err(error) = fs::remove_dir(&at) {
-            tracing::debug!(path = %at.display(), %error, "a pool's mount point stays");
+            tracing::debug!(path = %at.display(), %error, "cannot remove a pool's mount point");
         }
     }
 
     /// Records that a pool of this name is being added: it stays mounted, whatever [`Self::retain`] is told.
-    pub(super) fn is_added(&self, name: &str) {
-        self.added().insert(name.to_owned());
+    pub(super) fn begin_add(&self, name: &str) {
+        self.adding().insert(name.to_owned());
     }
 
     /// Records that the pool was added, or will not be.
-    pub(super) fn was_added(&self, name: &str) {
-        self.added().remove(name);
+    pub(super) fn end_add(&self, name: &str) {
+        self.adding().remove(name);
     }
 
     /// Records that no pool is being added any more: the daemon ends.
-    pub(super) fn none_is_added(&self) {
-        self.added().clear();
+    pub(super) fn cancel_adds(&self) {
+        self.adding().clear();
     }
 
-    fn added(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.added.lock().unwrap_or_else(PoisonError::into_inner)
+    fn adding(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.adding.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes a file system on an empty device. A directory, and a device with a file system of this node, stay as they
     /// are.
-    pub(super) fn prepare(&self, place: &Place<'_>, path: &Path) -> Result<(), DeviceFault> {
-        let Some(device) = number(path) else { return Ok(()) };
-        if is_mounted(device, &self.at(place.name())) {
+    pub(super) fn prepare(&self, guard: &NameGuard<'_>, path: &Path) -> Result<(), PoolDeviceError> {
+        let Some(device) = device_number(path) else { return Ok(()) };
+        if is_mounted(device, &self.mount_point(guard.name())) {
             return Ok(());
         }
         // A link may lead elsewhere by the time the tools run.
-        let path = &fs::canonicalize(path).map_err(failed("finding the device of", path))?;
-        let beginning = beginning(path)?;
-        if let Some(uuid) = pool_on(path)? {
-            return self.must_be_ours(path, &uuid);
+        let path = &fs::canonicalize(path).map_err(io_error("resolving the device path", path))?;
+        let head = read_head(path)?;
+        if let Some(uuid) = pool_uuid(path)? {
+            return self.check_owner(path, &uuid);
         }
-        match recognised(path)? {
+        match probe_signature(path)? {
             Some(found) => Err(occupied(path, found.to_string())),
-            None if beginning.iter().any(|byte| *byte != 0) => {
-                Err(occupied(path, "data of a kind that nothing here recognises".into()))
-            }
+            None if head.iter().any(|byte| *byte != 0) => Err(occupied(path, "unrecognised data".into())),
             None => {
                 // `-K` discards no blocks: that takes long, and a user who wiped the device had a reason to.
                 let mut format = Command::new("mkfs.xfs");
-                let uuid = format!("uuid={}", self.origin.uuid(rand::random()));
+                let uuid = format!("uuid={}", self.owner.uuid(rand::random()));
                 format.args(["-q", "-K", "-L", LABEL, "-m", &uuid]).arg(path);
-                let made = run("mkfs.xfs", path, &mut format)?;
-                if made.status.success() { Ok(()) } else { Err(complaint("mkfs.xfs", path, &made)) }
+                let result = run("mkfs.xfs", path, &mut format)?;
+                if result.status.success() { Ok(()) } else { Err(tool_error("mkfs.xfs", path, &result)) }
             }
         }
     }
@@ -252,13 +249,13 @@ impl Devices {
     /// Unmounts all devices except those of pools with `known` names. Open files remain usable until they are closed. A
     /// name that somebody else has locked is left to the holder of the lock.
     pub(super) fn retain(&self, known: impl Fn(&str) -> bool) {
-        let mut asked = self.retained.fetch_add(1, Ordering::SeqCst) + 1;
+        let mut calls = self.retained.fetch_add(1, Ordering::SeqCst) + 1;
         loop {
             self.unmount_unknown(&known);
             // Another call may have found a name locked by this one, and may know more.
             match self.retained.load(Ordering::SeqCst) {
-                now if now == asked => return,
-                now => asked = now,
+                now if now == calls => return,
+                now => calls = now,
             }
         }
     }
@@ -268,46 +265,46 @@ impl Devices {
         let Ok(entries) = fs::read_dir(&self.base) else { return };
         for name in entries.flatten().map(|entry| entry.file_name()) {
             let name = name.to_string_lossy();
-            let Ok(place) = self.try_enter(&name) else { continue };
+            let Ok(guard) = self.try_lock(&name) else { continue };
             // Checked under the lock: the name may have become known, and its device mounted, before that.
-            if !known(&name) && !self.added().contains(&*name) {
-                self.leave(&place);
+            if !known(&name) && !self.adding().contains(&*name) {
+                self.unmount(&guard);
             }
         }
     }
 }
 
 /// The beginning of a device. A device that cannot be read, or that is in use, does not count as empty.
-fn beginning(device: &Path) -> Result<Vec<u8>, DeviceFault> {
+fn read_head(device: &Path) -> Result<Vec<u8>, PoolDeviceError> {
     let flags = nix::fcntl::OFlag::O_EXCL.bits();
     let file = fs::File::options().read(true).custom_flags(flags).open(device);
-    let file = file.map_err(failed("opening the device for nobody else", device))?;
-    let mut bytes = vec![0; BEGINNING_BYTES];
-    file.read_exact_at(&mut bytes, 0).map_err(failed("reading the device", device))?;
+    let file = file.map_err(io_error("exclusively opening the device", device))?;
+    let mut bytes = vec![0; HEAD_BYTES];
+    file.read_exact_at(&mut bytes, 0).map_err(io_error("reading the device", device))?;
     Ok(bytes)
 }
 
 /// True if the device is mounted there and writable: files on a device's file system have the device's number.
 fn is_mounted(device: u64, at: &Path) -> bool {
-    let writable = |at| statvfs(at).is_ok_and(|seen| !seen.f_flag.contains(StatVfsMountFlags::RDONLY));
-    fs::metadata(at).is_ok_and(|seen| seen.dev() == device) && writable(at)
+    let writable = |at| statvfs(at).is_ok_and(|stat| !stat.f_flag.contains(StatVfsMountFlags::RDONLY));
+    fs::metadata(at).is_ok_and(|stat| stat.dev() == device) && writable(at)
 }
 
 /// The device's number, if `path` is one.
-fn number(path: &Path) -> Option<u64> {
-    let seen = fs::metadata(path).ok()?;
-    seen.file_type().is_block_device().then(|| seen.rdev())
+fn device_number(path: &Path) -> Option<u64> {
+    let stat = fs::metadata(path).ok()?;
+    stat.file_type().is_block_device().then(|| stat.rdev())
 }
 
 /// The content of a device.
 #[derive(Debug)]
-struct Found {
+struct DeviceSignature {
     kind: String,
     /// Empty: it has no label.
     label: String,
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for DeviceSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.label.is_empty() { f.write_str(&self.kind) } else { write!(f, "{} ({})", self.kind, self.label) }
     }
@@ -315,10 +312,10 @@ impl fmt::Display for Found {
 
 /// The UUID of the pool's file system on a device, if there is one. Read from the superblock itself: `blkid` also looks
 /// at places that hold replicas' data here, and a guest may have written the signature of another format there.
-fn pool_on(device: &Path) -> Result<Option<String>, DeviceFault> {
+fn pool_uuid(device: &Path) -> Result<Option<String>, PoolDeviceError> {
     let mut bytes = [0; SUPERBLOCK_BYTES];
     let read = fs::File::open(device).and_then(|file| file.read_exact_at(&mut bytes, 0));
-    read.map_err(failed("reading the device", device))?;
+    read.map_err(io_error("reading the device", device))?;
     let label = bytes[108..120].split(|byte| *byte == 0).next();
     if !bytes.starts_with(b"XFSB") || label != Some(LABEL.as_bytes()) {
         return Ok(None);
@@ -328,52 +325,52 @@ fn pool_on(device: &Path) -> Result<Option<String>, DeviceFault> {
 }
 
 /// Recognises the content of a device. Every known signature counts, including partition tables.
-fn recognised(device: &Path) -> Result<Option<Found>, DeviceFault> {
+fn probe_signature(device: &Path) -> Result<Option<DeviceSignature>, PoolDeviceError> {
     let probe = |tag: &str| {
         let mut probe = Command::new("blkid");
         probe.args(["-p", "-o", "value", "-s", tag]).arg(device);
         run("blkid", device, &mut probe)
     };
     let found = |output: &Output| String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    let only = |kind: String| Ok(Some(Found { kind, label: String::new() }));
+    let only = |kind: String| Ok(Some(DeviceSignature { kind, label: String::new() }));
     for tag in ["TYPE", "PTTYPE"] {
         let told = probe(tag)?;
         match told.status.code() {
             Some(0) if found(&told).is_empty() => {}
             Some(0) if tag == "TYPE" => {
-                return Ok(Some(Found { kind: found(&told), label: found(&probe("LABEL")?) }));
+                return Ok(Some(DeviceSignature { kind: found(&told), label: found(&probe("LABEL")?) }));
             }
             Some(0) => return only(format!("a partition table ({})", found(&told))),
             // Nothing was recognised.
             Some(2) => {}
             // 8: the signatures are ambiguous.
-            Some(8) => return only("the traces of several file systems".into()),
-            Some(_) | None => return Err(complaint("blkid", device, &told)),
+            Some(8) => return only("signatures of several file systems".into()),
+            Some(_) | None => return Err(tool_error("blkid", device, &told)),
         }
     }
     Ok(None)
 }
 
-fn run(program: &'static str, device: &Path, command: &mut Command) -> Result<Output, DeviceFault> {
+fn run(program: &'static str, device: &Path, command: &mut Command) -> Result<Output, PoolDeviceError> {
     // A fixed language, because the output is shown as it is.
     let ran = command.env("LC_ALL", "C").stdin(Stdio::null()).output();
-    ran.map_err(|error| DeviceFault::Tool { program, device: device.to_owned(), why: error.to_string() })
+    ran.map_err(|error| PoolDeviceError::Tool { program, device: device.to_owned(), reason: error.to_string() })
 }
 
-fn complaint(program: &'static str, device: &Path, output: &Output) -> DeviceFault {
+fn tool_error(program: &'static str, device: &Path, output: &Output) -> PoolDeviceError {
     let text = String::from_utf8_lossy(&output.stderr);
-    let text = text.trim().get(..COMPLAINT_BYTES_MAX.min(text.trim().len())).unwrap_or("it said nothing readable");
-    let why = if text.is_empty() { output.status.to_string() } else { text.replace('\n', "; ") };
-    DeviceFault::Tool { program, device: device.to_owned(), why }
+    let text = text.trim().get(..STDERR_BYTES_MAX.min(text.trim().len())).unwrap_or("its output is unreadable");
+    let reason = if text.is_empty() { output.status.to_string() } else { text.replace('\n', "; ") };
+    PoolDeviceError::Tool { program, device: device.to_owned(), reason }
 }
 
-fn occupied(device: &Path, what: String) -> DeviceFault {
-    DeviceFault::Occupied { device: device.to_owned(), what }
+fn occupied(device: &Path, what: String) -> PoolDeviceError {
+    PoolDeviceError::Occupied { device: device.to_owned(), what }
 }
 
-fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DeviceFault + use<> {
+fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PoolDeviceError + use<> {
     let path = path.to_owned();
-    move |source| DeviceFault::Kernel { what, path, source }
+    move |source| PoolDeviceError::Io { what, path, source }
 }
 
 #[cfg(test)]
@@ -388,47 +385,47 @@ pub(super) mod tests {
     const LOOP_BYTES: u64 = 320 << 20;
 
     /// A loop device over a file. Dropping it detaches the device.
-    pub(crate) struct Loop {
+    pub(crate) struct LoopDevice {
         pub(crate) device: PathBuf,
         _dir: tempfile::TempDir,
     }
 
-    impl Loop {
+    impl LoopDevice {
         pub(crate) fn new() -> Self {
             let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
             let file = dir.path().join("disk");
             fs::File::create(&file).and_then(|file| file.set_len(LOOP_BYTES)).expect("a file");
-            let told = Command::new("losetup").args(["--find", "--show"]).arg(&file).output().expect("losetup");
-            assert!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
-            Self { device: String::from_utf8_lossy(&told.stdout).trim().into(), _dir: dir }
+            let output = Command::new("losetup").args(["--find", "--show"]).arg(&file).output().expect("losetup");
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            Self { device: String::from_utf8_lossy(&output.stdout).trim().into(), _dir: dir }
         }
     }
 
-    impl Drop for Loop {
+    impl Drop for LoopDevice {
         fn drop(&mut self) {
             let _ = Command::new("losetup").arg("--detach").arg(&self.device).status();
         }
     }
 
-    fn devices(dir: &tempfile::TempDir) -> Devices {
-        Devices::new(dir.path().join("pools"), Origin::new("c1", NodeId(1)))
+    fn devices(dir: &tempfile::TempDir) -> PoolDevices {
+        PoolDevices::new(dir.path().join("pools"), DeviceOwner::new("c1", NodeId(1)))
     }
 
     #[test]
     fn a_device_is_formatted_once_and_only_when_nothing_is_on_it() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let devices = devices(&dir);
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is empty");
-        let at = devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
+        let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         assert_eq!(at, dir.path().join("pools/fast"));
         fs::write(at.join("kept"), "word").expect("it can be written to");
 
         // Again, mounted or not: nothing is lost.
-        assert_eq!(devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted"), at);
+        assert_eq!(devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted"), at);
         devices.retain(|_| false);
         assert!(!at.exists(), "nothing is left of the mount");
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is one of ours");
-        let again = devices.directory(&devices.enter("other"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is one of ours");
+        let again = devices.ensure_mounted(&devices.lock("other"), &device.device).expect("it is mounted");
         assert_eq!(fs::read_to_string(again.join("kept")).expect("it is there"), "word");
         devices.retain(|name| name == "other");
         assert!(again.join("kept").exists(), "what is known stays");
@@ -439,53 +436,53 @@ pub(super) mod tests {
     fn a_device_with_anything_on_it_is_left_alone() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let devices = devices(&dir);
-        let device = Loop::new();
-        let made = Command::new("mkfs.ext4").args(["-q", "-L", "photos"]).arg(&device.device).status();
-        assert!(made.expect("mkfs").success());
-        let refused = devices.prepare(&devices.enter("fast"), &device.device).expect_err("somebody's photos");
-        assert!(refused.to_string().contains("holds ext4 (photos) already"), "{refused}");
+        let device = LoopDevice::new();
+        let result = Command::new("mkfs.ext4").args(["-q", "-L", "photos"]).arg(&device.device).status();
+        assert!(result.expect("mkfs").success());
+        let refused = devices.prepare(&devices.lock("fast"), &device.device).expect_err("somebody's photos");
+        assert!(refused.to_string().contains("already holds ext4 (photos)"), "{refused}");
 
-        let device = Loop::new();
+        let device = LoopDevice::new();
         fs::write(&device.device, [7; 4096]).expect("it can be written to");
-        let refused = devices.prepare(&devices.enter("fast"), &device.device).expect_err("something");
-        assert!(refused.to_string().contains("that nothing here recognises"), "{refused}");
+        let refused = devices.prepare(&devices.lock("fast"), &device.device).expect_err("something");
+        assert!(refused.to_string().contains("unrecognised data"), "{refused}");
 
-        let device = Loop::new();
+        let device = LoopDevice::new();
         let mut table = [0_u8; 512];
         // A Linux partition from sector 1 on: the minimum for an old partition table.
         table[446 + 4] = 0x83;
         table[446 + 8..446 + 16].copy_from_slice(&[1, 0, 0, 0, 100, 0, 0, 0]);
         table[510..].copy_from_slice(&[0x55, 0xaa]);
         fs::write(&device.device, table).expect("it can be written to");
-        let refused = devices.prepare(&devices.enter("fast"), &device.device).expect_err("a partition table");
+        let refused = devices.prepare(&devices.lock("fast"), &device.device).expect_err("a partition table");
         assert!(refused.to_string().contains("a partition table (dos)"), "{refused}");
     }
 
     #[test]
     fn another_nodes_device_is_never_mounted_and_nothing_on_it_changes() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let refused =
-            devices(&dir).directory(&devices(&dir).enter("fast"), &device.device).expect_err("nothing is on it");
-        assert!(refused.to_string().contains("holds no pool's file system"), "{refused}");
+            devices(&dir).ensure_mounted(&devices(&dir).lock("fast"), &device.device).expect_err("nothing is on it");
+        assert!(refused.to_string().contains("holds no pool file system"), "{refused}");
         for (cluster, node) in [("c1", 2), ("c2", 1)] {
-            let others = Devices::new(dir.path().join("others"), Origin::new(cluster, NodeId(node)));
-            others.prepare(&others.enter("fast"), &device.device).expect("it is empty, or that node's");
+            let others = PoolDevices::new(dir.path().join("others"), DeviceOwner::new(cluster, NodeId(node)));
+            others.prepare(&others.lock("fast"), &device.device).expect("it is empty, or that node's");
             let before = fs::read(&device.device).expect("it can be read");
-            let refused = devices(&dir).prepare(&devices(&dir).enter("fast"), &device.device).expect_err("another's");
-            assert!(refused.to_string().contains("holds a pool of another node, or of another cluster ("), "{refused}");
-            devices(&dir).directory(&devices(&dir).enter("fast"), &device.device).expect_err("another's");
+            let refused = devices(&dir).prepare(&devices(&dir).lock("fast"), &device.device).expect_err("another's");
+            assert!(refused.to_string().contains("holds a pool of another node or cluster ("), "{refused}");
+            devices(&dir).ensure_mounted(&devices(&dir).lock("fast"), &device.device).expect_err("another's");
             assert!(!dir.path().join("pools/fast").exists(), "it was mounted");
             assert!(fs::read(&device.device).expect("it can be read") == before, "it was written to");
-            fs::write(&device.device, vec![0; BEGINNING_BYTES]).expect("it can be written to");
+            fs::write(&device.device, vec![0; HEAD_BYTES]).expect("it can be written to");
         }
     }
 
     #[test]
-    fn what_a_guest_wrote_does_not_make_a_pool_something_else() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+    fn guest_data_does_not_confuse_pool_detection() {
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let devices = devices(&dir);
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is empty");
-        let at = devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
+        let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         // The second header of LUKS2, in each place where `blkid` looks for one.
         let mut block = [0; 4096];
         block[..8].copy_from_slice(b"SKUL\xba\xbe\0\x02");
@@ -502,18 +499,18 @@ pub(super) mod tests {
         drop(replica);
         devices.retain(|_| false);
         assert!(!at.exists(), "nothing is mounted");
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is one of ours");
-        let again = devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is one of ours");
+        let again = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         assert!(again.join("replica").exists());
         devices.retain(|_| false);
     }
 
     #[test]
-    fn what_somebody_else_mounted_beside_the_pools_stays() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+    fn foreign_mounts_are_left_alone() {
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let devices = devices(&dir);
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is empty");
-        devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
+        devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         let theirs = dir.path().join("pools/theirs");
         fs::create_dir(&theirs).expect("it can be made");
         mount(Some("none"), &theirs, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("it can be mounted");
@@ -525,60 +522,63 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_that_is_being_added_stays_mounted_whatever_pools_are_known() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+    fn pool_being_added_stays_mounted() {
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let devices = devices(&dir);
-        devices.prepare(&devices.enter("fast"), &device.device).expect("it is empty");
-        devices.is_added("fast");
-        let at = devices.directory(&devices.enter("fast"), &device.device).expect("it is mounted");
+        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
+        devices.begin_add("fast");
+        let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         devices.retain(|_| false);
         fs::write(at.join("kept"), "word").expect("it is there");
-        assert!(number(&device.device).is_some_and(|number| fs::metadata(&at).is_ok_and(|seen| seen.dev() == number)));
-        devices.was_added("fast");
+        assert!(
+            device_number(&device.device)
+                .is_some_and(|number| fs::metadata(&at).is_ok_and(|stat| stat.dev() == number))
+        );
+        devices.end_add("fast");
         devices.retain(|_| false);
         assert!(!at.exists());
     }
 
     #[test]
-    fn what_can_only_be_read_or_is_another_device_is_not_taken_for_the_pool() {
-        let (first, second) = (Loop::new(), Loop::new());
+    fn read_only_or_wrong_mount_is_replaced() {
+        let (first, second) = (LoopDevice::new(), LoopDevice::new());
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let devices = devices(&dir);
-        let place = devices.enter("fast");
+        let guard = devices.lock("fast");
         for device in [&first, &second] {
-            devices.prepare(&place, &device.device).expect("it is empty");
+            devices.prepare(&guard, &device.device).expect("it is empty");
         }
         // A mount that an earlier incarnation left.
         let at = dir.path().join("pools/fast");
         fs::create_dir_all(&at).expect("it can be made");
-        mount(Some(&first.device), &at, Some(KIND), MsFlags::MS_RDONLY, None::<&str>).expect("it can be mounted");
+        mount(Some(&first.device), &at, Some(FS_TYPE), MsFlags::MS_RDONLY, None::<&str>).expect("it can be mounted");
         for (device, word) in [(&first, "first"), (&second, "second")] {
-            assert_eq!(devices.directory(&place, &device.device).expect("it is mounted"), at);
-            assert_eq!(fs::metadata(&at).expect("it is there").dev(), number(&device.device).expect("a device"));
+            assert_eq!(devices.ensure_mounted(&guard, &device.device).expect("it is mounted"), at);
+            assert_eq!(fs::metadata(&at).expect("it is there").dev(), device_number(&device.device).expect("a device"));
             fs::write(at.join(word), word).expect("it can be written to");
         }
         assert!(!at.join("first").exists());
-        drop(place);
+        drop(guard);
         devices.retain(|_| false);
         assert!(!at.exists(), "nothing else was mounted there");
     }
 
     #[test]
-    fn nobody_unmounts_where_somebody_mounts() {
-        let (device, dir) = (Loop::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+    fn locked_name_is_not_unmounted() {
+        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
         let devices = devices(&dir);
-        let place = devices.enter("fast");
-        devices.prepare(&place, &device.device).expect("it is empty");
-        let at = devices.directory(&place, &device.device).expect("it is mounted");
+        let guard = devices.lock("fast");
+        devices.prepare(&guard, &device.device).expect("it is empty");
+        let at = devices.ensure_mounted(&guard, &device.device).expect("it is mounted");
         devices.retain(|_| false);
         fs::write(at.join("kept"), "word").expect("it is mounted");
-        drop(place);
+        drop(guard);
         devices.retain(|_| false);
         assert!(!at.exists());
     }
 
     #[test]
-    fn who_knows_more_meanwhile_is_not_overheard() {
+    fn concurrent_retain_is_not_lost() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let (devices, at) = (devices(&dir), dir.path().join("pools/fast"));
         fs::create_dir_all(&at).expect("it can be made");
@@ -592,15 +592,15 @@ pub(super) mod tests {
             }
             known
         });
-        assert!(!at.exists(), "it stays for good");
+        assert!(!at.exists(), "the mount point was leaked");
     }
 
     #[test]
-    fn a_directory_is_what_it_was() {
+    fn directory_pool_is_not_mounted() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let devices = devices(&dir);
-        devices.prepare(&devices.enter("fast"), dir.path()).expect("nothing to do");
-        assert_eq!(devices.directory(&devices.enter("fast"), dir.path()).expect("itself"), dir.path());
+        devices.prepare(&devices.lock("fast"), dir.path()).expect("nothing to do");
+        assert_eq!(devices.ensure_mounted(&devices.lock("fast"), dir.path()).expect("itself"), dir.path());
         assert!(!dir.path().join("pools").exists(), "nothing was made");
     }
 }

@@ -2,16 +2,16 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use pollux_mirror::Limits;
+use pollux_mirror::MirrorLimits;
 use pollux_state::{
     ClusterState, Command, Outcome, Refusal, VolumeCommand,
     id::{Generation, VolumeId},
-    volume::Purpose,
+    volume::HoldPurpose,
 };
-use pollux_volume::{StartError, Volume, VolumeHandle};
+use pollux_volume::{Volume, VolumeHandle, VolumeStartError};
 use tokio::sync::oneshot;
 
-use super::Volumes;
+use super::NodeStorage;
 
 /// Maximum time to bring the replicas to a clean end, in milliseconds. Otherwise their logs have to show where they may
 /// differ.
@@ -22,13 +22,13 @@ const FINISH_MS_MAX: u64 = 2_000;
 #[derive(thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum HoldError {
-    #[error("{}", .1.in_names(&ToString::to_string(.0)))]
+    #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
     Refused(Box<Refusal>, Arc<ClusterState>),
-    #[error("{}", .1.in_names(&ToString::to_string(.0)))]
-    Start(StartError, Arc<ClusterState>),
-    #[error("unexpected answer to the request for a volume: {0:?}")]
+    #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
+    Start(VolumeStartError, Arc<ClusterState>),
+    #[error("unexpected response to the request for a volume: {0:?}")]
     Unexpected(Box<Outcome>),
-    #[error("{0} is not in the cluster any more")]
+    #[error("{0} is no longer in the cluster")]
     NotFound(VolumeId),
     #[error("the daemon is stopping")]
     Stopping,
@@ -42,16 +42,16 @@ impl fmt::Debug for HoldError {
 }
 
 /// A volume that this node holds. If this is dropped, this incarnation of the daemon keeps holding the volume;
-/// [`Held::release`] gives it up.
-pub struct Held {
-    volumes: Volumes,
+/// [`HeldVolume::release`] gives it up.
+pub struct HeldVolume {
+    volumes: NodeStorage,
     id: VolumeId,
     generation: Generation,
     disk: Volume,
     handle: VolumeHandle,
 }
 
-impl Held {
+impl HeldVolume {
     /// The disk, to read and write.
     pub fn disk(&mut self) -> &mut Volume {
         &mut self.disk
@@ -69,10 +69,10 @@ impl Held {
         self.generation
     }
 
-    /// Gives it up. `done`: the work is complete. An unfinished import leaves half a disk, which no VM gets.
+    /// Releases the hold. `done`: the work is complete. An unfinished import leaves a partial disk, which no VM gets.
     ///
     /// # Errors
-    /// The refusal of the log, in the words of its users: another node has the volume by now.
+    /// The log's refusal, with names instead of IDs: another node now has the volume.
     pub async fn release(self, done: bool) -> Result<(), HoldError> {
         let Self { volumes, id, generation, mut disk, handle: _ } = self;
         // Records that all replicas are equal, if they are, so that the next user has nothing to copy.
@@ -81,26 +81,26 @@ impl Held {
         drop(disk);
         let dropped =
             volumes.propose(Command::Volume(VolumeCommand::DropVolume { volume: id, expect: generation, done })).await;
-        dropped.done().map(drop).map_err(|refusal| HoldError::Refused(Box::new(refusal), volumes.state()))
+        dropped.into_result().map(drop).map_err(|refusal| HoldError::Refused(Box::new(refusal), volumes.state()))
     }
 }
 
-impl Volumes {
+impl NodeStorage {
     /// Holds a volume, and brings it into use.
     ///
     /// # Errors
     /// The log refuses, or too few replicas can be reached.
-    pub async fn hold(&self, id: VolumeId, purpose: Purpose) -> Result<Held, HoldError> {
-        let outcome = self.take(id, purpose).await?.done();
+    pub async fn hold(&self, id: VolumeId, purpose: HoldPurpose) -> Result<HeldVolume, HoldError> {
+        let outcome = self.acquire_hold(id, purpose).await?.into_result();
         let outcome = outcome.map_err(|refusal| HoldError::Refused(Box::new(refusal), self.state()))?;
         let Outcome::Owned(generation) = outcome else {
             return Err(HoldError::Unexpected(Box::new(outcome)));
         };
         // The leader applies the entry first.
-        let state = self.state_since(id, generation).await?;
+        let state = self.wait_for_generation(id, generation).await?;
         let it = state.volumes.get(&id).filter(|it| it.generation == generation).ok_or(HoldError::NotFound(id))?;
-        match self.begin(&state, it, None, Limits::default()).await {
-            Ok((disk, handle)) => Ok(Held { volumes: self.clone(), id, generation, disk, handle }),
+        match self.start_volume(&state, it, None, MirrorLimits::default()).await {
+            Ok((disk, handle)) => Ok(HeldVolume { volumes: self.clone(), id, generation, disk, handle }),
             Err(error) => {
                 self.propose(Command::Volume(VolumeCommand::DropVolume {
                     volume: id,
@@ -113,13 +113,13 @@ impl Volumes {
         }
     }
 
-    /// Requests the right to a volume. One that was in other hands since this node last heard of it, for example to fill
-    /// a new replica, is requested as it is by then.
-    async fn take(&self, id: VolumeId, purpose: Purpose) -> Result<Outcome, HoldError> {
+    /// Proposes the hold. If the generation has advanced since this node last saw it, for example to fill a new
+    /// replica, retries with the current one.
+    async fn acquire_hold(&self, id: VolumeId, purpose: HoldPurpose) -> Result<Outcome, HoldError> {
         let incarnation = self.0.me.incarnation;
         let mut known = Generation::default();
         loop {
-            let state = self.state_since(id, known).await?;
+            let state = self.wait_for_generation(id, known).await?;
             let expect = state.volumes.get(&id).map(|it| it.generation).ok_or(HoldError::NotFound(id))?;
             let command = Command::Volume(VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose });
             let outcome = self.propose(command).await;
@@ -132,24 +132,24 @@ impl Volumes {
     }
 
     /// The state in which this node knows of this generation of a volume, or of a later one, or that the volume is gone.
-    async fn state_since(&self, id: VolumeId, generation: Generation) -> Result<Arc<ClusterState>, HoldError> {
+    async fn wait_for_generation(&self, id: VolumeId, generation: Generation) -> Result<Arc<ClusterState>, HoldError> {
         let mut applied = self.0.consensus.watch();
         let known = applied.wait_for(|view| view.state.volumes.get(&id).is_none_or(|it| it.generation >= generation));
         Ok(known.await.map_err(|_| HoldError::Stopping)?.state.clone())
     }
 
     /// Runs `work`, which ends with the daemon at the latest.
-    pub fn work(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_task(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.spawn(work);
     }
 
-    /// The same for work whose result somebody waits for, who may be gone before its end. `None`: the daemon is stopping.
-    pub async fn finish<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
-        let (tell, told) = oneshot::channel();
-        self.work(async move {
-            // Nobody may be left to hear it.
-            let _ = tell.send(work.await);
+    /// The same, but returns the result; the work continues if the caller goes away. `None`: the daemon is stopping.
+    pub async fn run_detached<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.spawn_task(async move {
+            // The caller may be gone.
+            let _ = sender.send(work.await);
         });
-        told.await.ok()
+        receiver.await.ok()
     }
 }

@@ -1,36 +1,36 @@
-//! The storage of this node: its pools, the replicas in them, and the volumes of the VMs that run here.
+//! This node's storage: its pools, their replicas, and the volumes of the VMs that run here.
 //!
-//! The daemon starts [`Volumes`] once its incarnation is committed and a linearizable read has shown that the state is
-//! current. From then on it is level-triggered like everything else: it makes this node's pools match the applied state
-//! ([`tend`]). It admits sessions of other nodes according to the right to write in that state ([`door`]), and connects
-//! the volumes in use with their replicas and the log ([`connector`]). It ends with the daemon, after the VMs.
+//! The daemon starts [`NodeStorage`] once its incarnation is committed and a linearizable read has shown that the state
+//! is current. From then on it is level-triggered: it reconciles this node's pools with the applied state
+//! ([`reconcile`]). It admits sessions from the writer named in that state ([`admission`]), and connects running
+//! volumes to their replicas and the log ([`connector`]). It stops with the daemon, after the VMs.
 //!
 //! ```text
-//!   applied log --> tend ----> POOL/volume-N-replica-M      made, removed, grown
-//!   other nodes --> door ----> ReplicaRegistry
-//!   VMs here -----> open ----> Volume --> connector --> ReplicaRegistry here, Remote elsewhere
+//!   applied log --> reconcile --> POOL/volume-N-replica-M      created, removed, grown
+//!   other nodes --> admission --> ReplicaRegistry
+//!   local VMs ----> open -------> Volume --> connector --> ReplicaRegistry, or a remote replica
 //! ```
 //!
-//! **In:** the applied log, sessions of other nodes, and volumes that VMs, imports and snapshots ask for. **Out:**
-//! replicas on disk, proposals about this node's own replicas, and what is known of pools and comparisons.
+//! **In:** the applied log, sessions of other nodes, and requests for volumes from VMs, imports and snapshots. **Out:**
+//! replicas on disk, proposals about this node's replicas, pool usage and comparison results.
 //!
-//! It must never depend on the daemon, the API's server or the command line: those ask it, and it does not know who asks.
+//! It must never depend on its callers: the daemon, the API server or the command line.
 
+mod admission;
 mod claim;
 mod clones;
+mod compare_locks;
 mod connector;
 mod device;
-mod door;
+mod device_owner;
 mod hold;
-mod lives;
-mod origin;
-mod places;
+mod incarnations;
+mod name_locks;
 mod pools;
-mod rewind;
+mod reconcile;
+mod rollback;
 mod scrub;
-mod steward;
-mod tend;
-mod turns;
+mod storage_migration;
 mod usage;
 mod verify;
 
@@ -42,35 +42,40 @@ use std::{
 };
 
 use async_trait::async_trait;
-use pollux_agent::{Minter, WallClock, host::Disks};
-use pollux_disk::Harm;
-use pollux_link::{Endpoint, Peer, RecvStream, SendStream};
-use pollux_mirror::Limits;
-use pollux_raft::{Consensus, View as Applied};
-use pollux_replication::{Budget, GuestError};
+use pollux_agent::{IdGenerator, WallClock, host::VolumeProvider};
+use pollux_disk::InjectedIoFault;
+use pollux_link::{Endpoint, RecvStream, SendStream, VerifiedPeer};
+use pollux_mirror::MirrorLimits;
+use pollux_raft::{AppliedState as Applied, Consensus};
+use pollux_replication::{BandwidthBudget, GuestError};
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
 };
-use pollux_volume::{Handover, Plan, ReplicaRegistry, Set, StartError, Volume, VolumeHandle, VolumeStatus};
+use pollux_volume::{
+    InSyncSet, ReplicaRegistry, Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
+};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{connector::VolumeConnector, pools::Pools, scrub::Scrubs, turns::Turns, usage::Shared};
+use self::{
+    compare_locks::CompareLocks, connector::VolumeConnector, pools::LocalPools, scrub::ScrubTracker, usage::SharedSpace,
+};
 
 pub use clones::CloneError;
-pub use device::DeviceFault;
-pub use hold::{Held, HoldError};
-pub use pools::PoolFault;
-pub use scrub::{Compared, Differing, ScrubSettings};
-pub use usage::{PoolUsage, Space};
-pub use verify::{Unverified, Verified, VerifyStep};
+pub use device::PoolDeviceError;
+pub use hold::{HeldVolume, HoldError};
+pub use pools::PoolOpenError;
+pub use scrub::{ComparisonSummary, MismatchSummary, ScrubSettings};
+pub use usage::{PoolCapacity, PoolUsage};
+pub use verify::{VerifyResult, VerifyStep, VolumeVerifyError};
 
 /// Maximum time for which a replica may lag behind another one before it leaves the in-sync set, in milliseconds. The
 /// guest's writes may stall for as long when a host dies. Disks may take longer to sync on a bad day; that costs no
 /// more than copying the writes that the replica missed.
 const LAG_MS: u64 = 2_000;
-/// The same for a guest in lockstep, which is silent for as long. No longer than the silence after which its secondary counts as lost.
+/// The same for a lockstep guest, whose output stalls for as long. At most the timeout after which its secondary counts
+/// as lost.
 const LOCKSTEP_LAG_MS: u64 = 1_000;
 /// Interval at which a replica that leaves is tried again while a guest's secondary might need it, in milliseconds:
 /// about an epoch.
@@ -81,9 +86,9 @@ const CATCH_UP_MS_MAX: u64 = 2_000;
 /// Maximum time to close the pools, in milliseconds.
 const CLOSE_MS_MAX: u64 = 5_000;
 
-/// See the module's text. Clones share everything.
+/// Manages this node's pools, replicas and running volumes. Clones share everything.
 #[derive(Clone)]
-pub struct Volumes(Arc<Inner>);
+pub struct NodeStorage(Arc<Inner>);
 
 struct Inner {
     me: Owner,
@@ -91,41 +96,41 @@ struct Inner {
     consensus: Consensus,
     endpoint: Endpoint,
     registry: ReplicaRegistry,
-    pools: Arc<Pools>,
-    minter: Minter,
+    pools: Arc<LocalPools>,
+    minter: IdGenerator,
     wall: WallClock,
     /// The volumes in use here.
     in_use: Mutex<HashMap<VolumeId, VolumeHandle>>,
     /// Volumes that this node holds to copy or compare their replicas.
-    cared: Mutex<BTreeSet<VolumeId>>,
-    bulk: Arc<Budget>,
+    maintained: Mutex<BTreeSet<VolumeId>>,
+    bulk: Arc<BandwidthBudget>,
     /// Space that replicas share with each other, by pool.
-    shared: Mutex<HashMap<PoolId, Shared>>,
-    pins: Mutex<clones::Pins>,
-    /// Turns for comparing the replicas of a volume.
-    turns: Turns,
+    shared: Mutex<HashMap<PoolId, SharedSpace>>,
+    pins: Mutex<clones::SnapshotPins>,
+    /// Serializes comparisons of each volume.
+    compare_locks: CompareLocks,
     /// The results of comparisons, and the slow comparison in the background.
-    scrubs: Scrubs,
+    scrubs: ScrubTracker,
     tasks: TaskTracker,
     cancel: CancellationToken,
 }
 
-/// Services and settings for [`Volumes`], from the daemon.
-pub struct Needs {
+/// Services and settings for [`NodeStorage`], from the daemon.
+pub struct StorageDeps {
     /// This incarnation of this node's daemon.
     pub me: Owner,
-    /// The cluster's identity, which is in the marks of its pools.
+    /// The cluster's identity, as stored in pool markers.
     pub cluster: String,
     /// The log.
     pub consensus: Consensus,
     /// The connections to other nodes.
     pub endpoint: Endpoint,
     /// The boot id of this host.
-    pub boot: String,
+    pub boot_id: String,
     /// The directory in which the block devices of pools are mounted.
     pub mounts: PathBuf,
     /// The bandwidth for copying, shared with all other bulk work.
-    pub bulk: Arc<Budget>,
+    pub bulk: Arc<BandwidthBudget>,
     /// Speed and frequency of scrubs.
     pub scrub: ScrubSettings,
     /// The daemon's wall clock.
@@ -133,53 +138,53 @@ pub struct Needs {
 }
 
 /// The name of a replica in its pool.
-fn name_of(volume: VolumeId, replica: ReplicaId) -> String {
+fn replica_name(volume: VolumeId, replica: ReplicaId) -> String {
     format!("{volume}-{replica}")
 }
 
 /// The replica with this name; `None`: it is not a replica's name.
-fn named(name: &str) -> Option<ReplicaId> {
+fn parse_replica_name(name: &str) -> Option<ReplicaId> {
     let (_, number) = name.strip_prefix("volume-")?.split_once("-replica-")?;
     let replica = ReplicaId(number.parse().ok()?);
-    // Only the exact form that `name_of` writes.
+    // Only the exact form that `replica_name` writes.
     name.ends_with(&format!("-{replica}")).then_some(replica)
 }
 
-impl Volumes {
-    /// Starts tending this node's pools. The state that this node has applied must be current.
+impl NodeStorage {
+    /// Starts reconciling this node's pools. The applied state must be current.
     #[must_use]
-    pub fn start(needs: Needs) -> Self {
-        let Needs { me, cluster, consensus, endpoint, boot, mounts, bulk, scrub, wall } = needs;
+    pub fn start(deps: StorageDeps) -> Self {
+        let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, scrub, wall } = deps;
         let inner = Inner {
             me,
-            pools: Arc::new(Pools::new(cluster.clone(), me.node, mounts)),
+            pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts)),
             cluster,
             consensus,
             endpoint,
-            registry: ReplicaRegistry::new(boot),
-            minter: Minter::random(),
+            registry: ReplicaRegistry::new(boot_id),
+            minter: IdGenerator::random(),
             wall: wall.clone(),
             in_use: Mutex::default(),
-            cared: Mutex::default(),
+            maintained: Mutex::default(),
             bulk,
             shared: Mutex::default(),
             pins: Mutex::default(),
-            turns: Turns::default(),
-            scrubs: Scrubs::new(scrub, wall),
+            compare_locks: CompareLocks::default(),
+            scrubs: ScrubTracker::new(scrub, wall),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         };
         let volumes = Self(Arc::new(inner));
-        volumes.spawn(volumes.clone().tend());
-        volumes.spawn(volumes.clone().care());
+        volumes.spawn(volumes.clone().reconcile());
+        volumes.spawn(volumes.clone().maintain_idle_volumes());
         volumes
     }
 
     /// Serves a session that another node has opened with a replica of this one.
-    pub async fn session(&self, peer: Peer, header: &bytes::Bytes, send: SendStream, recv: RecvStream) {
+    pub async fn session(&self, peer: VerifiedPeer, header: &bytes::Bytes, send: SendStream, recv: RecvStream) {
         let serving = pollux_volume::serve(&self.0.registry, self, &peer, header, send, recv);
         if let Some(end) = self.0.cancel.run_until_cancelled(serving).await {
-            tracing::info!(peer = %peer.node, %end, "the connection from another node to a replica on this node has ended");
+            tracing::info!(peer = %peer.node, %end, "a peer's session with a local replica has ended");
         }
     }
 
@@ -216,27 +221,27 @@ impl Volumes {
         }
     }
 
-    /// Has the pools of this node be full, fail or be slow on purpose, until a deadline. Returns their number.
-    pub fn disturb(&self, harm: Harm, until: Instant) -> usize {
-        let pools = self.0.pools.in_use();
-        pools.iter().for_each(|pool| pool.faults().begin(harm, until));
+    /// Injects a fault into this node's pools until a deadline. Returns the number of pools.
+    pub fn inject_fault(&self, fault: InjectedIoFault, until: Instant) -> usize {
+        let pools = self.0.pools.open_pools();
+        pools.iter().for_each(|pool| pool.faults().inject(fault, until));
         pools.len()
     }
 
-    /// Ends that before its time.
-    pub fn calm(&self) {
-        self.0.pools.in_use().iter().for_each(|pool| pool.faults().end());
+    /// Ends the injected fault early.
+    pub fn clear_fault(&self) {
+        self.0.pools.open_pools().iter().for_each(|pool| pool.faults().clear());
     }
 
     fn state(&self) -> Arc<ClusterState> {
         self.0.consensus.watch().borrow().state.clone()
     }
 
-    /// Waits until the applied state satisfies `known`, since somebody else may have learnt of an entry before this
+    /// Waits until the applied state satisfies `condition`, since somebody else may have learnt of an entry before this
     /// node. After a time limit, returns the state as it is.
-    async fn caught_up(&self, known: impl Fn(&ClusterState) -> bool) -> Arc<ClusterState> {
+    async fn wait_for_state(&self, condition: impl Fn(&ClusterState) -> bool) -> Arc<ClusterState> {
         let mut applied = self.0.consensus.watch();
-        let seen = applied.wait_for(|view| known(&view.state));
+        let seen = applied.wait_for(|view| condition(&view.state));
         // A condition that does not hold by then counts as false.
         let _ = tokio::time::timeout(Duration::from_millis(CATCH_UP_MS_MAX), seen).await;
         self.state()
@@ -246,29 +251,30 @@ impl Volumes {
         self.0.tasks.spawn(self.0.cancel.clone().run_until_cancelled_owned(work));
     }
 
-    /// Brings a volume into use, by the right that `state` gives this node.
-    async fn begin(
+    /// Starts a volume of which `state` names this node as the writer.
+    async fn start_volume(
         &self,
         state: &ClusterState,
         it: &pollux_state::volume::Volume,
-        handover: Option<Handover>,
-        limits: Limits,
-    ) -> Result<(Volume, VolumeHandle), StartError> {
+        handover: Option<VolumeHandover>,
+        limits: MirrorLimits,
+    ) -> Result<(Volume, VolumeHandle), VolumeStartError> {
         let (id, generation, size) = (it.id, it.generation, it.stored_bytes());
         let here = |replica: &ReplicaId| state.node_of_replica(it, *replica) == Some(self.0.me.node);
         let prefer: Vec<ReplicaId> = it.replicas.keys().copied().filter(here).collect();
-        let said = handover.as_ref().filter(|said| said.epoch.is_some());
-        let epoch = said.and_then(|said| said.epoch);
-        let mut authorities = said.map_or_else(|| vec![it.authority], |said| steward::as_of_epoch(it, &prefer, said));
+        let info = handover.as_ref().filter(|info| info.epoch.is_some());
+        let epoch = info.and_then(|info| info.epoch);
+        let mut authorities =
+            info.map_or_else(|| vec![it.authority], |info| storage_migration::rollback_candidates(it, &prefer, info));
         let (started, handle) = loop {
             let Some(authority) = authorities.first().copied() else {
-                let why = "it does not know the last epoch of its guest in lockstep";
-                let why = it.set.iter().map(|replica| (*replica, why.to_owned())).collect();
-                return Err(StartError::NoReplica { volume: it.name.clone(), why });
+                let reason = "it does not have the last lockstep epoch of its guest";
+                let reason = it.set.iter().map(|replica| (*replica, reason.to_owned())).collect();
+                return Err(VolumeStartError::NoReplica { volume: it.name.clone(), reason });
             };
             let (name, handover, prefer) = (it.name.clone(), handover.clone(), prefer.clone());
-            let plan = Plan { name, size, generation, handover, authority, prefer, limits };
-            let set = self.follow(id, generation, set_of(it));
+            let plan = VolumeStartParams { name, size, generation, handover, authority, prefer, limits };
+            let set = self.watch_set(id, generation, in_sync_set(it));
             let connector = VolumeConnector { volumes: self.clone(), volume: id, generation, size, epoch };
             match Volume::start(plan, Arc::new(connector), set).await {
                 Ok(started) => break started,
@@ -283,14 +289,14 @@ impl Volumes {
         in_use.retain(|_, handle| handle.is_in_use());
         in_use.insert(id, handle.clone());
         drop(in_use);
-        self.spawn(self.clone().steward(id, generation, handle.clone()));
+        self.spawn(self.clone().drive_migration(id, generation, handle.clone()));
         self.spawn(self.clone().scrub(id, generation, handle.clone()));
         Ok((started, handle))
     }
 
     /// Follows the volume's set in the log, for as long as the right to write under `generation` lasts and the receiver
     /// exists.
-    fn follow(&self, volume: VolumeId, generation: Generation, now: Set) -> watch::Receiver<Set> {
+    fn watch_set(&self, volume: VolumeId, generation: Generation, now: InSyncSet) -> watch::Receiver<InSyncSet> {
         let (send, set) = watch::channel(now);
         let mut applied = self.0.consensus.watch();
         let volumes = self.clone();
@@ -299,11 +305,11 @@ impl Volumes {
                 let state = applied.borrow_and_update().state.clone();
                 // Another writer has taken over: requests of the old generation will be refused.
                 let Some(it) = state.volumes.get(&volume).filter(|it| it.generation == generation) else { return };
-                let (mut going, mut left) = steward::going(&state, it, volumes.0.wall.now());
-                if going.iter().any(|replica| volumes.a_secondary_needs(&state, it, *replica)) {
-                    (going, left) = (BTreeSet::new(), Some(Duration::from_millis(EPOCH_MS)));
+                let (mut retiring, mut left) = storage_migration::retiring_replicas(&state, it, volumes.0.wall.now());
+                if retiring.iter().any(|replica| volumes.secondary_needs(&state, it, *replica)) {
+                    (retiring, left) = (BTreeSet::new(), Some(Duration::from_millis(EPOCH_MS)));
                 }
-                let seen = Set { going, ..set_of(it) };
+                let seen = InSyncSet { retiring, ..in_sync_set(it) };
                 send.send_if_modified(|set| {
                     let newer = seen != *set;
                     if newer {
@@ -328,57 +334,57 @@ impl Volumes {
     }
 }
 
-impl Volumes {
-    /// True if the secondary of a guest in lockstep might still go on with a replica, although its node has another one
-    /// that is in sync: the guest's next epochs change over to that.
-    fn a_secondary_needs(&self, state: &ClusterState, it: &pollux_state::volume::Volume, replica: ReplicaId) -> bool {
+impl NodeStorage {
+    /// True if a lockstep secondary might still resume from this replica, although its node has another in-sync one, to
+    /// which the next epochs will switch.
+    fn secondary_needs(&self, state: &ClusterState, it: &pollux_state::volume::Volume, replica: ReplicaId) -> bool {
         let node = state.node_of_replica(it, replica);
         let another = it.set.iter().any(|other| *other != replica && state.node_of_replica(it, *other) == node);
-        another && self.status(it.id).is_some_and(|status| status.undoing.contains(&replica))
+        another && self.status(it.id).is_some_and(|status| status.rollback_replicas.contains(&replica))
     }
 }
 
-/// Waits for the next decision of the log, for at most `within`. `false`: there will be no more decisions.
-async fn news(applied: &mut watch::Receiver<Applied>, within: Option<Duration>) -> bool {
+/// Waits at most `within` for the applied state to change. `false`: it never will again.
+async fn wait_for_change(applied: &mut watch::Receiver<Applied>, within: Option<Duration>) -> bool {
     match within {
         Some(within) => tokio::time::timeout(within, applied.changed()).await.unwrap_or(Ok(())).is_ok(),
         None => applied.changed().await.is_ok(),
     }
 }
 
-fn set_of(volume: &pollux_state::volume::Volume) -> Set {
-    let made = volume.replicas.iter().filter(|(_, replica)| replica.made);
-    Set {
+fn in_sync_set(volume: &pollux_state::volume::Volume) -> InSyncSet {
+    let created = volume.replicas.iter().filter(|(_, replica)| replica.made);
+    InSyncSet {
         version: volume.version,
         members: volume.set.clone(),
-        replicas: made.map(|(id, _)| *id).collect(),
-        going: BTreeSet::new(),
+        replicas: created.map(|(id, _)| *id).collect(),
+        retiring: BTreeSet::new(),
     }
 }
 
 #[async_trait]
-impl Disks for Volumes {
+impl VolumeProvider for NodeStorage {
     fn name(&self, volume: VolumeId) -> Option<String> {
         self.state().volumes.get(&volume).map(|volume| volume.name.clone())
     }
 
     fn size(&self, volume: VolumeId) -> Result<u64, GuestError> {
         let state = self.state();
-        state.volumes.get(&volume).map(|volume| volume.size).ok_or_else(|| unknown(volume))
+        state.volumes.get(&volume).map(|volume| volume.size).ok_or_else(|| not_found(volume))
     }
 
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId> {
         let (state, now) = (self.state(), self.0.wall.now());
         let volume = state.volumes.get(&volume);
-        volume.map(|volume| steward::for_secondary(&state, volume, node, now)).unwrap_or_default()
+        volume.map(|volume| storage_migration::secondary_replicas(&state, volume, node, now)).unwrap_or_default()
     }
 
     fn serial(&self, volume: VolumeId) -> String {
         self.state().volumes.get(&volume).map_or_else(|| volume.to_string(), |volume| volume.serial())
     }
 
-    async fn rewind(&self, vm: VmId, generation: Generation, volumes: &[(VolumeId, Handover)]) {
-        let state = self.caught_up(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
+    async fn rewind(&self, vm: VmId, generation: Generation, volumes: &[(VolumeId, VolumeHandover)]) {
+        let state = self.wait_for_state(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
         if state.vms.get(&vm).is_some_and(|vm| vm.generation == generation) {
             self.commit_rewind(&state, volumes).await;
         }
@@ -389,21 +395,21 @@ impl Disks for Volumes {
         vm: VmId,
         generation: Generation,
         volume: VolumeId,
-        handover: Option<Handover>,
+        handover: Option<VolumeHandover>,
     ) -> Result<(Volume, VolumeHandle), GuestError> {
-        let state = self.caught_up(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
-        let it = state.volumes.get(&volume).ok_or_else(|| unknown(volume))?;
-        let has_right = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
-        if !has_right || it.user != Some(vm) || state.writer(it) != Some(self.0.me) {
-            return Err(GuestError(format!("volume {} is not this VM's to write here any more", it.name)));
+        let state = self.wait_for_state(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
+        let it = state.volumes.get(&volume).ok_or_else(|| not_found(volume))?;
+        let is_current = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
+        if !is_current || it.user != Some(vm) || state.writer(it) != Some(self.0.me) {
+            return Err(GuestError(format!("this VM may no longer write to volume {} on this node", it.name)));
         }
-        let limits = Limits { lag_ms: LAG_MS, lockstep_lag_ms: LOCKSTEP_LAG_MS, ..Limits::default() };
-        self.begin(&state, it, handover, limits).await.map_err(|error| GuestError(error.to_string()))
+        let limits = MirrorLimits { lag_ms: LAG_MS, lockstep_lag_ms: LOCKSTEP_LAG_MS, ..MirrorLimits::default() };
+        self.start_volume(&state, it, handover, limits).await.map_err(|error| GuestError(error.to_string()))
     }
 }
 
-fn unknown(volume: VolumeId) -> GuestError {
-    GuestError(format!("{volume} is not in the cluster any more"))
+fn not_found(volume: VolumeId) -> GuestError {
+    GuestError(format!("{volume} is no longer in the cluster"))
 }
 
 #[cfg(test)]
@@ -411,12 +417,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_found_by_its_name_and_nothing_else_is() {
-        let name = name_of(VolumeId(7), ReplicaId(12));
-        assert_eq!(named(&name), Some(ReplicaId(12)));
+    fn only_exact_replica_names_parse() {
+        let name = replica_name(VolumeId(7), ReplicaId(12));
+        assert_eq!(parse_replica_name(&name), Some(ReplicaId(12)));
         for other in ["lost+found", "volume-7", "volume-7-replica-", "volume-7-replica-012", "volume-7-replica-12.old"]
         {
-            assert_eq!(named(other), None, "{other}");
+            assert_eq!(parse_replica_name(other), None, "{other}");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! This node's pools: directories that were marked when they were added, or block devices with such a directory on them
+//! This node's pools: directories that got a marker file when they were added, or block devices with such a directory
 //! ([`super::device`]).
 //!
-//! The mark distinguishes a pool from another node's, and from the empty directory that remains when its file system is
-//! not mounted.
+//! The marker distinguishes a pool from another node's, and from the empty directory that remains when its file system
+//! is not mounted.
 //!
-//! Each pool is opened by a thread of its own, for as long as that takes, because `mount` never returns if storage
-//! hangs. Callers wait no longer than they want to, and other pools are not held up.
+//! Each pool is opened on its own thread, because `mount` never returns if storage hangs. Callers choose their timeout,
+//! and other pools are not held up.
 
 use std::{
     collections::HashMap,
@@ -21,23 +21,23 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    device::{DeviceFault, Devices},
-    lives::{Life, Lives},
-    origin::Origin,
-    places::Place,
+    device::{PoolDeviceError, PoolDevices},
+    device_owner::DeviceOwner,
+    incarnations::{PoolIncarnation, PoolIncarnations},
+    name_locks::NameGuard,
 };
 
 /// Delay before another attempt to open a pool after a failure, in milliseconds.
-const AGAIN_MS: u64 = 2_000;
+const RETRY_MS: u64 = 2_000;
 
-/// The mark, a file in the pool's directory.
-pub(super) const MARK: &str = ".pollux-pool";
-/// The mark that replaces it once the log says that the pool has moved to another node.
-const EXPECTED: &str = ".pollux-pool-expected";
+/// The marker file in the pool's directory.
+pub(super) const MARKER: &str = ".pollux-pool";
+/// The marker that replaces it once the pool's transfer to another node is committed.
+const PENDING_MARKER: &str = ".pollux-pool-expected";
 
-/// The content of the mark.
+/// The content of the marker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct PoolMarker {
     cluster: String,
     node: NodeId,
     name: String,
@@ -45,14 +45,14 @@ struct Mark {
 
 /// The reason why a directory cannot be used as a pool.
 #[derive(Debug, thiserror::Error)]
-pub enum PoolFault {
-    /// It is no place for replicas.
+pub enum PoolOpenError {
+    /// It cannot hold replicas.
     #[error(transparent)]
     Pool(#[from] PoolError),
     /// The block device cannot be a pool.
     #[error(transparent)]
-    Device(#[from] DeviceFault),
-    /// The directory has no mark.
+    Device(#[from] PoolDeviceError),
+    /// The directory has no marker.
     #[error("{path} is not marked as pool {name}; is its file system mounted?")]
     Unmarked {
         /// The directory.
@@ -60,35 +60,35 @@ pub enum PoolFault {
         /// The name of the expected pool.
         name: String,
     },
-    /// The directory has the mark of another pool.
-    #[error("{path} is pool {found} of {node} in cluster {cluster} already; use an empty directory")]
+    /// The directory has another pool's marker.
+    #[error("{path} is already pool {name} of {node} in cluster {cluster}; use an empty directory")]
     Taken {
         /// The directory.
         path: PathBuf,
-        /// The name in the mark.
-        found: String,
-        /// The node in the mark.
+        /// The name in the marker.
+        name: String,
+        /// The node in the marker.
         node: NodeId,
-        /// The cluster in the mark.
+        /// The cluster in the marker.
         cluster: String,
     },
     /// The directory is among the mount points of this node's devices.
     #[error("{path} is in {base}, where this node mounts the devices of its pools")]
-    Within {
+    InsideMountDir {
         /// The directory.
         path: PathBuf,
         /// The directory of the mount points.
         base: PathBuf,
     },
     /// The pool is still being opened.
-    #[error("{path} is still being mounted since {}", moment(.since))]
+    #[error("{path} is still being mounted (since {})", format_time(.since))]
     Opening {
         /// Its directory or device.
         path: PathBuf,
         /// The time at which that began.
         since: SystemTime,
     },
-    /// The mark cannot be read or written.
+    /// The marker cannot be read or written.
     #[error("{path}: {source}")]
     Io {
         /// The file or directory.
@@ -98,38 +98,39 @@ pub enum PoolFault {
     },
 }
 
-fn moment(at: &SystemTime) -> impl std::fmt::Display + use<> {
+fn format_time(at: &SystemTime) -> impl std::fmt::Display + use<> {
     humantime::format_rfc3339_seconds(*at)
 }
 
-impl PoolFault {
+impl PoolOpenError {
     /// True if the pool is being opened, and that began less than `within` ago.
-    pub(super) fn is_new(&self, within: Duration) -> bool {
+    pub(super) fn is_recently_opening(&self, within: Duration) -> bool {
         // If the clock was set back, the age is unknown, and the pool counts as unusable until it is open.
         matches!(self, Self::Opening { since, .. } if since.elapsed().is_ok_and(|elapsed| elapsed < within))
     }
 }
 
 /// Marks `path`, a directory of `node`, as its pool `name`. Marking it again changes nothing.
-pub(crate) fn found(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<Pool, PoolFault> {
+pub(crate) fn init_pool(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<Pool, PoolOpenError> {
     let pool = Pool::open(path)?;
-    let mark = Mark { cluster: cluster.to_owned(), node, name: name.to_owned() };
-    match read(path, MARK)? {
+    let mark = PoolMarker { cluster: cluster.to_owned(), node, name: name.to_owned() };
+    match read_marker(path, MARKER)? {
         Some(found) if found == mark => {}
-        Some(found) => return Err(taken(path, found)),
-        None => write(path, MARK, &mark)?,
+        Some(found) => return Err(taken_error(path, found)),
+        None => write_marker(path, MARKER, &mark)?,
     }
     Ok(pool)
 }
 
-/// Writes a second mark beside that of another node's pool: `path` becomes pool `name` of `node` if the log says so.
-pub(super) fn expect(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<(), PoolFault> {
-    write(path, EXPECTED, &Mark { cluster: cluster.to_owned(), node, name: name.to_owned() })
+/// Writes a second marker next to that of another node's pool: `path` becomes pool `name` of `node` once that is
+/// committed.
+pub(super) fn write_pending_marker(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<(), PoolOpenError> {
+    write_marker(path, PENDING_MARKER, &PoolMarker { cluster: cluster.to_owned(), node, name: name.to_owned() })
 }
 
-/// Writes a mark as a whole or not at all. It is on stable storage before the log has the pool.
-fn write(path: &Path, name: &str, mark: &Mark) -> Result<(), PoolFault> {
-    let failed = |source| PoolFault::Io { path: path.join(name), source };
+/// Writes a marker atomically. It is on stable storage before the log has the pool.
+fn write_marker(path: &Path, name: &str, mark: &PoolMarker) -> Result<(), PoolOpenError> {
+    let failed = |source| PoolOpenError::Io { path: path.join(name), source };
     let text = serde_json::to_vec(mark).map_err(|error| failed(error.into()))?;
     let new = path.join(format!("{name}.new"));
     let written = fs::write(&new, text)
@@ -139,8 +140,8 @@ fn write(path: &Path, name: &str, mark: &Mark) -> Result<(), PoolFault> {
     written.map_err(failed)
 }
 
-fn read(path: &Path, name: &str) -> Result<Option<Mark>, PoolFault> {
-    let failed = |source| PoolFault::Io { path: path.join(name), source };
+fn read_marker(path: &Path, name: &str) -> Result<Option<PoolMarker>, PoolOpenError> {
+    let failed = |source| PoolOpenError::Io { path: path.join(name), source };
     match fs::read(path.join(name)) {
         Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.into())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -148,48 +149,49 @@ fn read(path: &Path, name: &str) -> Result<Option<Mark>, PoolFault> {
     }
 }
 
-fn taken(path: &Path, Mark { cluster, node, name }: Mark) -> PoolFault {
-    PoolFault::Taken { path: path.to_owned(), found: name, node, cluster }
+fn taken_error(path: &Path, PoolMarker { cluster, node, name }: PoolMarker) -> PoolOpenError {
+    PoolOpenError::Taken { path: path.to_owned(), name, node, cluster }
 }
 
 /// The function that opens a pool.
-type Open = Box<dyn Fn(&Devices, &Place<'_>, &Mark, &Path) -> Result<Pool, PoolFault> + Send + Sync>;
+type PoolOpener =
+    Box<dyn Fn(&PoolDevices, &NameGuard<'_>, &PoolMarker, &Path) -> Result<Pool, PoolOpenError> + Send + Sync>;
 
 /// The known pools of this node: open, being opened, or failed.
-pub(super) struct Pools {
+pub(super) struct LocalPools {
     cluster: String,
     node: NodeId,
-    devices: Devices,
-    open: Open,
-    all: Mutex<HashMap<PoolId, Known>>,
-    lives: Lives,
+    devices: PoolDevices,
+    open: PoolOpener,
+    all: Mutex<HashMap<PoolId, PoolEntry>>,
+    incarnations: PoolIncarnations,
     /// Rises whenever an attempt to open a pool ends.
     opened: watch::Sender<u64>,
 }
 
-struct Known {
+struct PoolEntry {
     name: String,
-    state: State,
+    state: PoolEntryState,
 }
 
-enum State {
-    Open { pool: Pool, life: Life },
+enum PoolEntryState {
+    Ready { pool: Pool, incarnation: PoolIncarnation },
     Opening { since: SystemTime },
-    Failed { fault: Arc<PoolFault>, at: Instant },
+    Failed { error: Arc<PoolOpenError>, at: Instant },
 }
 
-impl Pools {
+impl LocalPools {
     /// The pools of `node`. Block devices are mounted in directories of `mounts`.
     pub(super) fn new(cluster: String, node: NodeId, mounts: PathBuf) -> Self {
-        Self::opened_by(cluster, node, mounts, Box::new(open))
+        Self::with_opener(cluster, node, mounts, Box::new(open))
     }
 
-    fn opened_by(cluster: String, node: NodeId, mounts: PathBuf, open: Open) -> Self {
-        let (devices, opened) = (Devices::new(mounts, Origin::new(&cluster, node)), watch::Sender::new(0));
-        Self { cluster, node, devices, open, all: Mutex::default(), lives: Lives::default(), opened }
+    fn with_opener(cluster: String, node: NodeId, mounts: PathBuf, open: PoolOpener) -> Self {
+        let (devices, opened) = (PoolDevices::new(mounts, DeviceOwner::new(&cluster, node)), watch::Sender::new(0));
+        Self { cluster, node, devices, open, all: Mutex::default(), incarnations: PoolIncarnations::default(), opened }
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<PoolId, Known>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<PoolId, PoolEntry>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -204,28 +206,28 @@ impl Pools {
         &self,
         name: &str,
         path: &Path,
-        mark: impl FnOnce(&Path) -> Result<(), PoolFault>,
-    ) -> Result<(), PoolFault> {
+        mark: impl FnOnce(&Path) -> Result<(), PoolOpenError>,
+    ) -> Result<(), PoolOpenError> {
         if path.starts_with(self.devices.base()) {
-            return Err(PoolFault::Within { path: path.to_owned(), base: self.devices.base().to_owned() });
+            return Err(PoolOpenError::InsideMountDir { path: path.to_owned(), base: self.devices.base().to_owned() });
         }
         // An earlier pool of this name that hangs is not waited for.
-        let place = self.devices.try_enter(name);
-        let place = place.map_err(|since| PoolFault::Opening { path: self.devices.at(name), since })?;
-        self.devices.prepare(&place, path)?;
-        self.devices.is_added(name);
-        let directory = self.devices.directory(&place, path).map_err(PoolFault::from);
-        let marked = directory.and_then(|directory| self.lives.begin(&directory, mark));
-        drop(place);
+        let guard = self.devices.try_lock(name);
+        let guard = guard.map_err(|since| PoolOpenError::Opening { path: self.devices.mount_point(name), since })?;
+        self.devices.prepare(&guard, path)?;
+        self.devices.begin_add(name);
+        let directory = self.devices.ensure_mounted(&guard, path).map_err(PoolOpenError::from);
+        let marked = directory.and_then(|directory| self.incarnations.begin(&directory, mark));
+        drop(guard);
         if marked.is_err() {
-            self.give_up(name);
+            self.abort_add(name);
         }
         marked
     }
 
     /// Gives up a pool that could not be added, or will not be. Waits for the storage.
-    pub(super) fn give_up(&self, name: &str) {
-        self.devices.was_added(name);
+    pub(super) fn abort_add(&self, name: &str) {
+        self.devices.end_add(name);
         self.unmount_unknown();
     }
 
@@ -236,19 +238,19 @@ impl Pools {
         self.devices.retain(|name| self.all().values().any(|known| known.name == name));
     }
 
-    /// Returns a pool of this node. Opens it if necessary, and waits for that for at most `patience`.
+    /// Returns a pool of this node. Opens it if necessary, and waits for that for at most `timeout`.
     pub(super) async fn get(
         self: &Arc<Self>,
         pool: &pollux_state::volume::Pool,
-        patience: Duration,
-    ) -> Result<Pool, Arc<PoolFault>> {
-        let (mut opened, until) = (self.watch(), Instant::now() + patience);
+        timeout: Duration,
+    ) -> Result<Pool, Arc<PoolOpenError>> {
+        let (mut opened, until) = (self.watch(), Instant::now() + timeout);
         loop {
             match self.try_get(pool) {
-                Err(fault) if matches!(*fault, PoolFault::Opening { .. }) => {
+                Err(error) if matches!(*error, PoolOpenError::Opening { .. }) => {
                     // The sender is part of `self`, so the channel does not close.
                     if tokio::time::timeout_at(until, opened.changed()).await.is_err() {
-                        return Err(fault);
+                        return Err(error);
                     }
                 }
                 got => return got,
@@ -257,60 +259,63 @@ impl Pools {
     }
 
     /// Like [`Self::get`], but without waiting.
-    pub(super) fn try_get(self: &Arc<Self>, pool: &pollux_state::volume::Pool) -> Result<Pool, Arc<PoolFault>> {
+    pub(super) fn try_get(self: &Arc<Self>, pool: &pollux_state::volume::Pool) -> Result<Pool, Arc<PoolOpenError>> {
         let path = PathBuf::from(&pool.path);
         let mut all = self.all();
         match all.get(&pool.id).map(|known| &known.state) {
-            Some(State::Open { pool, .. }) => return Ok(pool.clone()),
-            Some(State::Opening { since }) => return Err(Arc::new(PoolFault::Opening { path, since: *since })),
-            Some(State::Failed { fault, at }) if at.elapsed() < Duration::from_millis(AGAIN_MS) => {
-                return Err(Arc::clone(fault));
+            Some(PoolEntryState::Ready { pool, .. }) => return Ok(pool.clone()),
+            Some(PoolEntryState::Opening { since }) => {
+                return Err(Arc::new(PoolOpenError::Opening { path, since: *since }));
             }
-            Some(State::Failed { .. }) | None => {}
+            Some(PoolEntryState::Failed { error, at }) if at.elapsed() < Duration::from_millis(RETRY_MS) => {
+                return Err(Arc::clone(error));
+            }
+            Some(PoolEntryState::Failed { .. }) | None => {}
         }
         let since = SystemTime::now();
         let (this, id, at) = (Arc::clone(self), pool.id, path.clone());
-        let wanted = Mark { cluster: self.cluster.clone(), node: self.node, name: pool.name.clone() };
+        let wanted = PoolMarker { cluster: self.cluster.clone(), node: self.node, name: pool.name.clone() };
         // Not a thread of the runtime: the daemon waits for those when it ends.
-        let begun = std::thread::Builder::new().name("pool".into()).spawn(move || {
+        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || {
             let opened = {
-                let place = this.devices.enter(&wanted.name);
-                let opened = (this.open)(&this.devices, &place, &wanted, &at);
+                let guard = this.devices.lock(&wanted.name);
+                let opened = (this.open)(&this.devices, &guard, &wanted, &at);
                 // Once the name is free, the directory may become the next pool.
-                opened.map(|pool| (this.lives.current(pool.path()), pool))
+                opened.map(|pool| (this.incarnations.current(pool.path()), pool))
             };
-            this.has_opened(id, since, opened);
+            this.finish_open(id, since, opened);
         });
-        let (state, fault) = match begun {
-            Ok(_) => (State::Opening { since }, Arc::new(PoolFault::Opening { path, since })),
+        let (state, error) = match spawned {
+            Ok(_) => (PoolEntryState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
             Err(source) => {
-                let fault = Arc::new(PoolFault::Io { path, source });
-                (State::Failed { fault: Arc::clone(&fault), at: Instant::now() }, fault)
+                let error = Arc::new(PoolOpenError::Io { path, source });
+                (PoolEntryState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
             }
         };
-        all.insert(pool.id, Known { name: pool.name.clone(), state });
-        Err(fault)
+        all.insert(pool.id, PoolEntry { name: pool.name.clone(), state });
+        Err(error)
     }
 
     /// The pools that are open.
-    pub(super) fn in_use(&self) -> Vec<Pool> {
-        let open = |known: &Known| match &known.state {
-            State::Open { pool, .. } => Some(pool.clone()),
-            State::Opening { .. } | State::Failed { .. } => None,
+    pub(super) fn open_pools(&self) -> Vec<Pool> {
+        let open = |known: &PoolEntry| match &known.state {
+            PoolEntryState::Ready { pool, .. } => Some(pool.clone()),
+            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
         };
         self.all().values().filter_map(open).collect()
     }
 
     /// Records the result of an attempt to open a pool that began at `began`.
-    fn has_opened(&self, id: PoolId, began: SystemTime, opened: Result<(Life, Pool), PoolFault>) {
+    fn finish_open(&self, id: PoolId, began: SystemTime, opened: Result<(PoolIncarnation, Pool), PoolOpenError>) {
         let state = match opened {
-            Ok((life, pool)) => State::Open { pool, life },
-            Err(fault) => State::Failed { fault: Arc::new(fault), at: Instant::now() },
+            Ok((incarnation, pool)) => PoolEntryState::Ready { pool, incarnation },
+            Err(error) => PoolEntryState::Failed { error: Arc::new(error), at: Instant::now() },
         };
         let awaited = {
             let mut all = self.all();
             let known = all.get_mut(&id);
-            let known = known.filter(|known| matches!(known.state, State::Opening { since } if since == began));
+            let known =
+                known.filter(|known| matches!(known.state, PoolEntryState::Opening { since } if since == began));
             let awaited = known.is_some();
             if let Some(known) = known {
                 known.state = state;
@@ -324,37 +329,37 @@ impl Pools {
         self.opened.send_modify(|times| *times += 1);
     }
 
-    /// Forgets pools that are no longer this node's, and unmounts their devices. `removed` pools lose their mark: a
+    /// Forgets pools that are no longer this node's, and unmounts their devices. `removed` pools lose their marker: a
     /// directory that is empty because nothing is mounted there must not pass for a pool.
     pub(super) fn retain(self: &Arc<Self>, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) {
-        let Some(over) = self.forget(known, removed) else { return };
+        let Some(ended) = self.forget(known, removed) else { return };
         // Closing the last handle of a pool that hangs may block, so a separate thread unmounts it.
         let this = Arc::clone(self);
-        let begun = std::thread::Builder::new().name("pool".into()).spawn(move || this.clean_up(&over));
-        if let Err(error) = begun {
+        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || this.clean_up(&ended));
+        if let Err(error) = spawned {
             tracing::error!(%error, "cannot unmount the device of a removed pool");
         }
     }
 
-    /// Returns the lives of the `removed` ones among the forgotten pools; `None`: all pools are known.
-    fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<Life>> {
+    /// Returns the incarnations of the forgotten pools that were `removed`; `None`: all pools are known.
+    fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<PoolIncarnation>> {
         // Dropped after the lock is released: closing a pool that hangs may block.
-        let forgotten: Vec<(PoolId, Known)> = self.all().extract_if(|id, _| !known(*id)).collect();
-        let over = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
-            State::Open { life, .. } => Some(life.clone()),
-            State::Opening { .. } | State::Failed { .. } => None,
+        let forgotten: Vec<(PoolId, PoolEntry)> = self.all().extract_if(|id, _| !known(*id)).collect();
+        let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
+            PoolEntryState::Ready { incarnation, .. } => Some(incarnation.clone()),
+            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
         });
-        let over: Vec<Life> = over.collect();
-        (!forgotten.is_empty()).then_some(over)
+        let ended: Vec<PoolIncarnation> = ended.collect();
+        (!forgotten.is_empty()).then_some(ended)
     }
 
     /// Removes what is left of forgotten pools. Their directories and names may belong to new pools by now.
-    fn clean_up(&self, over: &[Life]) {
-        for life in over {
-            self.lives.end(life, |directory| {
-                let mark = directory.join(MARK);
+    fn clean_up(&self, ended: &[PoolIncarnation]) {
+        for incarnation in ended {
+            self.incarnations.end(incarnation, |directory| {
+                let mark = directory.join(MARKER);
                 if let Err(error) = fs::remove_file(&mark) {
-                    tracing::warn!(%error, mark = %mark.display(), "cannot remove the mark of a removed pool");
+                    tracing::warn!(%error, mark = %mark.display(), "cannot delete the marker of a removed pool");
                 }
             });
         }
@@ -363,49 +368,56 @@ impl Pools {
 
     /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
     pub(super) fn close(&self) {
-        let closed: Vec<_> = self.all().extract_if(|_, known| !matches!(known.state, State::Opening { .. })).collect();
+        let closed: Vec<_> =
+            self.all().extract_if(|_, known| !matches!(known.state, PoolEntryState::Opening { .. })).collect();
         // After the lock is released: closing a pool that hangs may block.
         drop(closed);
-        self.devices.none_is_added();
+        self.devices.cancel_adds();
         self.unmount_unknown();
     }
 }
 
 /// Opens a pool at its path. If that is a device and it fails, tries the other devices: a disk may have another name
 /// after each boot.
-fn open(devices: &Devices, place: &Place<'_>, wanted: &Mark, path: &Path) -> Result<Pool, PoolFault> {
-    let fault = match open_at(devices, place, wanted, path) {
-        Err(fault) if path.starts_with("/dev") => fault,
+fn open(devices: &PoolDevices, guard: &NameGuard<'_>, wanted: &PoolMarker, path: &Path) -> Result<Pool, PoolOpenError> {
+    let error = match open_at(devices, guard, wanted, path) {
+        Err(error) if path.starts_with("/dev") => error,
         opened => return opened,
     };
-    for device in devices.others(path) {
-        if let Ok(pool) = open_at(devices, place, wanted, &device) {
+    for device in devices.other_devices(path) {
+        if let Ok(pool) = open_at(devices, guard, wanted, &device) {
             tracing::info!(pool = wanted.name, was = %path.display(), is = %device.display(), "the device of a pool has a new name");
             return Ok(pool);
         }
     }
-    Err(fault)
+    Err(error)
 }
 
 /// Opens a directory, or the file system on a device, if it is the pool `wanted`.
-fn open_at(devices: &Devices, place: &Place<'_>, wanted: &Mark, path: &Path) -> Result<Pool, PoolFault> {
-    let at = devices.directory(place, path)?;
-    let is_it = match read(&at, MARK) {
+fn open_at(
+    devices: &PoolDevices,
+    guard: &NameGuard<'_>,
+    wanted: &PoolMarker,
+    path: &Path,
+) -> Result<Pool, PoolOpenError> {
+    let at = devices.ensure_mounted(guard, path)?;
+    let checked = match read_marker(&at, MARKER) {
         Ok(Some(mark)) if mark == *wanted => Ok(()),
-        // The log says by now that the pool is this node's; otherwise it would not be wanted.
-        Ok(Some(_)) if read(&at, EXPECTED)?.is_some_and(|mark| mark == *wanted) => {
-            fs::rename(at.join(EXPECTED), at.join(MARK)).map_err(|source| PoolFault::Io { path: at.join(MARK), source })
+        // The committed state now assigns the pool to this node; otherwise it would not be requested.
+        Ok(Some(_)) if read_marker(&at, PENDING_MARKER)?.is_some_and(|mark| mark == *wanted) => {
+            fs::rename(at.join(PENDING_MARKER), at.join(MARKER))
+                .map_err(|source| PoolOpenError::Io { path: at.join(MARKER), source })
         }
-        Ok(Some(mark)) => Err(taken(path, mark)),
-        Ok(None) => Err(PoolFault::Unmarked { path: path.to_owned(), name: wanted.name.clone() }),
-        Err(fault) => Err(fault),
+        Ok(Some(mark)) => Err(taken_error(path, mark)),
+        Ok(None) => Err(PoolOpenError::Unmarked { path: path.to_owned(), name: wanted.name.clone() }),
+        Err(error) => Err(error),
     };
-    if at != path && is_it.is_err() {
+    if at != path && checked.is_err() {
         // This is another device than before.
-        devices.leave(place);
+        devices.unmount(guard);
     }
-    is_it?;
-    devices.was_added(&wanted.name);
+    checked?;
+    devices.end_add(&wanted.name);
     Ok(Pool::open(&at)?)
 }
 
@@ -413,10 +425,10 @@ fn open_at(devices: &Devices, place: &Place<'_>, wanted: &Mark, path: &Path) -> 
 mod tests {
     use std::sync::mpsc;
 
-    use super::{super::device::tests::Loop, *};
+    use super::{super::device::tests::LoopDevice, *};
 
     /// Longer than any working storage takes.
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn pool(id: u64, name: &str, path: &Path) -> pollux_state::volume::Pool {
         let path = path.to_string_lossy().into_owned();
@@ -424,79 +436,79 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pool_whose_storage_hangs_is_in_nobodys_way() {
+    async fn hanging_pool_does_not_block_others() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let (fast, slow) = (dir.path().join("fast"), dir.path().join("slow"));
         for (name, path) in [("fast", &fast), ("slow", &slow)] {
             fs::create_dir(path)
-                .and_then(|()| found("c1", NodeId(1), name, path).map(drop).map_err(io::Error::other))
+                .and_then(|()| init_pool("c1", NodeId(1), name, path).map(drop).map_err(io::Error::other))
                 .expect(name);
         }
-        let (answers, hangs) = mpsc::sync_channel::<()>(1);
+        let (release, hangs) = mpsc::sync_channel::<()>(1);
         let hangs = Mutex::new(hangs);
-        let opens = move |devices: &Devices, place: &Place<'_>, wanted: &Mark, path: &Path| {
+        let opens = move |devices: &PoolDevices, guard: &NameGuard<'_>, wanted: &PoolMarker, path: &Path| {
             if wanted.name == "slow" {
                 // Waits until the other end sends something, or is gone.
                 let _ = hangs.lock().unwrap_or_else(PoisonError::into_inner).recv();
             }
-            open(devices, place, wanted, path)
+            open(devices, guard, wanted, path)
         };
-        let pools = Pools::opened_by("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens));
+        let pools = LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens));
         let pools = Arc::new(pools);
-        let is_told = |told: Result<Pool, Arc<PoolFault>>| told.err().map(|fault| fault.to_string());
-        let hanging = is_told(pools.get(&pool(2, "slow", &slow), Duration::from_millis(10)).await);
-        assert!(hanging.as_ref().is_some_and(|why| why.contains("still being mounted since 2")), "{hanging:?}");
-        pools.get(&pool(1, "fast", &fast), PATIENCE).await.expect("another one is opened meanwhile");
-        assert_eq!(is_told(pools.try_get(&pool(2, "slow", &slow))), hanging, "it is not begun a second time");
+        let error_text = |result: Result<Pool, Arc<PoolOpenError>>| result.err().map(|error| error.to_string());
+        let hanging = error_text(pools.get(&pool(2, "slow", &slow), Duration::from_millis(10)).await);
+        assert!(hanging.as_ref().is_some_and(|why| why.contains("still being mounted (since 2")), "{hanging:?}");
+        pools.get(&pool(1, "fast", &fast), TEST_TIMEOUT).await.expect("another one is opened meanwhile");
+        assert_eq!(error_text(pools.try_get(&pool(2, "slow", &slow))), hanging, "it is not begun a second time");
 
-        answers.send(()).expect("it hangs");
-        pools.get(&pool(2, "slow", &slow), PATIENCE).await.expect("it is there in the end");
+        release.send(()).expect("it hangs");
+        pools.get(&pool(2, "slow", &slow), TEST_TIMEOUT).await.expect("it is there in the end");
 
         // A pool that hangs does not keep the daemon from ending, and its late result does no harm.
         pools.retain(|_| false, |_| false);
         assert!(pools.try_get(&pool(3, "slow", &slow)).is_err());
         pools.close();
         pools.retain(|_| false, |_| false);
-        let mut over = pools.watch();
-        drop(answers);
-        over.changed().await.expect("the thread ends");
+        let mut ended = pools.watch();
+        drop(release);
+        ended.changed().await.expect("the thread ends");
         assert!(pools.all().is_empty());
     }
 
     #[tokio::test]
-    async fn two_of_one_name_are_opened_one_after_the_other() {
+    async fn pools_with_the_same_name_open_in_turn() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let (first, second) = (dir.path().join("first"), dir.path().join("second"));
         for path in [&first, &second] {
             fs::create_dir(path)
-                .and_then(|()| found("c1", NodeId(1), "fast", path).map(drop).map_err(io::Error::other))
+                .and_then(|()| init_pool("c1", NodeId(1), "fast", path).map(drop).map_err(io::Error::other))
                 .expect("it can be made");
         }
-        let (answers, hangs) = mpsc::sync_channel::<()>(1);
+        let (release, hangs) = mpsc::sync_channel::<()>(1);
         let hangs = Mutex::new(hangs);
         let hanging = first.clone();
-        let opens = move |devices: &Devices, place: &Place<'_>, wanted: &Mark, path: &Path| {
+        let opens = move |devices: &PoolDevices, guard: &NameGuard<'_>, wanted: &PoolMarker, path: &Path| {
             if *path == hanging {
                 let _ = hangs.lock().unwrap_or_else(PoisonError::into_inner).recv();
             }
-            open(devices, place, wanted, path)
+            open(devices, guard, wanted, path)
         };
-        let pools = Arc::new(Pools::opened_by("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens)));
-        let is_opening = |told: Result<Pool, Arc<PoolFault>>| {
-            matches!(told.as_ref().map_err(|it| &**it), Err(PoolFault::Opening { .. }))
+        let pools = Arc::new(LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens)));
+        let is_opening = |result: Result<Pool, Arc<PoolOpenError>>| {
+            matches!(result.as_ref().map_err(|it| &**it), Err(PoolOpenError::Opening { .. }))
         };
         assert!(is_opening(pools.try_get(&pool(1, "fast", &first))));
-        while pools.devices.try_enter("fast").is_ok() {
+        while pools.devices.try_lock("fast").is_ok() {
             tokio::task::yield_now().await;
         }
         // The pool hangs and is removed; another one gets its name.
         pools.retain(|_| false, |_| false);
         let refused = pools.prepare("fast", &second, |_| Ok(())).expect_err("the first is still there");
-        assert!(matches!(refused, PoolFault::Opening { .. }), "{refused}");
+        assert!(matches!(refused, PoolOpenError::Opening { .. }), "{refused}");
         assert!(is_opening(pools.get(&pool(2, "fast", &second), Duration::from_millis(50)).await));
-        answers.send(()).expect("it hangs");
-        pools.get(&pool(2, "fast", &second), PATIENCE).await.expect("it has its turn");
-        assert!(pools.devices.try_enter("fast").is_ok());
+        release.send(()).expect("it hangs");
+        pools.get(&pool(2, "fast", &second), TEST_TIMEOUT).await.expect("it has its turn");
+        assert!(pools.devices.try_lock("fast").is_ok());
     }
 
     #[tokio::test]
@@ -504,40 +516,40 @@ mod tests {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
         let path = dir.path().join("fast");
         fs::create_dir(&path).expect("it can be made");
-        let daemon = || Arc::new(Pools::new("c1".into(), NodeId(1), dir.path().join("none")));
+        let daemon = || Arc::new(LocalPools::new("c1".into(), NodeId(1), dir.path().join("none")));
         let pools = daemon();
         let add = || {
-            let marked = pools.prepare("fast", &path, |path| found("c1", NodeId(1), "fast", path).map(drop));
+            let marked = pools.prepare("fast", &path, |path| init_pool("c1", NodeId(1), "fast", path).map(drop));
             marked.expect("it is free");
         };
         add();
-        pools.get(&pool(1, "fast", &path), PATIENCE).await.expect("it is the pool");
+        pools.get(&pool(1, "fast", &path), TEST_TIMEOUT).await.expect("it is the pool");
 
         let removed = pools.forget(|_| false, |_| true).expect("it was known");
         add();
         pools.clean_up(&removed);
 
-        pools.get(&pool(2, "fast", &path), PATIENCE).await.expect("it is the pool again");
-        daemon().get(&pool(2, "fast", &path), PATIENCE).await.expect("also after the next start");
+        pools.get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect("it is the pool again");
+        daemon().get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect("also after the next start");
 
         // An attempt to make another pool of it changes nothing.
-        let refused = pools.prepare("slow", &path, |path| found("c1", NodeId(1), "slow", path).map(drop));
-        assert!(matches!(refused, Err(PoolFault::Taken { .. })), "{refused:?}");
+        let refused = pools.prepare("slow", &path, |path| init_pool("c1", NodeId(1), "slow", path).map(drop));
+        assert!(matches!(refused, Err(PoolOpenError::Taken { .. })), "{refused:?}");
 
         let removed = pools.forget(|_| false, |_| true).expect("it was known");
         pools.clean_up(&removed);
-        let refused = daemon().get(&pool(2, "fast", &path), PATIENCE).await.expect_err("it is no pool any more");
-        assert!(matches!(*refused, PoolFault::Unmarked { .. }), "{refused}");
+        let refused = daemon().get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect_err("it is no pool any more");
+        assert!(matches!(*refused, PoolOpenError::Unmarked { .. }), "{refused}");
     }
 
     #[tokio::test]
-    async fn devices_that_changed_places_are_told_apart() {
+    async fn swapped_device_names_are_resolved() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
-        let pools = || Arc::new(Pools::new("swapped".into(), NodeId(1), dir.path().join("pools")));
-        let (first, second) = (Loop::new(), Loop::new());
+        let pools = || Arc::new(LocalPools::new("swapped".into(), NodeId(1), dir.path().join("pools")));
+        let (first, second) = (LoopDevice::new(), LoopDevice::new());
         let before = pools();
         for (name, device) in [("fast", &first), ("slow", &second)] {
-            let mark = |path: &Path| found("swapped", NodeId(1), name, path).map(drop);
+            let mark = |path: &Path| init_pool("swapped", NodeId(1), name, path).map(drop);
             before.prepare(name, &device.device, mark).expect("it is empty");
         }
         before.close();
@@ -545,30 +557,32 @@ mod tests {
         // After the next boot.
         let after = pools();
         for (id, name, device) in [(1, "fast", &second), (2, "slow", &first)] {
-            after.get(&pool(id, name, &device.device), PATIENCE).await.expect("it is found");
-            let mark = read(&dir.path().join("pools").join(name), MARK).expect("it can be read").expect("it is there");
+            after.get(&pool(id, name, &device.device), TEST_TIMEOUT).await.expect("it is found");
+            let mark = read_marker(&dir.path().join("pools").join(name), MARKER)
+                .expect("it can be read")
+                .expect("it is there");
             assert_eq!(mark.name, name);
         }
-        let gone = after.get(&pool(3, "gone", &first.device), PATIENCE).await.expect_err("nothing is marked so");
-        assert!(matches!(*gone, PoolFault::Taken { .. }), "{gone}");
+        let gone = after.get(&pool(3, "gone", &first.device), TEST_TIMEOUT).await.expect_err("nothing is marked so");
+        assert!(matches!(*gone, PoolOpenError::Taken { .. }), "{gone}");
         after.close();
     }
 
     #[tokio::test]
-    async fn an_unmounted_pool_and_another_ones_are_told_apart_from_this_one() {
+    async fn unmounted_and_foreign_pools_are_rejected() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
-        let pools = |node| Arc::new(Pools::new("c1".into(), node, dir.path().join("none")));
+        let pools = |node| Arc::new(LocalPools::new("c1".into(), node, dir.path().join("none")));
         let pool = |name: &str| pool(1, name, dir.path());
-        let refused = pools(NodeId(1)).get(&pool("fast"), PATIENCE).await.expect_err("nobody marked it");
-        assert!(matches!(*refused, PoolFault::Unmarked { .. }), "{refused}");
-        found("c1", NodeId(1), "fast", dir.path()).expect("it can be marked");
-        found("c1", NodeId(1), "fast", dir.path()).expect("and again");
-        pools(NodeId(1)).get(&pool("fast"), PATIENCE).await.expect("it is the pool");
+        let refused = pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("nobody marked it");
+        assert!(matches!(*refused, PoolOpenError::Unmarked { .. }), "{refused}");
+        init_pool("c1", NodeId(1), "fast", dir.path()).expect("it can be marked");
+        init_pool("c1", NodeId(1), "fast", dir.path()).expect("and again");
+        pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect("it is the pool");
         for (cluster, node, name) in [("c2", NodeId(1), "fast"), ("c1", NodeId(2), "fast"), ("c1", NodeId(1), "slow")] {
-            let refused = found(cluster, node, name, dir.path());
-            assert!(matches!(refused, Err(PoolFault::Taken { .. })), "{cluster} {node} {name}");
+            let refused = init_pool(cluster, node, name, dir.path());
+            assert!(matches!(refused, Err(PoolOpenError::Taken { .. })), "{cluster} {node} {name}");
         }
-        let refused = pools(NodeId(2)).get(&pool("fast"), PATIENCE).await.expect_err("it is another node's");
-        assert!(matches!(*refused, PoolFault::Taken { .. }), "{refused}");
+        let refused = pools(NodeId(2)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("it is another node's");
+        assert!(matches!(*refused, PoolOpenError::Taken { .. }), "{refused}");
     }
 }

@@ -5,33 +5,33 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_disk::{Found, Pool};
+use pollux_disk::{Pool, ReplicaFileInfo};
 use pollux_state::id::{PoolId, ReplicaId};
 use pollux_wire::fault::RemoteError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{Volumes, tend::StorageError};
+use super::{NodeStorage, reconcile::StorageError};
 
 /// Limits the number of pools that are examined at the same time: each occupies a thread for as long as its storage
 /// hangs.
-static LOOKS: Semaphore = Semaphore::const_new(4);
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(4);
 /// Maximum time to examine a pool, in milliseconds: less than the caller waits.
-const LOOK_MS_MAX: u64 = 800;
+const QUERY_MS_MAX: u64 = 800;
 /// Maximum time to wait for a pool that is being opened, in milliseconds.
 const OPEN_MS_MAX: u64 = 500;
 
 /// Maximum time to find out what replicas share, in milliseconds. A pool with millions of extents takes longer.
 const SHARED_MS_MAX: u64 = 200;
-/// Time for which that is valid, unless replicas come or go.
+/// Time for which that result is cached, unless replicas are added or removed.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Space that the replicas of a pool share with each other.
-pub(super) struct Shared {
+pub(super) struct SharedSpace {
     names: Vec<String>,
     at: Instant,
     /// Bytes that their sizes count more than once; `None`: it takes too long to know.
-    again: Option<u64>,
+    double_counted: Option<u64>,
 }
 
 /// The usage of a pool.
@@ -40,12 +40,12 @@ pub struct PoolUsage {
     /// The pool.
     pub pool: PoolId,
     /// Its space, or the reason why it cannot be used.
-    pub space: Result<Space, RemoteError>,
+    pub space: Result<PoolCapacity, RemoteError>,
 }
 
 /// The space in a pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Space {
+pub struct PoolCapacity {
     /// Size of its file system, in bytes.
     pub size: u64,
     /// Free space, in bytes.
@@ -67,8 +67,8 @@ pub struct Space {
     pub replicas: Vec<(ReplicaId, u64)>,
 }
 
-impl Space {
-    /// True if there is no room for new data.
+impl PoolCapacity {
+    /// True if there is no space for new data.
     #[must_use]
     pub fn is_full(&self) -> bool {
         pollux_disk::is_full(self.size, self.free)
@@ -81,64 +81,65 @@ impl Space {
     }
 }
 
-impl Volumes {
+impl NodeStorage {
     /// Examines all pools of this node.
     pub async fn usage(&self) -> Vec<PoolUsage> {
         let state = self.state();
         let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
-        let looks = ours.map(|pool| async {
-            let look = tokio::time::timeout(Duration::from_millis(LOOK_MS_MAX), self.look_at(pool.clone()));
-            let space = look.await.unwrap_or_else(|_| Err(StorageError::Timeout(pool.path.clone(), LOOK_MS_MAX)));
+        let queries = ours.map(|pool| async {
+            let query = tokio::time::timeout(Duration::from_millis(QUERY_MS_MAX), self.query_pool(pool.clone()));
+            let space = query.await.unwrap_or_else(|_| Err(StorageError::Timeout(pool.path.clone(), QUERY_MS_MAX)));
             PoolUsage { pool: pool.id, space: space.map_err(|error| RemoteError(error.to_string())) }
         });
-        futures::future::join_all(looks).await
+        futures::future::join_all(queries).await
     }
 
-    async fn look_at(&self, pool: pollux_state::volume::Pool) -> Result<Space, StorageError> {
+    async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, StorageError> {
         let (this, id) = (self.clone(), pool.id);
-        let copies = self
+        let has_clones = self
             .state()
             .volumes
             .values()
             .any(|volume| volume.replicas.values().any(|replica| replica.pool == id && replica.copies.is_some()));
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
-        let turn = LOOKS.acquire().await?;
-        let look = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+        let permit = QUERY_PERMITS.acquire().await?;
+        let query = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
             let usage = pool.usage()?;
             let found = pool.list()?;
             let mut used = found.iter().map(|found| found.allocated).fold(0, u64::saturating_add);
-            if copies {
-                // What the file system reports is the most that it can be, and all that is known of a large pool.
-                let again = this.counted_again(id, &pool, &found).unwrap_or_default();
-                used = used.saturating_sub(again).min(usage.capacity.saturating_sub(usage.free));
+            if has_clones {
+                // The file system's figure is an upper bound, and the only one available for a large pool.
+                let double_counted = this.double_counted_bytes(id, &pool, &found).unwrap_or_default();
+                used = used.saturating_sub(double_counted).min(usage.capacity.saturating_sub(usage.free));
             }
-            let replicas = found.iter().filter_map(|found| Some((super::named(&found.name)?, found.allocated)));
-            Ok(Space {
+            let replicas =
+                found.iter().filter_map(|found| Some((super::parse_replica_name(&found.name)?, found.allocated)));
+            Ok(PoolCapacity {
                 size: usage.capacity,
                 free: usage.free,
                 used,
                 in_memory: usage.in_memory,
-                shares: usage.shares,
+                shares: usage.reflinks,
                 file_max: Some(usage.file_max),
                 replicas: replicas.collect(),
             })
         });
-        look.await?
+        query.await?
     }
 
     /// Bytes that the sizes of these replicas count more than once, measured now or a moment ago. Waits for the storage.
-    fn counted_again(&self, id: PoolId, pool: &Pool, found: &[Found]) -> Option<u64> {
+    fn double_counted_bytes(&self, id: PoolId, pool: &Pool, found: &[ReplicaFileInfo]) -> Option<u64> {
         let names: Vec<String> = found.iter().map(|found| found.name.clone()).collect();
         let shared = || self.0.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = |known: &&Shared| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
-        let known = shared().get(&id).filter(fresh).map(|known| known.again);
-        if let Some(again) = known {
-            return again;
+        let fresh = |known: &&SharedSpace| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
+        let known = shared().get(&id).filter(fresh).map(|known| known.double_counted);
+        if let Some(double_counted) = known {
+            return double_counted;
         }
         let until = Instant::now() + Duration::from_millis(SHARED_MS_MAX);
-        let again = pool.counted_again(names.iter().map(String::as_str), until);
-        shared().insert(id, Shared { names, at: Instant::now(), again });
-        again
+        let double_counted = pool.double_counted_bytes(names.iter().map(String::as_str), until);
+        shared().insert(id, SharedSpace { names, at: Instant::now(), double_counted });
+        double_counted
     }
 }

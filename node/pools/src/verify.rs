@@ -1,11 +1,11 @@
-//! Compares a volume's replicas at a user's request, and repairs differences if the user wants that.
+//! Compares a volume's replicas on request, and optionally repairs differences.
 //!
-//! The node that writes to the volume does it, beside the guest. If nobody writes, the node that got the request holds
-//! the volume meanwhile. That blocks nobody: a VM that starts takes the volume over, and the comparison continues
-//! beside that VM if it runs here.
+//! The volume's writer does it while the guest runs. Without a writer, the node that got the request holds the volume
+//! meanwhile. That blocks nothing: a VM that starts takes the volume over, and the comparison continues if that VM runs
+//! here.
 //!
-//! A result holds for the replicas that were in the set all the time. If the right to write has changed hands
-//! meanwhile, the comparison begins anew.
+//! A result applies to the replicas that were in the set throughout. If the writer changes meanwhile, the comparison
+//! restarts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,18 +13,18 @@ use pollux_disk::Disk as _;
 use pollux_state::{
     ClusterState,
     id::{Generation, ReplicaId, VolumeId},
-    volume::{Purpose, Stage, Volume},
+    volume::{HoldPurpose, StorageMigrationStage, Volume},
 };
-use pollux_volume::{Comparison, VolumeHandle};
+use pollux_volume::{ReplicaComparison, VolumeHandle};
 
-use super::{HoldError, Volumes, news, turns::Comparer};
+use super::{HoldError, NodeStorage, compare_locks::ComparePurpose, wait_for_change};
 
 /// Maximum number of rounds in a comparison: pieces that could not be read, or not in time, are compared again.
 pub(super) const ROUNDS_MAX: u32 = 10;
 /// Maximum number of attempts at a comparison that is interrupted.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between two attempts, in milliseconds, unless the log decides something earlier.
-const AGAIN_MS: u64 = 2_000;
+const RETRY_MS: u64 = 2_000;
 
 /// A step of a verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,57 +37,58 @@ pub enum VerifyStep {
 
 /// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verified {
-    /// The replica whose content counts.
+pub struct VerifyResult {
+    /// The authoritative replica.
     pub authority: ReplicaId,
     /// The replicas that were in the set from the beginning to the end.
     pub compared: BTreeSet<ReplicaId>,
     /// The findings.
-    pub found: Comparison,
+    pub found: ReplicaComparison,
     /// The findings after differing pieces were copied, if there were any.
-    pub again: Option<Comparison>,
+    pub after_repair: Option<ReplicaComparison>,
 }
 
 /// The reason why replicas were not compared.
 #[derive(Debug, thiserror::Error)]
-pub enum Unverified {
+pub enum VolumeVerifyError {
     /// The volume does not exist any more.
-    #[error("{0} is not in the cluster any more")]
-    Gone(VolumeId),
+    #[error("{0} is no longer in the cluster")]
+    NotFound(VolumeId),
     /// The volume has only one in-sync replica.
-    #[error("volume {volume} has only one replica in sync, in {place}: there is none to compare it with")]
-    Alone {
+    #[error("volume {volume} has only one replica in sync, in {location}: there is nothing to compare it with")]
+    SingleReplica {
         /// The volume.
         volume: String,
-        /// The place of that replica.
-        place: String,
+        /// The location of that replica.
+        location: String,
     },
     /// Another node has the right to write.
-    #[error("{node} now has the right to write to volume {volume}")]
-    Elsewhere {
+    #[error("{node} is now the writer of volume {volume}")]
+    OtherWriter {
         /// The volume.
         volume: String,
         /// The name of that node.
         node: String,
     },
-    /// The volume's move compares the replicas itself, and is not disturbed.
-    #[error("volume {volume} is moving, and the move compares the replicas itself")]
-    Moving {
+    /// A storage migration is comparing the replicas, and is not interrupted.
+    #[error("volume {volume} is being migrated, and the migration compares the replicas itself")]
+    Migrating {
         /// The volume.
         volume: String,
     },
     /// Another verification is running, and there is only one at a time.
     #[error("the replicas of volume {volume} are already being compared")]
-    Already {
+    InProgress {
         /// The volume.
         volume: String,
     },
     /// The volume cannot be held, for this reason.
     #[error(transparent)]
     NotHeld(#[from] HoldError),
-    /// The VM moved, stopped or started too often.
+    /// The VM migrated, stopped or started too often.
     #[error(
-        "the comparison of volume {volume} was interrupted {ATTEMPTS_MAX} times, because its VM moved, stopped or started"
+        "the comparison of volume {volume} was interrupted {ATTEMPTS_MAX} times, because its VM migrated, stopped or \
+         started"
     )]
     Interrupted {
         /// The volume.
@@ -95,76 +96,79 @@ pub enum Unverified {
     },
 }
 
-/// The obstacle to a comparison, if any: the volume has only one in-sync replica.
-fn obstacle(state: &ClusterState, it: &Volume) -> Option<Unverified> {
+/// Returns an error if the volume has only one in-sync replica.
+fn verify_blocker(state: &ClusterState, it: &Volume) -> Option<VolumeVerifyError> {
     let alone = it.set.iter().next().filter(|_| it.set.len() < 2);
-    alone.map(|id| Unverified::Alone { volume: it.name.clone(), place: state.place_of_replica(it, *id) })
+    alone.map(|id| VolumeVerifyError::SingleReplica {
+        volume: it.name.clone(),
+        location: state.replica_location(it, *id),
+    })
 }
 
-impl Volumes {
+impl NodeStorage {
     /// Checks that the volume can be verified here now. That may have changed by the time of the attempt.
     ///
     /// # Errors
-    /// [`Unverified`]: the reason why not.
-    pub fn may_verify(&self, id: VolumeId) -> Result<(), Unverified> {
+    /// [`VolumeVerifyError`]: the reason why not.
+    pub fn check_verifiable(&self, id: VolumeId) -> Result<(), VolumeVerifyError> {
         let state = self.state();
-        let it = state.volumes.get(&id).ok_or(Unverified::Gone(id))?;
+        let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
         let volume = || it.name.clone();
-        if let Some(obstacle) = obstacle(&state, it) {
-            return Err(obstacle);
+        if let Some(blocker) = verify_blocker(&state, it) {
+            return Err(blocker);
         }
-        if it.stage() == Some(Stage::Comparing) {
-            return Err(Unverified::Moving { volume: volume() });
+        if it.migration_stage() == Some(StorageMigrationStage::Comparing) {
+            return Err(VolumeVerifyError::Migrating { volume: volume() });
         }
-        match self.0.turns.try_take(id, Comparer::Verify).map(drop) {
-            Err(Comparer::Move) => Err(Unverified::Moving { volume: volume() }),
-            Err(Comparer::Verify) => Err(Unverified::Already { volume: volume() }),
+        match self.0.compare_locks.try_lock(id, ComparePurpose::Verify).map(drop) {
+            Err(ComparePurpose::Migration) => Err(VolumeVerifyError::Migrating { volume: volume() }),
+            Err(ComparePurpose::Verify) => Err(VolumeVerifyError::InProgress { volume: volume() }),
             // A scrub stops after each small part.
-            Ok(()) | Err(Comparer::Scrub) => Ok(()),
+            Ok(()) | Err(ComparePurpose::Scrub) => Ok(()),
         }
     }
 
-    /// Compares the replicas of a volume, and calls `told` at each step.
+    /// Compares the replicas of a volume, and calls `on_progress` at each step.
     ///
     /// # Errors
-    /// [`Unverified`]: there is no result for the whole volume.
+    /// [`VolumeVerifyError`]: there is no result for the whole volume.
     pub async fn verify(
         &self,
         id: VolumeId,
         repair: bool,
-        told: impl Fn(VerifyStep, &Comparison),
-    ) -> Result<Verified, Unverified> {
-        let _turn = self.0.turns.take(id, Comparer::Verify).await;
+        on_progress: impl Fn(VerifyStep, &ReplicaComparison),
+    ) -> Result<VerifyResult, VolumeVerifyError> {
+        let _guard = self.0.compare_locks.lock(id, ComparePurpose::Verify).await;
         let mut applied = self.0.consensus.watch();
         for _ in 0..ATTEMPTS_MAX {
             let state = applied.borrow_and_update().state.clone();
-            let it = state.volumes.get(&id).ok_or(Unverified::Gone(id))?;
-            if let Some(obstacle) = obstacle(&state, it) {
-                return Err(obstacle);
+            let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
+            if let Some(blocker) = verify_blocker(&state, it) {
+                return Err(blocker);
             }
-            let writer = state.writer(it).filter(|writer| state.lives(*writer));
+            let writer = state.writer(it).filter(|writer| state.is_current(*writer));
             let verified = match writer {
                 Some(writer) if writer == self.0.me => match self.handle(id) {
-                    Some(handle) => self.verify_with(it, &handle, repair, &told).await?,
+                    Some(handle) => self.verify_with(it, &handle, repair, &on_progress).await?,
                     // The volume is about to come into use.
                     None => None,
                 },
                 Some(writer) => {
                     let node = state.node_name(writer.node);
-                    return Err(Unverified::Elsewhere { volume: it.name.clone(), node });
+                    return Err(VolumeVerifyError::OtherWriter { volume: it.name.clone(), node });
                 }
-                None => self.verify_held(id, repair, &told).await?,
+                None => self.verify_held(id, repair, &on_progress).await?,
             };
             if let Some(verified) = verified {
-                self.0.scrubs.verified(id, verified.again.as_ref().unwrap_or(&verified.found));
+                self.0.scrubs.record_verify(id, verified.after_repair.as_ref().unwrap_or(&verified.found));
                 return Ok(verified);
             }
-            if !news(&mut applied, Some(Duration::from_millis(AGAIN_MS))).await {
+            if !wait_for_change(&mut applied, Some(Duration::from_millis(RETRY_MS))).await {
                 break;
             }
         }
-        let volume = self.state().volumes.get(&id).map(|it| it.name.clone()).ok_or(Unverified::Gone(id))?;
-        Err(Unverified::Interrupted { volume })
+        let volume = self.state().volumes.get(&id).map(|it| it.name.clone()).ok_or(VolumeVerifyError::NotFound(id))?;
+        Err(VolumeVerifyError::Interrupted { volume })
     }
 
     /// Makes one attempt while nobody else writes. `None`: another writer has taken over.
@@ -172,15 +176,15 @@ impl Volumes {
         &self,
         id: VolumeId,
         repair: bool,
-        told: &impl Fn(VerifyStep, &Comparison),
-    ) -> Result<Option<Verified>, Unverified> {
-        let mut held = self.hold(id, Purpose::Verify).await?;
+        on_progress: &impl Fn(VerifyStep, &ReplicaComparison),
+    ) -> Result<Option<VerifyResult>, VolumeVerifyError> {
+        let mut held = self.hold(id, HoldPurpose::Verify).await?;
         let (handle, generation) = (held.handle(), held.generation());
         let state = self.state();
         let mut nothing = Vec::new();
         let verified = match state.volumes.get(&id).filter(|it| it.generation == generation) {
             Some(it) => tokio::select! {
-                verified = self.verify_with(it, &handle, repair, told) => verified,
+                verified = self.verify_with(it, &handle, repair, on_progress) => verified,
                 () = async { loop { std::future::poll_fn(|cx| held.disk().poll(cx, &mut nothing)).await } } => Ok(None),
             },
             None => Ok(None),
@@ -197,40 +201,40 @@ impl Volumes {
         it: &Volume,
         handle: &VolumeHandle,
         repair: bool,
-        told: &impl Fn(VerifyStep, &Comparison),
-    ) -> Result<Option<Verified>, Unverified> {
-        let (whole, authority) = (0..it.stored_bytes(), it.authority);
+        on_progress: &impl Fn(VerifyStep, &ReplicaComparison),
+    ) -> Result<Option<VerifyResult>, VolumeVerifyError> {
+        let (range, authority) = (0..it.stored_bytes(), it.authority);
         let comparing = async {
-            let tell = |now: &Comparison| told(VerifyStep::Comparing, now);
-            let found = handle.compare_fully(whole.clone(), (authority, repair), ROUNDS_MAX, tell).await?;
-            let mut again = None;
-            if repair && !found.differs.is_empty() {
-                let tell = |now: &Comparison| told(VerifyStep::ComparingAgain, now);
-                again = Some(handle.compare_fully(whole, (authority, false), ROUNDS_MAX, tell).await?);
+            let report = |now: &ReplicaComparison| on_progress(VerifyStep::Comparing, now);
+            let found = handle.compare_fully(range.clone(), (authority, repair), ROUNDS_MAX, report).await?;
+            let mut after_repair = None;
+            if repair && !found.mismatches.is_empty() {
+                let report = |now: &ReplicaComparison| on_progress(VerifyStep::ComparingAgain, now);
+                after_repair = Some(handle.compare_fully(range, (authority, false), ROUNDS_MAX, report).await?);
             }
-            Some((found, again))
+            Some((found, after_repair))
         };
         let compared = tokio::select! {
             compared = comparing => compared,
-            () = self.overtaken(it.id, it.generation) => None,
+            () = self.wait_until_superseded(it.id, it.generation) => None,
         };
-        let Some((found, again)) = compared else { return Ok(None) };
+        let Some((found, after_repair)) = compared else { return Ok(None) };
         let state = self.state();
-        let now = state.volumes.get(&it.id).ok_or(Unverified::Gone(it.id))?;
+        let now = state.volumes.get(&it.id).ok_or(VolumeVerifyError::NotFound(it.id))?;
         let compared: BTreeSet<ReplicaId> = it.set.intersection(&now.set).copied().collect();
         if compared.len() < 2
-            && let Some(obstacle) = obstacle(&state, now)
+            && let Some(blocker) = verify_blocker(&state, now)
         {
-            return Err(obstacle);
+            return Err(blocker);
         }
-        Ok(Some(Verified { authority, compared, found, again }))
+        Ok(Some(VerifyResult { authority, compared, found, after_repair }))
     }
 
     /// Returns when the right to write to a volume under `generation` has ended.
-    async fn overtaken(&self, id: VolumeId, generation: Generation) {
+    async fn wait_until_superseded(&self, id: VolumeId, generation: Generation) {
         let mut applied = self.0.consensus.watch();
         let gone = applied.wait_for(|view| view.state.volumes.get(&id).is_none_or(|it| it.generation != generation));
-        // If there are no more decisions, the daemon is ending.
+        // The channel closes only when the daemon stops.
         let _ = gone.await;
     }
 }

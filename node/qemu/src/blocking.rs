@@ -1,4 +1,4 @@
-//! For short blocking calls whose result a task needs before it may go on or be cancelled.
+//! Short blocking calls that must finish before their task continues or is cancelled.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 

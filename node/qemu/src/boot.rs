@@ -10,19 +10,19 @@ use std::{
 
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags};
 
-use crate::Identity;
+use crate::ProcessUser;
 
-/// A kernel or initial file system larger than this is a mistake. 1 GiB.
+/// Maximum size of a kernel or initrd: 1 GiB.
 const BOOT_FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// The source from which a machine boots.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Boot {
+pub enum BootSource {
     /// A Linux kernel.
     Kernel {
         /// Its file.
         kernel: PathBuf,
-        /// Its initial file system.
+        /// Its initrd.
         initrd: Option<PathBuf>,
         /// Its command line.
         append: String,
@@ -33,8 +33,8 @@ pub enum Boot {
     Sector(PathBuf),
 }
 
-/// A [`Boot`] with its files open.
-pub(crate) enum OpenBoot {
+/// A [`BootSource`] with its files open.
+pub(crate) enum BootFiles {
     Kernel { kernel: BootFile, initrd: Option<BootFile>, append: String },
     Disk,
     Sector(BootFile),
@@ -45,15 +45,15 @@ pub(crate) struct BootFile(OwnedFd);
 
 impl BootFile {
     /// Opens the file; when QEMU's user may not read it, a copy in memory takes its place.
-    fn open(path: &Path, reader: Option<Identity>) -> io::Result<Self> {
+    fn open(path: &Path, reader: Option<ProcessUser>) -> io::Result<Self> {
         // Opening a FIFO would wait for its writer, and with it every other launch; a regular file does not care.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-        let facts = file.metadata()?;
-        if !facts.is_file() {
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
         }
-        if facts.len() > BOOT_FILE_BYTES_MAX {
+        if metadata.len() > BOOT_FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
                 format!("larger than {BOOT_FILE_BYTES_MAX} bytes"),
@@ -61,11 +61,11 @@ impl BootFile {
         }
         let readable = reader.is_none_or(|user| {
             let bit = match user {
-                Identity { uid, .. } if uid == facts.uid() => 0o400,
-                Identity { gid, .. } if gid == facts.gid() => 0o040,
-                Identity { .. } => 0o004,
+                ProcessUser { uid, .. } if uid == metadata.uid() => 0o400,
+                ProcessUser { gid, .. } if gid == metadata.gid() => 0o040,
+                ProcessUser { .. } => 0o004,
             };
-            facts.mode() & bit != 0
+            metadata.mode() & bit != 0
         });
         if readable {
             return Ok(Self(file.into()));
@@ -83,17 +83,17 @@ impl BootFile {
     }
 }
 
-impl OpenBoot {
+impl BootFiles {
     /// Opens the files that `boot` names; the error carries the path.
-    pub(crate) fn open(boot: &Boot, reader: Option<Identity>) -> Result<Self, (PathBuf, io::Error)> {
+    pub(crate) fn open(boot: &BootSource, reader: Option<ProcessUser>) -> Result<Self, (PathBuf, io::Error)> {
         let open = |path: &Path| BootFile::open(path, reader).map_err(|error| (path.to_owned(), error));
         Ok(match boot {
-            Boot::Kernel { kernel, initrd, append } => {
+            BootSource::Kernel { kernel, initrd, append } => {
                 let initrd = initrd.as_deref().map(open).transpose()?;
                 Self::Kernel { kernel: open(kernel)?, initrd, append: append.clone() }
             }
-            Boot::Disk => Self::Disk,
-            Boot::Sector(sector) => Self::Sector(open(sector)?),
+            BootSource::Disk => Self::Disk,
+            BootSource::Sector(sector) => Self::Sector(open(sector)?),
         })
     }
 

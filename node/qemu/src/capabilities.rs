@@ -1,7 +1,7 @@
-//! Asks the QEMU of this host for its machine types, CPU models and options, and names what a VM's definition would lack.
+//! Probes this host's QEMU for machine types, CPU models and options, and reports what a VM needs but would not get.
 //!
-//! Each question starts a QEMU without a guest that ends at once, so the answer is right even if the package was
-//! upgraded under a running daemon.
+//! Each probe starts a short-lived QEMU without a guest, so the result is right even if the package was upgraded under
+//! a running daemon.
 
 use std::{
     io::{self, Write},
@@ -19,22 +19,22 @@ use crate::{
 };
 
 /// Time within which QEMU must answer.
-const DEADLINE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// QEMU could not be asked.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum QemuProbeError {
     /// It could not be started, or its socket failed.
     #[error("cannot ask QEMU for its capabilities")]
     Run(#[source] io::Error),
     /// It did not answer.
-    #[error("QEMU did not list its capabilities within {DEADLINE:?}")]
-    Silent,
+    #[error("QEMU did not list its capabilities within {PROBE_TIMEOUT:?}")]
+    Timeout,
 }
 
 /// A capability that the VM needs and this QEMU lacks: one sentence.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lack {
+pub enum MissingCapability {
     /// Its machine type.
     Machine(String),
     /// Its CPU model, or features of it.
@@ -44,14 +44,14 @@ pub enum Lack {
 /// Lists the reasons why this QEMU cannot run a machine type with a CPU model; empty if it can.
 ///
 /// # Errors
-/// [`AskError`]: QEMU could not be asked.
-pub async fn what_is_missing(
+/// [`QemuProbeError`]: QEMU could not be asked.
+pub async fn missing_capabilities(
     binary: &Path,
     accelerator: Accelerator,
     machine: &str,
     cpu: &str,
-) -> Result<Vec<Lack>, AskError> {
-    let (model, wanted) = split(cpu);
+) -> Result<Vec<MissingCapability>, QemuProbeError> {
+    let (model, wanted) = parse_cpu(cpu);
     // `max`, because the expansion of any other model lists only the features that were asked for.
     let expansion = json!({ "type": "full", "model": { "name": "max" } });
     let commands = [
@@ -60,19 +60,21 @@ pub async fn what_is_missing(
         json!({ "execute": "query-cpu-definitions", "id": "cpus" }),
         json!({ "execute": "query-cpu-model-expansion", "arguments": expansion, "id": "max" }),
     ];
-    let answers = ask(binary, accelerator, &commands).await?;
-    let of = |id: &str| answers.iter().find(|answer| answer["id"] == id);
+    let replies = run_probe(binary, accelerator, &commands).await?;
+    let reply_to = |id: &str| replies.iter().find(|reply| reply["id"] == id);
     let mut missing = Vec::new();
-    if let Some(machines) = of("machines").and_then(|answer| answer["return"].as_array())
+    if let Some(machines) = reply_to("machines").and_then(|reply| reply["return"].as_array())
         && !machines.iter().any(|known| known["name"] == machine || known["alias"] == machine)
     {
-        missing.push(Lack::Machine(format!("its QEMU has no machine type {machine}")));
+        missing.push(MissingCapability::Machine(format!("its QEMU has no machine type {machine}")));
     }
-    if let Some(cpus) = of("cpus").and_then(|answer| answer["return"].as_array()) {
+    if let Some(cpus) = reply_to("cpus").and_then(|reply| reply["return"].as_array()) {
         let known = cpus.iter().find(|known| known["name"] == model);
         match known {
-            None if !cpus.is_empty() => missing.push(Lack::Cpu(format!("its QEMU has no CPU model {model}"))),
-            _ => missing.extend(lacking(known, of("max"), &model, &wanted).map(Lack::Cpu)),
+            None if !cpus.is_empty() => {
+                missing.push(MissingCapability::Cpu(format!("its QEMU has no CPU model {model}")))
+            }
+            _ => missing.extend(missing_features(known, reply_to("max"), &model, &wanted).map(MissingCapability::Cpu)),
         }
     }
     Ok(missing)
@@ -81,18 +83,18 @@ pub async fn what_is_missing(
 /// The options for virtio devices that this QEMU knows. With any other it would not start.
 ///
 /// # Errors
-/// [`AskError`]: QEMU could not be asked.
-pub async fn known_virtio_options(binary: &Path) -> Result<VirtioOptions, AskError> {
+/// [`QemuProbeError`]: QEMU could not be asked.
+pub async fn known_virtio_options(binary: &Path) -> Result<VirtioOptions, QemuProbeError> {
     let device = json!({ "typename": "virtio-net-pci" });
     let commands = [
         json!({ "execute": "qmp_capabilities", "id": "greet" }),
         json!({ "execute": "device-list-properties", "arguments": device, "id": "properties" }),
     ];
-    Ok(virtio_options(&ask(binary, Accelerator::Tcg, &commands).await?))
+    Ok(virtio_options(&run_probe(binary, Accelerator::Tcg, &commands).await?))
 }
 
-fn virtio_options(answers: &[Value]) -> VirtioOptions {
-    let properties = answers.iter().find(|answer| answer["id"] == "properties").and_then(|it| it["return"].as_array());
+fn virtio_options(replies: &[Value]) -> VirtioOptions {
+    let properties = replies.iter().find(|reply| reply["id"] == "properties").and_then(|it| it["return"].as_array());
     let knows = |name: &str| properties.is_some_and(|all| all.iter().any(|property| property["name"] == name));
     VirtioOptions {
         short_states: knows(MIGRATE_EXTRA),
@@ -102,8 +104,13 @@ fn virtio_options(answers: &[Value]) -> VirtioOptions {
 }
 
 /// Names the features of a model that the host lacks; the properties of `max` list all that it has.
-fn lacking(known: Option<&Value>, max: Option<&Value>, model: &str, wanted: &[(String, bool)]) -> Option<String> {
-    let mut lacks: Vec<String> = known
+fn missing_features(
+    known: Option<&Value>,
+    max: Option<&Value>,
+    model: &str,
+    wanted: &[(String, bool)],
+) -> Option<String> {
+    let mut missing: Vec<String> = known
         .and_then(|known| known["unavailable-features"].as_array())
         .into_iter()
         .flatten()
@@ -111,26 +118,26 @@ fn lacking(known: Option<&Value>, max: Option<&Value>, model: &str, wanted: &[(S
         // QEMU lists `type` for a model of another kind of processor; the features say the same.
         .filter(|feature| feature != "type")
         .collect();
-    let props = max.map(|answer| &answer["return"]["model"]["props"]);
+    let props = max.map(|reply| &reply["return"]["model"]["props"]);
     for (name, _) in wanted.iter().filter(|(_, on)| *on) {
         let underscored = name.replace('-', "_");
         let given = props.map(|props| &props[name]).filter(|value| !value.is_null());
         let given = given.or_else(|| props.map(|props| &props[&underscored]));
-        if given.is_some_and(|value| value == &json!(false)) && !lacks.contains(name) {
-            lacks.push(name.clone());
+        if given.is_some_and(|value| value == &json!(false)) && !missing.contains(name) {
+            missing.push(name.clone());
         }
     }
     // The host need not have a feature that the VM switches off.
-    lacks.retain(|feature| !wanted.iter().any(|(name, on)| name == feature && !on));
-    lacks.sort();
-    (!lacks.is_empty()).then(|| format!("it cannot give CPU model {model} these features: {}", lacks.join(", ")))
+    missing.retain(|feature| !wanted.iter().any(|(name, on)| name == feature && !on));
+    missing.sort();
+    (!missing.is_empty()).then(|| format!("it lacks these features of CPU model {model}: {}", missing.join(", ")))
 }
 
 /// Splits `qemu64,+ssse3,-svm` into the model and its switches.
-fn split(cpu: &str) -> (String, Vec<(String, bool)>) {
+fn parse_cpu(cpu: &str) -> (String, Vec<(String, bool)>) {
     let mut parts = cpu.split(',').map(str::trim);
     let model = parts.next().unwrap_or_default().to_owned();
-    let switches = parts.filter_map(|part| match part.split_at_checked(1) {
+    let flags = parts.filter_map(|part| match part.split_at_checked(1) {
         Some(("+", name)) => Some((name.to_owned(), true)),
         Some(("-", name)) => Some((name.to_owned(), false)),
         _ => match part.split_once('=') {
@@ -139,7 +146,7 @@ fn split(cpu: &str) -> (String, Vec<(String, bool)>) {
             _ => None,
         },
     });
-    (model, switches.collect())
+    (model, flags.collect())
 }
 
 /// Starts a QEMU that executes `commands` and quits.
@@ -165,9 +172,12 @@ fn spawn_probe(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> i
         .spawn()
 }
 
-async fn ask(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Result<Vec<Value>, AskError> {
-    let talk = spawn_probe(binary, accelerator, commands).map_err(AskError::Run)?.wait_with_output();
-    let output = tokio::time::timeout(DEADLINE, talk).await.map_err(|_| AskError::Silent)?.map_err(AskError::Run)?;
+async fn run_probe(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Result<Vec<Value>, QemuProbeError> {
+    let probe = spawn_probe(binary, accelerator, commands).map_err(QemuProbeError::Run)?.wait_with_output();
+    let output = tokio::time::timeout(PROBE_TIMEOUT, probe)
+        .await
+        .map_err(|_| QemuProbeError::Timeout)?
+        .map_err(QemuProbeError::Run)?;
     let text = String::from_utf8_lossy(&output.stdout);
     Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
 }
@@ -182,45 +192,45 @@ mod tests {
         let mut probe = spawn_probe(Path::new("qemu-system-x86_64"), Accelerator::Tcg, &commands).unwrap();
         // The daemon's death closes its pipes.
         drop((probe.stdin.take(), probe.stdout.take()));
-        let status = tokio::time::timeout(DEADLINE, probe.wait()).await.expect("the probe still runs").unwrap();
+        let status = tokio::time::timeout(PROBE_TIMEOUT, probe.wait()).await.expect("the probe still runs").unwrap();
         assert!(status.success(), "{status}");
     }
 
     #[test]
-    fn a_model_is_told_from_its_switches() {
+    fn cpu_splits_into_model_and_flags() {
         let switch = |name: &str, on| (name.to_owned(), on);
-        let (model, switches) = split("Skylake-Server,+ssse3, -svm,avx=on,hle=off");
+        let (model, flags) = parse_cpu("Skylake-Server,+ssse3, -svm,avx=on,hle=off");
         assert_eq!(model, "Skylake-Server");
         let expected = [switch("ssse3", true), switch("svm", false), switch("avx", true), switch("hle", false)];
-        assert_eq!(switches, expected);
+        assert_eq!(flags, expected);
     }
 
     #[test]
     fn an_option_that_qemu_does_not_know_is_left_out() {
-        let answers = |names: &[&str]| {
+        let replies = |names: &[&str]| {
             let properties: Vec<Value> = names.iter().map(|name| json!({ "name": name, "type": "bool" })).collect();
             [json!({ "return": {}, "id": "greet" }), json!({ "return": properties, "id": "properties" })]
         };
-        assert!(virtio_options(&answers(&["ioeventfd", "migrate-extra"])).short_states, "QEMU 7.2 to 10.0");
-        assert!(!virtio_options(&answers(&["ioeventfd"])).short_states, "10.1");
-        assert!(virtio_options(&answers(&TUNNEL_OFFLOADS)).without_tunnel_offloads, "10.2");
+        assert!(virtio_options(&replies(&["ioeventfd", "migrate-extra"])).short_states, "QEMU 7.2 to 10.0");
+        assert!(!virtio_options(&replies(&["ioeventfd"])).short_states, "10.1");
+        assert!(virtio_options(&replies(&TUNNEL_OFFLOADS)).without_tunnel_offloads, "10.2");
         assert_eq!(virtio_options(&[]), VirtioOptions::default(), "no answer");
     }
 
     #[test]
-    fn what_is_switched_off_is_not_missed() {
+    fn disabled_features_are_not_required() {
         let known = json!({ "unavailable-features": ["hle", "rtm"] });
         let off = [("hle".to_owned(), false)];
-        let text = lacking(Some(&known), None, "Skylake", &off).expect("rtm is missing");
+        let text = missing_features(Some(&known), None, "Skylake", &off).expect("rtm is missing");
         assert!(text.contains("rtm") && !text.contains("hle"), "{text}");
     }
 
     #[test]
-    fn what_is_switched_on_must_be_there() {
+    fn enabled_features_are_required() {
         let known = json!({ "unavailable-features": [] });
         let max = json!({ "return": { "model": { "props": { "ssse3": true, "avx512f": false } } } });
-        let lacks = |name: &str| lacking(Some(&known), Some(&max), "qemu64", &[(name.to_owned(), true)]);
-        assert_eq!(lacks("ssse3"), None);
-        assert!(lacks("avx512f").is_some_and(|text| text.contains("avx512f")));
+        let missing = |name: &str| missing_features(Some(&known), Some(&max), "qemu64", &[(name.to_owned(), true)]);
+        assert_eq!(missing("ssse3"), None);
+        assert!(missing("avx512f").is_some_and(|text| text.contains("avx512f")));
     }
 }

@@ -1,17 +1,17 @@
-//! Saves device state many times a second, for the epochs of lockstep.
+//! Saves device state many times a second, for lockstep checkpoints.
 //!
-//! `migrate` writes everything but the guest's shared memory, and spends more than half of its time on preparing a
-//! migration of memory. `xen-save-devices-state` writes the devices alone, in the same form and for any guest, but
-//! omits QEMU's own blocks of memory: firmware, ACPI tables, flash. In a whole state these blocks stand before the
-//! devices, and they hardly ever change. So the first checkpoint is a whole state. A later one joins the beginning of
-//! that state and the current devices, as long as the blocks in QEMU's memory are unchanged. [Video memory](crate::video) is
-//! left out of both.
+//! `migrate` writes everything but the guest's shared memory, and spends over half its time preparing a memory
+//! migration. `xen-save-devices-state` writes only the devices, in the same format and for any guest, but omits QEMU's
+//! own RAM blocks: firmware, ACPI tables, flash. In a full state these precede the devices, and they rarely change. So
+//! the first checkpoint is a full state, and later ones combine its prefix with the current devices as long as the
+//! blocks are unchanged. Both omit [video memory](crate::video).
 //!
-//! If QEMU does not report the addresses of the blocks (before 8.0), or its memory cannot be read, each checkpoint is a
-//! whole state.
+//! If QEMU does not report the block addresses (before 8.0), or its memory cannot be read, every checkpoint is a full
+//! state.
 //!
-//! The guest would stand still while QEMU reads the commands, so all three are sent ahead ([`crate::Qmp::expect`]): `stop`
-//! and the save while it runs, `cont` during the save. A monitor reads one command at a time, so the save has its own.
+//! To keep command parsing out of the pause, all three commands are sent ahead ([`crate::Qmp::send_ahead`]): `stop` and
+//! the save while the guest runs, `cont` during the save. A monitor reads one command at a time, so the save has its
+//! own.
 
 use std::{
     fs::File,
@@ -26,8 +26,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
-    Machine, QmpError, RamBlockError, SaveError, blocks::Blocks, launch::MEMORY_ID, places, qmp::Pending,
-    state::STATE_DEADLINE, virtio,
+    QemuMachine, QmpError, RamBlockError, SaveError, device_state::STATE_TIMEOUT, launch::MEMORY_ID, qmp::PendingReply,
+    ram_blocks, ram_section::RamSection, virtio,
 };
 
 /// QEMU's command for the devices alone.
@@ -39,17 +39,17 @@ const DIFFERENT_BYTES_MAX: usize = 64;
 /// Maximum size of QEMU's own blocks of memory, all together. Beyond it each checkpoint is a whole state.
 const BLOCKS_BYTES_MAX: u64 = 64 << 20;
 
-/// The devices of a machine could not be saved alone.
+/// A devices-only save failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum CheckpointError {
-    #[error("they are larger than {DEVICE_STATE_BYTES_MAX} bytes")]
+    #[error("the device state is larger than {DEVICE_STATE_BYTES_MAX} bytes")]
     DevicesTooLarge,
-    #[error("QEMU has more than {BLOCKS_BYTES_MAX} bytes of memory of its own")]
+    #[error("QEMU's own RAM blocks exceed {BLOCKS_BYTES_MAX} bytes")]
     BlocksTooLarge,
-    #[error("QEMU saves the devices alone in another form")]
+    #[error("QEMU uses a different format for a devices-only save")]
     Format,
-    #[error("QEMU did not take a file")]
+    #[error("QEMU did not accept a file descriptor")]
     FileRejected,
     #[error(transparent)]
     RamBlock(#[from] RamBlockError),
@@ -59,41 +59,41 @@ pub enum CheckpointError {
     Io(#[from] io::Error),
 }
 
-/// The means to save the devices of one machine alone.
+/// One machine's state for devices-only saves.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub(crate) struct CheckpointState {
     /// QEMU writes the devices there. `None`: it did not have to yet.
     file: Option<SharedFile>,
-    way: Way,
+    mode: SaveMode,
     /// The guest was stopped for a checkpoint, so its next stop will probably be for another.
-    goes_on: bool,
+    expects_next: bool,
 }
 
 /// The way in which a machine saves its next checkpoint.
 #[derive(Debug, Default)]
-enum Way {
-    /// A whole state, to learn from it whether a checkpoint can consist of the devices alone.
+enum SaveMode {
+    /// A full state, to find out whether devices-only saves will work.
     #[default]
-    New,
-    /// A whole state each time: the rest of it is not known.
-    Whole,
+    Probe,
+    /// A full state every time: no prefix is known.
+    Full,
     /// The devices alone.
-    Devices(Rest),
+    DevicesOnly(CachedPrefix),
 }
 
-/// All of a whole state but its devices.
+/// The part of a full state that precedes the devices.
 #[derive(Debug)]
-struct Rest {
+struct CachedPrefix {
     /// QEMU's memory.
     memory: File,
-    blocks: Vec<Block>,
+    blocks: Vec<RamBlockCopy>,
     /// The whole state up to its devices.
-    beginning: Bytes,
+    prefix: Bytes,
 }
 
 /// A block of QEMU's own memory, as the last whole state had it.
 #[derive(Debug, PartialEq, Eq)]
-struct Block {
+struct RamBlockCopy {
     address: u64,
     content: Vec<u8>,
 }
@@ -103,14 +103,14 @@ struct Block {
 struct SharedFile {
     file: File,
     /// QEMU has a duplicate, which shares the position.
-    place: File,
+    cursor: File,
     /// Its name in QEMU.
     name: String,
     /// A command to write to the file whose reply nobody has awaited.
-    asked: Option<Pending>,
+    pending: Option<PendingReply>,
 }
 
-impl Machine {
+impl QemuMachine {
     /// Pauses the guest like [`stop`](Self::stop), and has QEMU begin with a [`checkpoint`](Self::checkpoint) that
     /// follows.
     ///
@@ -118,33 +118,34 @@ impl Machine {
     /// See [`stop`](Self::stop).
     pub async fn stop_to_save(&self) -> Result<(), QmpError> {
         let mut checkpoints = self.checkpoints.lock().await;
-        let Checkpoints { file: Some(file), way: Way::Devices(_), goes_on } = &mut *checkpoints else {
+        let CheckpointState { file: Some(file), mode: SaveMode::DevicesOnly(_), expects_next } = &mut *checkpoints
+        else {
             return self.stop().await;
         };
-        if file.is_ready().await.is_err() {
+        if file.reset().await.is_err() {
             // QEMU may still write to it.
             checkpoints.file = None;
             return self.stop().await;
         }
-        // Monitors have no order among them, and QEMU lets a guest go on after a save that came first.
+        // Monitors are not ordered, and QEMU resumes the guest after a save that overtook the stop.
         self.stop().await?;
-        if !self.unsettled.load(Ordering::Relaxed) {
+        if !self.save_pending.load(Ordering::Relaxed) {
             // If this fails, `checkpoint` sends the command.
-            file.asked = self.saves.begin(SAVE_DEVICES, file.order(), None).ok();
-            self.qmp().expect("cont", json!({}));
-            *goes_on = true;
+            file.pending = self.save_qmp.begin(SAVE_DEVICES, file.save_arguments(), None).ok();
+            self.qmp().send_ahead("cont", json!({}));
+            *expects_next = true;
         }
         Ok(())
     }
 
-    /// Sends the commands of the next checkpoint ahead, if the guest goes on after one.
-    pub(crate) fn expect_checkpoint(&self) {
+    /// Sends the next checkpoint's commands ahead, if the guest is resuming from one.
+    pub(crate) fn presend_checkpoint(&self) {
         let Ok(mut checkpoints) = self.checkpoints.try_lock() else { return };
-        if std::mem::take(&mut checkpoints.goes_on)
+        if std::mem::take(&mut checkpoints.expects_next)
             && let Some(file) = &checkpoints.file
         {
-            self.qmp().expect("stop", json!({}));
-            self.saves.expect(SAVE_DEVICES, file.order());
+            self.qmp().send_ahead("stop", json!({}));
+            self.save_qmp.send_ahead(SAVE_DEVICES, file.save_arguments());
         }
     }
 
@@ -155,69 +156,73 @@ impl Machine {
     /// See [`SaveError`]; the machine remains as it was.
     pub async fn checkpoint(&self) -> Result<Bytes, SaveError> {
         let mut checkpoints = self.checkpoints.lock().await;
-        let Checkpoints { file, way, .. } = &mut *checkpoints;
-        // Take it out: after a cancelled save the next one starts from [`Way::New`].
-        match std::mem::take(way) {
-            Way::New => {}
-            Way::Whole => {
-                *way = Way::Whole;
+        let CheckpointState { file, mode, .. } = &mut *checkpoints;
+        // Take it out: after a cancelled save the next one starts from [`SaveMode::Probe`].
+        match std::mem::take(mode) {
+            SaveMode::Probe => {}
+            SaveMode::Full => {
+                *mode = SaveMode::Full;
                 return self.save_state().await;
             }
-            Way::Devices(rest) => match self.save_again(file, &rest).await {
+            SaveMode::DevicesOnly(cached) => match self.save_with_prefix(file, &cached).await {
                 Ok(Some(state)) => {
-                    *way = Way::Devices(rest);
+                    *mode = SaveMode::DevicesOnly(cached);
                     return Ok(state);
                 }
                 // QEMU's own memory has changed.
                 Ok(None) => {}
                 Err(error) => {
                     tracing::warn!(vm = self.name(), %error, "each checkpoint now saves the whole device state");
-                    *way = Way::Whole;
+                    *mode = SaveMode::Full;
                     return self.save_state().await;
                 }
             },
         }
-        let whole = self.save_state().await?;
-        *way = match self.learn(&whole, file).await {
-            Ok(rest) => Way::Devices(rest),
+        let full = self.save_state().await?;
+        *mode = match self.cache_prefix(&full, file).await {
+            Ok(cached) => SaveMode::DevicesOnly(cached),
             Err(why) => {
                 tracing::info!(vm = self.name(), %why, "each checkpoint saves the whole device state");
-                Way::Whole
+                SaveMode::Full
             }
         };
-        Ok(whole)
+        Ok(full)
     }
 
-    /// Names the devices of a stopped machine that a driver is setting up ([`virtio::being_set_up`]).
+    /// Names the devices of a stopped machine that a driver is setting up ([`virtio::initializing_devices`]).
     ///
     /// # Errors
     /// QEMU cannot save its devices alone.
-    pub async fn being_set_up(&self) -> Result<Vec<String>, CheckpointError> {
+    pub async fn initializing_devices(&self) -> Result<Vec<String>, CheckpointError> {
         let mut checkpoints = self.checkpoints.lock().await;
-        let _one_at_a_time = self.state_lock.lock().await;
-        Ok(virtio::being_set_up(&self.save_devices_anew(&mut checkpoints.file).await?))
+        let _guard = self.state_lock.lock().await;
+        Ok(virtio::initializing_devices(&self.save_devices_fresh(&mut checkpoints.file).await?))
     }
 
     /// Joins the beginning of the last whole state and the current devices. `None`: QEMU's own memory has changed too.
-    async fn save_again(&self, file: &mut Option<SharedFile>, rest: &Rest) -> Result<Option<Bytes>, CheckpointError> {
-        let _one_at_a_time = self.state_lock.lock().await;
+    async fn save_with_prefix(
+        &self,
+        file: &mut Option<SharedFile>,
+        cached: &CachedPrefix,
+    ) -> Result<Option<Bytes>, CheckpointError> {
+        let _guard = self.state_lock.lock().await;
         let saving = self.save_devices(file);
         // Compare while QEMU saves.
-        let same = async { rest.blocks.iter().all(|block| block.is_in(&rest.memory)) };
+        let same = async { cached.blocks.iter().all(|block| block.is_unchanged(&cached.memory)) };
         let (saved, same) = tokio::join!(saving, same);
         let saved = saved?;
         Ok(same.then(|| {
-            let mut state = BytesMut::with_capacity(rest.beginning.len() + saved.len());
-            state.put_slice(&rest.beginning);
+            let mut state = BytesMut::with_capacity(cached.prefix.len() + saved.len());
+            state.put_slice(&cached.prefix);
             state.put_slice(&saved[HEADER_BYTES.min(saved.len())..]);
             state.freeze()
         }))
     }
 
     /// Lets QEMU save the state of its devices, even if it was asked to in an earlier pause.
-    async fn save_devices_anew(&self, file: &mut Option<SharedFile>) -> Result<Vec<u8>, CheckpointError> {
+    async fn save_devices_fresh(&self, file: &mut Option<SharedFile>) -> Result<Vec<u8>, CheckpointError> {
         if let Some(file) = file {
-            file.is_ready().await?;
+            file.reset().await?;
         }
         self.save_devices(file).await
     }
@@ -226,15 +231,15 @@ impl Machine {
     async fn save_devices(&self, file: &mut Option<SharedFile>) -> Result<Vec<u8>, CheckpointError> {
         let into = match file {
             Some(file) => file,
-            None => file.insert(self.lend_file().await?),
+            None => file.insert(self.share_file().await?),
         };
-        if into.asked.is_none() {
-            self.settle().await?;
-            into.place.seek(SeekFrom::Start(0))?;
-            into.asked = Some(self.saves.begin(SAVE_DEVICES, into.order(), None)?);
+        if into.pending.is_none() {
+            self.wait_for_aborted_save().await?;
+            into.cursor.seek(SeekFrom::Start(0))?;
+            into.pending = Some(self.save_qmp.begin(SAVE_DEVICES, into.save_arguments(), None)?);
         }
-        into.answered().await?;
-        let length = usize::try_from(into.place.stream_position()?).unwrap_or(usize::MAX);
+        into.wait_pending().await?;
+        let length = usize::try_from(into.cursor.stream_position()?).unwrap_or(usize::MAX);
         if length > DEVICE_STATE_BYTES_MAX {
             return Err(CheckpointError::DevicesTooLarge);
         }
@@ -245,79 +250,79 @@ impl Machine {
 
     /// Compares a whole state that was just saved with a save of the devices alone, to learn whether the next
     /// checkpoint needs only those.
-    async fn learn(&self, whole: &Bytes, file: &mut Option<SharedFile>) -> Result<Rest, CheckpointError> {
-        let _one_at_a_time = self.state_lock.lock().await;
-        let (memory, mut places) = places::of(self.qmp(), self.child().pid()).await?;
-        // A state in an unknown form has kept its picture.
-        let video = self.video().filter(|_| Blocks::of(whole).is_some());
-        places.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
-        if places.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
+    async fn cache_prefix(&self, full: &Bytes, file: &mut Option<SharedFile>) -> Result<CachedPrefix, CheckpointError> {
+        let _guard = self.state_lock.lock().await;
+        let (memory, mut ram_blocks) = ram_blocks::query(self.qmp(), self.child().pid()).await?;
+        // A state in an unknown format still contains its video memory.
+        let video = self.video().filter(|_| RamSection::parse(full).is_some());
+        ram_blocks.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
+        if ram_blocks.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(CheckpointError::BlocksTooLarge);
         }
-        let blocks = places.into_iter().map(|place| Block::read(&memory, place.address, place.bytes));
+        let blocks = ram_blocks.into_iter().map(|place| RamBlockCopy::read(&memory, place.address, place.bytes));
         let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
-        let devices = self.save_devices_anew(file).await?;
-        let beginning = beginning(whole, &devices).ok_or(CheckpointError::Format)?;
-        Ok(Rest { memory, blocks, beginning: whole.slice(..beginning) })
+        let devices = self.save_devices_fresh(file).await?;
+        let beginning = beginning(full, &devices).ok_or(CheckpointError::Format)?;
+        Ok(CachedPrefix { memory, blocks, prefix: full.slice(..beginning) })
     }
 
-    /// Gives QEMU a file to write to, for good.
-    async fn lend_file(&self) -> Result<SharedFile, CheckpointError> {
+    /// Gives QEMU a permanent file to write to.
+    async fn share_file(&self) -> Result<SharedFile, CheckpointError> {
         let file = File::from(memfd_create("pollux-checkpoint", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
         // QEMU accepts only a descriptor with exactly the access it needs.
         let own = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let place = File::options().write(true).open(own)?;
-        let lent = place.try_clone()?.into();
-        let mut pending = self.qmp().begin("add-fd", json!({}), Some(lent))?;
-        let set = pending.wait(STATE_DEADLINE).await?;
+        let cursor = File::options().write(true).open(own)?;
+        let fd = cursor.try_clone()?.into();
+        let mut pending = self.qmp().begin("add-fd", json!({}), Some(fd))?;
+        let set = pending.wait(STATE_TIMEOUT).await?;
         let set = set["fdset-id"].as_u64().ok_or(CheckpointError::FileRejected)?;
-        Ok(SharedFile { file, place, name: format!("/dev/fdset/{set}"), asked: None })
+        Ok(SharedFile { file, cursor, name: format!("/dev/fdset/{set}"), pending: None })
     }
 }
 
 impl SharedFile {
     /// Waits for an outstanding write, and makes QEMU write from the beginning.
-    async fn is_ready(&mut self) -> Result<(), CheckpointError> {
-        self.answered().await?;
-        Ok(self.place.rewind()?)
+    async fn reset(&mut self) -> Result<(), CheckpointError> {
+        self.wait_pending().await?;
+        Ok(self.cursor.rewind()?)
     }
 
     /// Waits until QEMU has written what it was asked for. A write whose caller has gone stays outstanding.
-    async fn answered(&mut self) -> Result<(), CheckpointError> {
-        let Some(asked) = &mut self.asked else { return Ok(()) };
-        let answer = asked.wait(STATE_DEADLINE).await;
-        if !matches!(answer, Err(QmpError::Slow { .. })) {
-            self.asked = None;
+    async fn wait_pending(&mut self) -> Result<(), CheckpointError> {
+        let Some(pending) = &mut self.pending else { return Ok(()) };
+        let reply = pending.wait(STATE_TIMEOUT).await;
+        if !matches!(reply, Err(QmpError::Slow { .. })) {
+            self.pending = None;
         }
-        Ok(answer.map(drop)?)
+        Ok(reply.map(drop)?)
     }
 
     /// The arguments of the command to write to it.
-    fn order(&self) -> Value {
+    fn save_arguments(&self) -> Value {
         // `live` would also give up the disks.
         json!({ "filename": self.name, "live": false })
     }
 }
 
-impl Block {
+impl RamBlockCopy {
     fn read(memory: &File, address: u64, bytes: usize) -> io::Result<Self> {
         let mut content = vec![0; bytes];
         memory.read_exact_at(&mut content, address)?;
         Ok(Self { address, content })
     }
 
-    fn is_in(&self, memory: &File) -> bool {
+    fn is_unchanged(&self, memory: &File) -> bool {
         Self::read(memory, self.address, self.content.len()).is_ok_and(|now| now == *self)
     }
 }
 
 /// Length of the part of a whole state before its devices. `None` unless the rest equals `devices`, which was saved in
 /// the same pause.
-fn beginning(whole: &[u8], devices: &[u8]) -> Option<usize> {
+fn beginning(full: &[u8], devices: &[u8]) -> Option<usize> {
     let (header, devices) = devices.split_at_checked(HEADER_BYTES)?;
-    let beginning = whole.len().checked_sub(devices.len())?;
-    let different = whole[beginning..].iter().zip(devices).filter(|(one, other)| one != other).count();
-    (whole.starts_with(header) && beginning >= HEADER_BYTES && different <= DIFFERENT_BYTES_MAX).then_some(beginning)
+    let beginning = full.len().checked_sub(devices.len())?;
+    let different = full[beginning..].iter().zip(devices).filter(|(one, other)| one != other).count();
+    (full.starts_with(header) && beginning >= HEADER_BYTES && different <= DIFFERENT_BYTES_MAX).then_some(beginning)
 }
 
 #[cfg(test)]
@@ -325,10 +330,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_beginning_of_a_state_is_found_by_its_end() {
-        let whole = b"QEVM\0\0\0\x03memory and more|devices 1\0".to_vec();
-        assert_eq!(beginning(&whole, b"QEVM\0\0\0\x03|devices 2\0"), Some(23));
-        assert_eq!(beginning(&whole, b"QEVM"), None);
+    fn prefix_length_follows_from_device_section() {
+        let full = b"QEVM\0\0\0\x03memory and more|devices 1\0".to_vec();
+        assert_eq!(beginning(&full, b"QEVM\0\0\0\x03|devices 2\0"), Some(23));
+        assert_eq!(beginning(&full, b"QEVM"), None);
         assert_eq!(beginning(b"QEVM\0\0\0\x03", b"QEVM\0\0\0\x03a device"), None);
         let long = |fill: u8| [b"QEVM\0\0\0\x03".as_slice(), &[fill; 100]].concat();
         assert_eq!(beginning(&long(1), &long(2)), None, "these are other devices");

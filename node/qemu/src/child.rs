@@ -1,7 +1,7 @@
 //! One QEMU process, from its start to its exit.
 //!
 //! A task of the spawner's tracker watches its pidfd, reaps it and publishes its exit status; a second task keeps the
-//! end of its standard error. Dropping the [`Child`] kills the process; it is reaped either way.
+//! end of its standard error. Dropping the [`ChildProcess`] kills the process; it is reaped either way.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +20,7 @@ use rustix::{
 use tokio::{io::AsyncReadExt, sync::watch};
 use tokio_util::task::TaskTracker;
 
-use crate::{TrackingRefused, sys};
+use crate::{TrackingUnavailable, sys};
 
 /// Length of the end of QEMU's standard error that is kept, in bytes: it usually gives the reason of an exit.
 pub const STDERR_TAIL_BYTES: usize = 4096;
@@ -50,16 +50,16 @@ impl fmt::Display for ExitStatus {
     }
 }
 
-/// The end of a QEMU.
+/// How a QEMU exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exit {
+pub struct ProcessExit {
     /// The status with which it ended.
     pub status: ExitStatus,
     /// The last of its standard error, at most [`STDERR_TAIL_BYTES`].
     pub stderr_tail: String,
 }
 
-impl fmt::Display for Exit {
+impl fmt::Display for ProcessExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.status)?;
         match self.stderr_tail.trim() {
@@ -71,8 +71,8 @@ impl fmt::Display for Exit {
 
 /// Handles that dirty tracking needs.
 #[derive(Debug)]
-pub struct Tracking {
-    /// The process number.
+pub struct TrackingHandles {
+    /// The process ID.
     pub pid: i32,
     /// A pidfd of the process.
     pub pidfd: OwnedFd,
@@ -82,13 +82,13 @@ pub struct Tracking {
 
 /// A child process that is not reaped yet. Dropping it kills and reaps it.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct UnreapedProcess {
     pub(crate) pid: i32,
     pidfd: Arc<OwnedFd>,
     reaped: bool,
 }
 
-impl Process {
+impl UnreapedProcess {
     /// Takes charge of a child that nobody else waits for.
     pub(crate) fn new(pid: i32, pidfd: OwnedFd) -> Self {
         Self { pid, pidfd: Arc::new(pidfd), reaped: false }
@@ -117,7 +117,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for UnreapedProcess {
     fn drop(&mut self) {
         if !self.reaped {
             kill(self.pidfd.as_fd());
@@ -141,46 +141,46 @@ fn kill(pidfd: BorrowedFd<'_>) {
 
 /// The new process, as the spawner's thread hands it over.
 #[derive(Debug)]
-pub(crate) struct Spawned {
+pub(crate) struct SpawnedProcess {
     pub(crate) name: String,
-    pub(crate) process: Process,
+    pub(crate) process: UnreapedProcess,
     pub(crate) stderr: ChildStderr,
-    /// `None`: it is no QEMU, but serves one.
-    pub(crate) sockets: Option<Sockets>,
-    pub(crate) uffd: Result<OwnedFd, TrackingRefused>,
+    /// `None` for a helper process rather than a QEMU.
+    pub(crate) sockets: Option<ControlSockets>,
+    pub(crate) uffd: Result<OwnedFd, TrackingUnavailable>,
 }
 
 /// Our ends of its two monitors and of its serial port.
 #[derive(Debug)]
-pub(crate) struct Sockets {
+pub(crate) struct ControlSockets {
     pub(crate) qmp: UnixStream,
-    pub(crate) saves: UnixStream,
+    pub(crate) save_qmp: UnixStream,
     pub(crate) serial: UnixStream,
 }
 
 /// A running QEMU, or its TPM. Dropping it kills the process.
 #[derive(Debug)]
-pub struct Child {
+pub struct ChildProcess {
     name: String,
     pid: i32,
     pidfd: Arc<OwnedFd>,
-    exit: watch::Receiver<Option<Exit>>,
-    pub(crate) sockets: Option<Sockets>,
-    tracking: Option<Result<Tracking, TrackingRefused>>,
+    exit: watch::Receiver<Option<ProcessExit>>,
+    pub(crate) sockets: Option<ControlSockets>,
+    tracking: Option<Result<TrackingHandles, TrackingUnavailable>>,
 }
 
-impl Child {
+impl ChildProcess {
     /// Begins to watch a new process; its tasks belong to `tasks` and end with it.
-    pub(crate) fn watch(spawned: Spawned, tasks: &TaskTracker) -> std::io::Result<Self> {
-        let Spawned { name, process, stderr, sockets, uffd } = spawned;
+    pub(crate) fn watch(spawned: SpawnedProcess, tasks: &TaskTracker) -> std::io::Result<Self> {
+        let SpawnedProcess { name, process, stderr, sockets, uffd } = spawned;
         let (pid, pidfd) = (process.pid, Arc::clone(&process.pidfd));
         let stderr = tokio::process::ChildStderr::from_std(stderr)?;
         let watched = sys::watch(pidfd.as_fd().try_clone_to_owned()?)?;
         let tracked = pidfd.as_fd().try_clone_to_owned()?;
-        let tracking = uffd.map(|uffd| Tracking { pid, pidfd: tracked, uffd });
+        let tracking = uffd.map(|uffd| TrackingHandles { pid, pidfd: tracked, uffd });
         let (publish, exit) = watch::channel(None);
 
-        let last_words = tasks.spawn(tail(name.clone(), stderr));
+        let stderr_task = tasks.spawn(tail(name.clone(), stderr));
         tasks.spawn(async move {
             let mut process = process;
             let status = loop {
@@ -191,11 +191,11 @@ impl Child {
                     None => guard.clear_ready(),
                 }
             };
-            let stderr_tail = match tokio::time::timeout(STDERR_GRACE, last_words).await {
+            let stderr_tail = match tokio::time::timeout(STDERR_GRACE, stderr_task).await {
                 Ok(Ok(tail)) => tail,
                 Ok(Err(_)) | Err(_) => String::new(),
             };
-            publish.send_replace(Some(Exit { status, stderr_tail }));
+            publish.send_replace(Some(ProcessExit { status, stderr_tail }));
         });
         Ok(Self { name, pid, pidfd, exit, sockets, tracking: Some(tracking) })
     }
@@ -206,7 +206,7 @@ impl Child {
         &self.name
     }
 
-    /// The process number.
+    /// The process ID.
     #[must_use]
     pub fn pid(&self) -> i32 {
         self.pid
@@ -224,28 +224,28 @@ impl Child {
     }
 
     /// Waits until it has exited and is reaped. May be called any number of times, also after the exit.
-    pub async fn exited(&self) -> Exit {
+    pub async fn exited(&self) -> ProcessExit {
         let mut exit = self.exit.clone();
         let seen = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        seen.unwrap_or(Exit { status: ExitStatus::Unknown, stderr_tail: String::new() })
+        seen.unwrap_or(ProcessExit { status: ExitStatus::Unknown, stderr_tail: String::new() })
     }
 
-    /// The exit status and last words; `None` while it runs.
+    /// The exit status and the tail of stderr; `None` while it runs.
     #[must_use]
-    pub fn exit(&self) -> Option<Exit> {
+    pub fn exit(&self) -> Option<ProcessExit> {
         self.exit.borrow().clone()
     }
 
     /// Gives away the handles for dirty tracking, once.
     ///
     /// # Errors
-    /// The reason why there are none; [`TrackingRefused::NotAsked`] also on a second call.
-    pub fn take_tracking(&mut self) -> Result<Tracking, TrackingRefused> {
-        self.tracking.take().unwrap_or(Err(TrackingRefused::NotAsked))
+    /// The reason why there are none; [`TrackingUnavailable::NotRequested`] also on a second call.
+    pub fn take_tracking(&mut self) -> Result<TrackingHandles, TrackingUnavailable> {
+        self.tracking.take().unwrap_or(Err(TrackingUnavailable::NotRequested))
     }
 }
 
-impl Drop for Child {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         if self.exit.borrow().is_none() {
             kill(self.pidfd.as_fd());
@@ -258,7 +258,7 @@ async fn tail(name: String, mut stderr: tokio::process::ChildStderr) -> String {
     let mut kept = VecDeque::with_capacity(2 * STDERR_TAIL_BYTES);
     let mut buffer = [0; 1024];
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
-        tracing::debug!(vm = name, "QEMU says: {}", String::from_utf8_lossy(&buffer[..count]).trim_end());
+        tracing::debug!(vm = name, "QEMU stderr: {}", String::from_utf8_lossy(&buffer[..count]).trim_end());
         kept.extend(&buffer[..count]);
         kept.drain(..kept.len().saturating_sub(STDERR_TAIL_BYTES));
     }

@@ -4,7 +4,7 @@
 //! bytes and continues from its last position. A reader that is too slow misses bytes, and notices it by their
 //! position; the guest never waits. Output of a guest in lockstep is held back until its secondary has it.
 
-pub(crate) mod held;
+pub(crate) mod output_hold;
 pub(crate) mod ring;
 
 use std::{
@@ -17,64 +17,63 @@ use rustix::net::RecvFlags;
 use tokio::{io::Interest, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use held::Held;
-use ring::Ring;
+use output_hold::OutputHold;
+use ring::ConsoleRing;
 
 pub use ring::CONSOLE_RING_BYTES;
 
 /// Bytes per read.
 const CHUNK_BYTES: usize = 4096;
 
-/// Maximum number of bytes that [`Console::drained`] reads: more than a socket holds.
+/// Maximum number of bytes that [`SerialConsole::read_pending`] reads: more than a socket holds.
 const DRAIN_BYTES_MAX: usize = 1024 * 1024;
 
-/// Maximum number of typed bytes that QEMU holds before the guest's port, which takes 16. They stay behind when the
-/// guest moves.
-const TYPED_BYTES_MAX: usize = 16;
+/// Maximum input buffered in QEMU ahead of the guest's port, which takes 16 bytes. It is lost in a migration.
+const INPUT_BYTES_MAX: usize = 16;
 
 /// A guest's serial port. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Console {
+pub struct SerialConsole {
     /// Lock order: this, then one of the watch channels.
-    kept: Arc<Mutex<Kept>>,
+    buffer: Arc<Mutex<ConsoleBuffer>>,
     /// The position up to which the output is visible.
     written: watch::Sender<u64>,
     /// Number of bytes held back.
     held: watch::Sender<u64>,
     serial: Arc<tokio::net::UnixStream>,
-    over: CancellationToken,
+    closed: CancellationToken,
 }
 
 /// Output of the guest, and the part of it that is held back.
 #[derive(Debug, Default)]
-struct Kept {
-    ring: Ring,
-    held: Option<Held>,
+struct ConsoleBuffer {
+    ring: ConsoleRing,
+    held: Option<OutputHold>,
 }
 
-impl Kept {
+impl ConsoleBuffer {
     /// The position up to which the output is visible.
-    fn open(&self) -> u64 {
-        self.held.as_ref().map_or(self.ring.written, |held| held.open().min(self.ring.written))
+    fn visible_end(&self) -> u64 {
+        self.held.as_ref().map_or(self.ring.written, |held| held.visible_end().min(self.ring.written))
     }
 }
 
-impl Console {
+impl SerialConsole {
     /// Starts to drain `serial`; ends when QEMU closes it.
-    pub(crate) fn drain(serial: UnixStream, tasks: &TaskTracker) -> io::Result<Self> {
+    pub(crate) fn start(serial: UnixStream, tasks: &TaskTracker) -> io::Result<Self> {
         serial.set_nonblocking(true)?;
         let serial = Arc::new(tokio::net::UnixStream::from_std(serial)?);
-        let over = CancellationToken::new();
+        let closed = CancellationToken::new();
         let console = Self {
-            kept: Arc::default(),
+            buffer: Arc::default(),
             written: watch::Sender::new(0),
             held: watch::Sender::new(0),
             serial,
-            over: over.clone(),
+            closed: closed.clone(),
         };
         let reader = console.clone();
         tasks.spawn(async move {
-            let _over = over.drop_guard();
+            let _closed = closed.drop_guard();
             while reader.serial.readable().await.is_ok() {
                 match reader.serial.try_io(Interest::READABLE, || reader.read_chunk()) {
                     Ok(1..) => {}
@@ -90,42 +89,42 @@ impl Console {
     /// order stays right with several readers.
     fn read_chunk(&self) -> io::Result<usize> {
         let mut buffer = [0; CHUNK_BYTES];
-        let mut kept = self.kept();
+        let mut state = self.buffer();
         let (bytes, _) = rustix::net::recv(&*self.serial, &mut buffer[..], RecvFlags::DONTWAIT)?;
-        kept.ring.add(&buffer[..bytes]);
-        self.tell(&kept);
+        state.ring.add(&buffer[..bytes]);
+        self.notify(&state);
         Ok(bytes)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().expect("no holder panics")
+    fn buffer(&self) -> MutexGuard<'_, ConsoleBuffer> {
+        self.buffer.lock().expect("no holder panics")
     }
 
-    fn tell(&self, kept: &Kept) {
-        let open = kept.open();
-        self.held.send_replace(kept.ring.written - open);
+    fn notify(&self, state: &ConsoleBuffer) {
+        let visible = state.visible_end();
+        self.held.send_replace(state.ring.written - visible);
         // Bytes that are held back must not wake a reader.
-        self.written.send_if_modified(|seen| std::mem::replace(seen, open) != open);
+        self.written.send_if_modified(|seen| std::mem::replace(seen, visible) != visible);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Kept)) {
-        let mut kept = self.kept();
-        change(&mut kept);
-        self.tell(&kept);
+    fn update(&self, change: impl FnOnce(&mut ConsoleBuffer)) {
+        let mut state = self.buffer();
+        change(&mut state);
+        self.notify(&state);
     }
 
     /// Holds back all further output until the `number`th secondary has it.
     pub fn hold(&self, number: u64) {
-        self.change(|kept| {
-            let open = kept.open();
-            kept.held = Some(Held::new(number, open));
+        self.update(|state| {
+            let visible = state.visible_end();
+            state.held = Some(OutputHold::new(number, visible));
         });
     }
 
     /// Marks the end of an epoch, while the guest is paused: all output until now belongs to it.
     pub fn seal(&self) {
-        self.drained();
-        self.change(|Kept { ring, held }| {
+        self.read_pending();
+        self.update(|ConsoleBuffer { ring, held }| {
             if let Some(held) = held {
                 held.seal(ring.written);
             }
@@ -134,8 +133,8 @@ impl Console {
 
     /// Makes the output visible of all epochs up to `epoch`, counted from the first after [`hold`](Self::hold).
     pub fn release(&self, epoch: u64) {
-        self.change(|kept| {
-            if let Some(held) = &mut kept.held {
+        self.update(|state| {
+            if let Some(held) = &mut state.held {
                 held.release(epoch);
             }
         });
@@ -143,10 +142,10 @@ impl Console {
 
     /// Makes all output visible and holds nothing back any more, unless a secondary later than the `number`th is in use
     /// by now.
-    pub fn let_go(&self, number: u64) {
-        self.change(|kept| {
-            if kept.held.as_ref().is_some_and(|held| held.number() <= number) {
-                kept.held = None;
+    pub fn stop_holding(&self, number: u64) {
+        self.update(|state| {
+            if state.held.as_ref().is_some_and(|held| held.number() <= number) {
+                state.held = None;
             }
         });
     }
@@ -158,7 +157,7 @@ impl Console {
     }
 
     /// Reads all output that QEMU has written so far. After `stop` was answered, that is everything.
-    pub fn drained(&self) {
+    pub fn read_pending(&self) {
         // The bound: a QEMU that goes on writing would keep us here.
         for _ in 0..DRAIN_BYTES_MAX / CHUNK_BYTES {
             if !matches!(self.read_chunk(), Ok(1..)) {
@@ -168,8 +167,8 @@ impl Console {
     }
 
     /// Waits until QEMU has closed the port and all its output was read.
-    pub async fn ended(&self) {
-        self.over.cancelled().await;
+    pub async fn wait_closed(&self) {
+        self.closed.cancelled().await;
     }
 
     /// Types as many of `bytes` as QEMU takes now, at most 16; none while earlier ones are unread. Returns their
@@ -177,11 +176,11 @@ impl Console {
     ///
     /// # Errors
     /// QEMU has closed the port.
-    pub fn type_in(&self, bytes: &[u8]) -> io::Result<usize> {
-        if crate::sys::unread(&*self.serial)? {
+    pub fn write_input(&self, bytes: &[u8]) -> io::Result<usize> {
+        if crate::sys::has_unread(&*self.serial)? {
             return Ok(0);
         }
-        match self.serial.try_write(&bytes[..bytes.len().min(TYPED_BYTES_MAX)]) {
+        match self.serial.try_write(&bytes[..bytes.len().min(INPUT_BYTES_MAX)]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
             written => written,
         }
@@ -196,28 +195,28 @@ impl Console {
     /// The end of the visible output, at most [`CONSOLE_RING_BYTES`].
     #[must_use]
     pub fn log(&self) -> Vec<u8> {
-        self.placed_log().1
+        self.log_with_offset().1
     }
 
     /// Like [`log`](Self::log), with the position of the first byte in the whole output of the VM.
     #[must_use]
-    pub fn placed_log(&self) -> (u64, Vec<u8>) {
-        let kept = self.kept();
-        kept.ring.between(0, kept.open())
+    pub fn log_with_offset(&self) -> (u64, Vec<u8>) {
+        let state = self.buffer();
+        state.ring.between(0, state.visible_end())
     }
 
     /// All output from the position `from` on, including the part that is held back, with the position of its first
     /// byte.
     #[must_use]
     pub fn all_since(&self, from: u64) -> (u64, Vec<u8>) {
-        let kept = self.kept();
-        kept.ring.between(from, kept.ring.written)
+        let state = self.buffer();
+        state.ring.between(from, state.ring.written)
     }
 
     /// Continues the output of another node or an earlier run: `bytes`, the first of which is at `position`. If they do
     /// not continue the stored output, they replace it. Only for a guest that does not run yet.
-    pub fn remember(&self, position: u64, bytes: &[u8]) {
-        self.change(|kept| kept.ring.remember(position, bytes));
+    pub fn restore(&self, position: u64, bytes: &[u8]) {
+        self.update(|state| state.ring.restore(position, bytes));
     }
 }
 
@@ -228,24 +227,24 @@ mod tests {
     use super::*;
 
     /// A console, and QEMU's end of it. The task that reads it has not run yet.
-    fn console() -> (Console, UnixStream, TaskTracker) {
-        let (ours, qemus) = UnixStream::pair().unwrap();
+    fn console() -> (SerialConsole, UnixStream, TaskTracker) {
+        let (ours, qemu_end) = UnixStream::pair().unwrap();
         let tasks = TaskTracker::new();
-        (Console::drain(ours, &tasks).unwrap(), qemus, tasks)
+        (SerialConsole::start(ours, &tasks).unwrap(), qemu_end, tasks)
     }
 
     #[tokio::test]
-    async fn what_lies_in_the_socket_is_read_when_it_is_asked_for() {
+    async fn pending_output_is_read_on_demand() {
         let (console, mut qemu, _tasks) = console();
         qemu.write_all(b"the last words before the pause").unwrap();
 
-        console.drained();
+        console.read_pending();
 
         assert_eq!(console.log(), b"the last words before the pause");
     }
 
     #[tokio::test]
-    async fn what_a_guest_in_lockstep_writes_is_shown_once_its_second_node_has_it() {
+    async fn lockstep_output_is_held_until_acked() {
         let (console, mut qemu, _tasks) = console();
         let seen = console.written();
         let shown = |expected: &[u8]| {
@@ -253,14 +252,14 @@ mod tests {
             assert_eq!(*seen.borrow(), expected.len() as u64);
         };
         qemu.write_all(b"before, ").unwrap();
-        console.drained();
+        console.read_pending();
         console.hold(1);
         qemu.write_all(b"first, ").unwrap();
         console.seal();
         qemu.write_all(b"second, ").unwrap();
-        console.drained();
+        console.read_pending();
         shown(b"before, ");
-        assert_eq!(console.all_since(8), (8, b"first, second, ".to_vec()), "the second node gets it");
+        assert_eq!(console.all_since(8), (8, b"first, second, ".to_vec()), "the secondary gets it");
         assert_eq!(*console.held().borrow(), 15);
 
         console.release(1);
@@ -268,25 +267,25 @@ mod tests {
 
         console.hold(2);
         console.seal();
-        console.let_go(1);
+        console.stop_holding(1);
         shown(b"before, first, ");
-        console.let_go(2);
+        console.stop_holding(2);
         shown(b"before, first, second, ");
     }
 
     #[tokio::test]
-    async fn the_end_is_after_the_last_byte_whoever_reads() {
+    async fn close_waits_for_last_byte() {
         let (console, mut qemu, _tasks) = console();
         let sent: Vec<u8> = (0..60_000_u32).map(|number| (number % 251) as u8).collect();
         for part in sent.chunks(1_000) {
             qemu.write_all(part).unwrap();
             tokio::task::yield_now().await;
-            console.drained();
+            console.read_pending();
         }
         qemu.write_all(b"end").unwrap();
         drop(qemu);
 
-        console.ended().await;
+        console.wait_closed().await;
 
         assert_eq!(console.log(), [&sent, &b"end"[..]].concat());
     }

@@ -1,8 +1,7 @@
-//! A guest's network cards and disks, and their places in the machine: the same definition for the command line and for
-//! devices that come while the guest runs.
+//! A guest's NICs and disks, and their PCI addresses: one definition for both the command line and hotplug.
 //!
-//! Without ports they sit on the root bus, and stay for as long as the machine exists. With ports each has a PCI Express
-//! port of its own, so it can come and go. Ports are part of the machine whether or not a device is behind them.
+//! Without root ports they sit on the root bus for the machine's lifetime. With them, each has its own PCI Express port
+//! and can be hotplugged. The ports exist whether or not a device is behind them.
 
 use std::{fmt::Write as _, os::fd::OwnedFd};
 
@@ -10,43 +9,43 @@ use serde_json::{Map, Value, json};
 
 use crate::video::VIDEO_BYTES;
 
-/// Maximum number of network cards per machine.
+/// Maximum number of NICs per machine.
 pub const NICS_MAX: usize = 8;
 /// Maximum number of disks per machine.
 pub const DISKS_MAX: usize = 8;
 
-/// Number of drives for discs in a machine with a screen.
-pub const DISC_DRIVES: u8 = 2;
+/// Number of CD-ROM drives in a machine with a screen.
+pub const CDROM_DRIVES: u8 = 2;
 
 /// PCI slots of the video card and of the controller for the pointer.
 const VIDEO_SLOT: usize = 0x1;
 const USB_SLOT: usize = 0x2;
-/// PCI slot of the channels to programs in the guest.
+/// PCI slot of the virtio-serial controller.
 const CHANNELS_SLOT: usize = 0x6;
-/// PCI slot of the first network card on the root bus; the others follow. The slots below it belong to the chipset and
-/// to Pollux's own devices.
+/// PCI slot of the first NIC on the root bus; the others follow. Lower slots belong to the chipset and to Pollux's own
+/// devices.
 const FIRST_NIC_SLOT: usize = 0x8;
 /// PCI slot of the first disk.
 const FIRST_DISK_SLOT: usize = FIRST_NIC_SLOT + NICS_MAX;
-/// PCI slots of the ports: disks, then network cards, eight in each. The slots above belong to the chipset.
+/// PCI slots of the root ports: eight for disks, then eight for NICs. Higher slots belong to the chipset.
 const PORT_SLOTS: [(&str, usize); 2] =
     [("disk", FIRST_DISK_SLOT + DISKS_MAX), ("nic", FIRST_DISK_SLOT + DISKS_MAX + 1)];
 /// A PCI slot has this many functions.
 const FUNCTIONS: usize = 8;
 const _: () = assert!(NICS_MAX <= FUNCTIONS && DISKS_MAX <= FUNCTIONS);
 
-/// A network card: its address, and the TAP that its frames go through. If that has offload headers, the card offers its
-/// guest to make checksums and segments, and its state loads only into a card that does, too.
+/// A NIC's MAC address and TAP. If the TAP has offload headers, the NIC offers checksum and segmentation offload, and
+/// its state loads only into a NIC that does too.
 #[derive(Debug)]
 pub struct NicFd {
-    /// Its place among the network cards, below [`NICS_MAX`]. Must be equal on both sides of a move.
-    pub at: usize,
+    /// Its slot, below [`NICS_MAX`]. Must match across a migration.
+    pub slot: usize,
     /// Address, six hexadecimal bytes with colons.
     pub mac: String,
     /// The TAP.
     pub tap: OwnedFd,
-    /// The MTU that the card reports to the guest, in bytes. `None`: it reports none, which makes it a different
-    /// device. Must be equal on both sides of a move.
+    /// The MTU advertised to the guest, in bytes. `None` advertises none, which makes it a different device. Must match
+    /// across a migration.
     pub mtu: Option<u16>,
 }
 
@@ -57,28 +56,28 @@ pub struct NicFd {
 /// request again, also on another node (safety rule 16).
 #[derive(Debug)]
 pub struct DiskFd {
-    /// Its place among the disks, below [`DISKS_MAX`]. Must be equal on both sides of a move.
-    pub at: usize,
-    /// Its serial number in the guest: 1 to 20 letters, digits and `-_.`. Must be equal on both sides of a move.
+    /// Its slot, below [`DISKS_MAX`]. Must match across a migration.
+    pub slot: usize,
+    /// Its serial number in the guest: 1 to 20 letters, digits and `-_.`. Must match across a migration.
     pub serial: String,
     /// QEMU's end of the connection.
     pub socket: OwnedFd,
 }
 
-/// A disc: its drive, and a socket as for a [disk](DiskFd), which is only read.
+/// An ISO: its CD-ROM drive, and a socket as for a [disk](DiskFd), but read-only.
 #[derive(Debug)]
-pub struct DiscFd {
-    /// Its drive, below [`DISC_DRIVES`].
+pub struct CdromFd {
+    /// Its drive, below [`CDROM_DRIVES`].
     pub drive: u8,
     /// QEMU's end of the connection.
     pub socket: OwnedFd,
 }
 
-/// Options of the virtio devices of a machine that its guest does not notice. Both sides of a move may have others.
+/// Virtio options that are invisible to the guest. They may differ across a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VirtioOptions {
     /// Leaves the registers of 1,024 possible queues out of each device's state, which would be most of the work of a save.
-    /// They only matter while a driver sets the device up ([`crate::being_set_up`]). QEMU 10.1 and later always saves them.
+    /// They only matter while a driver sets the device up ([`crate::initializing_devices`]). QEMU 10.1 and later always saves them.
     pub short_states: bool,
     /// A vCPU that notifies a device does the device's work itself, instead of waking QEMU's main thread by an eventfd. QEMU
     /// removes these eventfds at each stop and adds them again, which is a fifth of a pause in lockstep.
@@ -88,12 +87,12 @@ pub struct VirtioOptions {
 }
 
 /// A device as QEMU takes it.
-pub(crate) struct Device {
+pub(crate) struct QemuDevice {
     driver: &'static str,
     properties: Vec<(&'static str, Value)>,
 }
 
-impl Device {
+impl QemuDevice {
     fn new(driver: &'static str, properties: impl IntoIterator<Item = (&'static str, Value)>) -> Self {
         Self { driver, properties: properties.into_iter().collect() }
     }
@@ -109,22 +108,22 @@ impl Device {
     }
 
     /// For `-device`.
-    pub(crate) fn words(&self) -> String {
-        let mut words = self.driver.to_owned();
+    pub(crate) fn to_cli_arg(&self) -> String {
+        let mut arg = self.driver.to_owned();
         for (name, value) in &self.properties {
             let written = match value {
-                Value::String(text) => write!(words, ",{name}={text}"),
+                Value::String(text) => write!(arg, ",{name}={text}"),
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
-                    write!(words, ",{name}={value}")
+                    write!(arg, ",{name}={value}")
                 }
             };
-            let Ok(()) = written else { unreachable!("a string takes everything") };
+            let Ok(()) = written else { unreachable!("writing to a string cannot fail") };
         }
-        words
+        arg
     }
 
     /// For `device_add`.
-    pub(crate) fn arguments(&self) -> Value {
+    pub(crate) fn to_qmp_args(&self) -> Value {
         let driver = [("driver".to_owned(), json!(self.driver))];
         let properties = self.properties.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
         Value::Object(driver.into_iter().chain(properties).collect::<Map<_, _>>())
@@ -136,44 +135,44 @@ pub(crate) const MIGRATE_EXTRA: &str = "migrate-extra";
 /// The properties behind [`VirtioOptions::without_tunnel_offloads`].
 pub(crate) const TUNNEL_OFFLOADS: [&str; 4] = ["host_tunnel", "host_tunnel_csum", "guest_tunnel", "guest_tunnel_csum"];
 
-/// The channels to programs in the guest.
-pub(crate) fn channels(virtio: VirtioOptions) -> Device {
+/// The controller for channels to programs in the guest.
+pub(crate) fn virtio_serial(virtio: VirtioOptions) -> QemuDevice {
     let properties =
         [("id", json!("channels")), ("max_ports", json!(2)), ("addr", json!(format!("{CHANNELS_SLOT:#x}")))];
-    Device::virtio("virtio-serial-pci", virtio, properties)
+    QemuDevice::virtio("virtio-serial-pci", virtio, properties)
 }
 
 /// The video card, and a pointer that reports its position instead of movements. Every installer has drivers for them.
-pub(crate) fn screen() -> [Device; 3] {
+pub(crate) fn screen() -> [QemuDevice; 3] {
     let at = |slot: usize| ("addr", json!(format!("{slot:#x}")));
     [
-        Device::new("VGA", [at(VIDEO_SLOT), ("vgamem_mb", json!(VIDEO_BYTES >> 20))]),
-        Device::new("qemu-xhci", [("id", json!("usb")), at(USB_SLOT)]),
-        Device::new("usb-tablet", [("bus", json!("usb.0"))]),
+        QemuDevice::new("VGA", [at(VIDEO_SLOT), ("vgamem_mb", json!(VIDEO_BYTES >> 20))]),
+        QemuDevice::new("qemu-xhci", [("id", json!("usb")), at(USB_SLOT)]),
+        QemuDevice::new("usb-tablet", [("bus", json!("usb.0"))]),
     ]
 }
 
 /// A drive on the chipset's SATA controller. The firmware tries it after the first disk.
-pub(crate) fn disc_drive(drive: u8, has_disc: bool) -> Device {
+pub(crate) fn cdrom(drive: u8, has_medium: bool) -> QemuDevice {
     let properties = [
-        ("id", json!(disc_id(drive))),
+        ("id", json!(cdrom_id(drive))),
         ("bus", json!(format!("ide.{drive}"))),
         ("bootindex", json!(drive + 1)),
         ("rerror", json!("stop")),
     ];
-    Device::new("ide-cd", properties.into_iter().chain(has_disc.then(|| ("drive", json!(disc_node(drive))))))
+    QemuDevice::new("ide-cd", properties.into_iter().chain(has_medium.then(|| ("drive", json!(cdrom_node(drive))))))
 }
 
-pub(crate) fn disc_id(drive: u8) -> String {
+pub(crate) fn cdrom_id(drive: u8) -> String {
     format!("cd{drive}")
 }
 
-pub(crate) fn disc_node(drive: u8) -> String {
+pub(crate) fn cdrom_node(drive: u8) -> String {
     format!("disc{drive}")
 }
 
-/// The ports of a machine that has them.
-pub(crate) fn ports() -> Vec<Device> {
+/// The PCI Express root ports for hotplug.
+pub(crate) fn root_ports() -> Vec<QemuDevice> {
     let port = |(chassis, (what, slot, function)): (usize, (&str, usize, usize))| {
         let mut properties = vec![
             ("id", json!(format!("{what}-port{function}"))),
@@ -186,19 +185,19 @@ pub(crate) fn ports() -> Vec<Device> {
         if function == 0 {
             properties.push(("multifunction", json!("on")));
         }
-        Device::new("pcie-root-port", properties)
+        QemuDevice::new("pcie-root-port", properties)
     };
     let all = PORT_SLOTS.into_iter().flat_map(|(what, slot)| (0..FUNCTIONS).map(move |at| (what, slot, at)));
     all.enumerate().map(port).collect()
 }
 
-pub(crate) fn nic(nic: &NicFd, ports: bool, virtio: VirtioOptions) -> Device {
-    let NicFd { at, mac, mtu, .. } = nic;
+pub(crate) fn nic(nic: &NicFd, ports: bool, virtio: VirtioOptions) -> QemuDevice {
+    let NicFd { slot, mac, mtu, .. } = nic;
     let mut properties = vec![
-        ("id", json!(nic_id(*at))),
-        ("netdev", json!(format!("net{at}"))),
+        ("id", json!(nic_id(*slot))),
+        ("netdev", json!(format!("net{slot}"))),
         ("mac", json!(mac)),
-        place("nic", *at, FIRST_NIC_SLOT, ports),
+        bus_address("nic", *slot, FIRST_NIC_SLOT, ports),
         // Packet sockets do not carry UDP that is still to be cut into fragments.
         ("host_ufo", json!(false)),
         ("guest_ufo", json!(false)),
@@ -208,18 +207,18 @@ pub(crate) fn nic(nic: &NicFd, ports: bool, virtio: VirtioOptions) -> Device {
         properties.extend(TUNNEL_OFFLOADS.map(|name| (name, json!(false))));
     }
     properties.extend(mtu.map(|mtu| ("host_mtu", json!(mtu))));
-    Device::virtio("virtio-net-pci", virtio, properties)
+    QemuDevice::virtio("virtio-net-pci", virtio, properties)
 }
 
-pub(crate) fn disk(disk: &DiskFd, ports: bool, virtio: VirtioOptions) -> Device {
-    let DiskFd { at, serial, .. } = disk;
-    Device::virtio(
+pub(crate) fn disk(disk: &DiskFd, ports: bool, virtio: VirtioOptions) -> QemuDevice {
+    let DiskFd { slot, serial, .. } = disk;
+    QemuDevice::virtio(
         "virtio-blk-pci",
         virtio,
         [
-            ("id", json!(disk_id(*at))),
-            ("drive", json!(format!("disk{at}"))),
-            place("disk", *at, FIRST_DISK_SLOT, ports),
+            ("id", json!(disk_id(*slot))),
+            ("drive", json!(format!("disk{slot}"))),
+            bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
             ("serial", json!(serial)),
             ("werror", json!("stop")),
             ("rerror", json!("stop")),
@@ -235,6 +234,6 @@ pub(crate) fn disk_id(at: usize) -> String {
     format!("vd{at}")
 }
 
-fn place(what: &str, at: usize, first: usize, ports: bool) -> (&'static str, Value) {
+fn bus_address(what: &str, at: usize, first: usize, ports: bool) -> (&'static str, Value) {
     if ports { ("bus", json!(format!("{what}-port{at}"))) } else { ("addr", json!(format!("{:#x}", first + at))) }
 }

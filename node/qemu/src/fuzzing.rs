@@ -1,9 +1,9 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
-use crate::console::ring::{CONSOLE_RING_BYTES, Ring};
+use crate::console::ring::{CONSOLE_RING_BYTES, ConsoleRing};
 
 /// Bytes before each piece: its position, and its length.
-const PLACE_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 
 /// Feeds a console ring with pieces, each after its position and length: output reported by other nodes, and output of
 /// the local guest.
@@ -11,12 +11,12 @@ const PLACE_BYTES: usize = 9;
 /// # Panics
 /// The ring exceeds its limit, or does not end with the last piece.
 pub fn console(mut bytes: &[u8]) {
-    let mut ring = Ring::default();
-    while let Some((head, rest)) = bytes.split_first_chunk::<PLACE_BYTES>() {
-        let [place @ .., length] = *head;
+    let mut ring = ConsoleRing::default();
+    while let Some((head, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() {
+        let [position @ .., length] = *head;
         let piece = &rest[..usize::from(length).min(rest.len())];
         bytes = &rest[piece.len()..];
-        ring.remember(u64::from_be_bytes(place), piece);
+        ring.restore(u64::from_be_bytes(position), piece);
         ring.add(b"login: ");
         let (_, kept) = ring.between(0, ring.written);
         assert!(kept.len() <= CONSOLE_RING_BYTES);

@@ -33,7 +33,7 @@ const SYSCALL_INSTRUCTION: i64 = 0x050f;
 
 /// The reason why the writes of a new process cannot be tracked, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TrackingRefused {
+pub enum TrackingUnavailable {
     /// The process could not be traced at all.
     #[error(
         "tracing a new QEMU is forbidden ({0}): allow it in kernel.yama.ptrace_scope (at most 2, and 2 needs CAP_SYS_PTRACE) or in the security module's profile of the daemon"
@@ -48,12 +48,10 @@ pub enum TrackingRefused {
     #[error(
         "a new QEMU's userfaultfd cannot be taken with pidfd_getfd ({0}): the daemon needs CAP_SYS_PTRACE, and the security module must allow it"
     )]
-    Take(rustix::io::Errno),
+    GetFd(rustix::io::Errno),
     /// It could outlive the daemon.
-    #[error(
-        "a new QEMU cannot be bound to the life of the daemon ({0}): a container's seccomp profile must allow prctl"
-    )]
-    Death(Errno),
+    #[error("cannot set a new QEMU's parent-death signal ({0}): a container's seccomp profile must allow prctl")]
+    DeathSignal(Errno),
     /// The process did not stop as expected.
     #[error("a new QEMU did not stop where expected: {0}")]
     Unexpected(String),
@@ -61,16 +59,16 @@ pub enum TrackingRefused {
     #[error("dirty tracking is implemented for x86-64 only")]
     Architecture,
     /// The launch did not ask for it.
-    #[error("tracking was not asked for")]
-    NotAsked,
+    #[error("dirty tracking was not requested")]
+    NotRequested,
 }
 
-impl TrackingRefused {
+impl TrackingUnavailable {
     /// The process is unharmed and runs, only without tracking.
     pub(crate) fn left_it_running(&self) -> bool {
         match self {
-            Self::Userfaultfd(_) | Self::Take(_) | Self::Architecture | Self::NotAsked => true,
-            Self::Trace(_) | Self::Death(_) | Self::Unexpected(_) => false,
+            Self::Userfaultfd(_) | Self::GetFd(_) | Self::Architecture | Self::NotRequested => true,
+            Self::Trace(_) | Self::DeathSignal(_) | Self::Unexpected(_) => false,
         }
     }
 }
@@ -82,22 +80,22 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
 
 /// Binds a child that stopped at exec to the life of this thread, takes a userfaultfd out of it, and lets it run.
 ///
-/// After an error the child may still be stopped. The caller must kill it unless [`TrackingRefused::left_it_running`].
-pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedFd, TrackingRefused> {
+/// After an error the child may still be stopped. The caller must kill it unless [`TrackingUnavailable::left_it_running`].
+pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedFd, TrackingUnavailable> {
     wait_for_trap(pidfd)?;
-    let traced = |errno| TrackingRefused::Trace(errno);
+    let traced = |errno| TrackingUnavailable::Trace(errno);
     ptrace::setoptions(pid, ptrace::Options::PTRACE_O_EXITKILL).map_err(traced)?;
     let registers = ptrace::getregs(pid).map_err(traced)?;
-    let place = registers.rip as ptrace::AddressType;
-    let word = ptrace::read(pid, place).map_err(traced)?;
-    ptrace::write(pid, place, (word & !0xffff) | SYSCALL_INSTRUCTION).map_err(traced)?;
+    let address = registers.rip as ptrace::AddressType;
+    let word = ptrace::read(pid, address).map_err(traced)?;
+    ptrace::write(pid, address, (word & !0xffff) | SYSCALL_INSTRUCTION).map_err(traced)?;
 
     let call = |number: u64, first: u64, second: u64| {
-        let mut lent = registers;
+        let mut injected = registers;
         // Mark it as outside a system call: otherwise the kernel might restart the exec that has just ended.
-        lent.orig_rax = u64::MAX;
-        (lent.rax, lent.rdi, lent.rsi) = (number, first, second);
-        ptrace::setregs(pid, lent).map_err(traced)?;
+        injected.orig_rax = u64::MAX;
+        (injected.rax, injected.rdi, injected.rsi) = (number, first, second);
+        ptrace::setregs(pid, injected).map_err(traced)?;
         ptrace::step(pid, None).map_err(traced)?;
         wait_for_trap(pidfd)?;
         // A negative result is an error number.
@@ -105,37 +103,37 @@ pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedF
     };
     match call(SYS_PRCTL, PR_SET_PDEATHSIG, Signal::SIGKILL as u64)? {
         0 => {}
-        error => return Err(TrackingRefused::Death(errno(error))),
+        error => return Err(TrackingUnavailable::DeathSignal(errno(error))),
     }
     let taken = match call(SYS_USERFAULTFD, UFFD_FLAGS, 0)? {
         descriptor @ 0.. => {
-            let number = i32::try_from(descriptor).map_err(|_| TrackingRefused::Userfaultfd(Errno::EOVERFLOW))?;
+            let number = i32::try_from(descriptor).map_err(|_| TrackingUnavailable::Userfaultfd(Errno::EOVERFLOW))?;
             let taken = rustix::process::pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty());
             call(SYS_CLOSE, descriptor.cast_unsigned(), 0)?;
-            taken.map_err(TrackingRefused::Take)
+            taken.map_err(TrackingUnavailable::GetFd)
         }
-        error => Err(TrackingRefused::Userfaultfd(errno(error))),
+        error => Err(TrackingUnavailable::Userfaultfd(errno(error))),
     };
 
-    ptrace::write(pid, place, word).map_err(traced)?;
+    ptrace::write(pid, address, word).map_err(traced)?;
     ptrace::setregs(pid, registers).map_err(traced)?;
     ptrace::detach(pid, None).map_err(traced)?;
     taken
 }
 
 /// The error number in the result of a system call that failed.
-fn errno(answer: i64) -> Errno {
-    Errno::from_raw(i32::try_from(-answer).unwrap_or(i32::MAX))
+fn errno(result: i64) -> Errno {
+    Errno::from_raw(i32::try_from(-result).unwrap_or(i32::MAX))
 }
 
 /// Waits until the child stops with the trap that ends an exec or a single step. Does not reap a child that died
 /// instead: its owner does.
-fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), TrackingRefused> {
+fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), TrackingUnavailable> {
     let wait = |options| loop {
         match waitid(WaitId::PidFd(child), options) {
             Err(rustix::io::Errno::INTR) => {}
             result => {
-                return result.map_err(|errno| TrackingRefused::Unexpected(format!("waiting failed with {errno}")));
+                return result.map_err(|errno| TrackingUnavailable::Unexpected(format!("waiting failed with {errno}")));
             }
         }
     };
@@ -143,8 +141,8 @@ fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), TrackingRefused> {
     let trap = Some(Signal::SIGTRAP as i32);
     match wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG)? {
         Some(status) if status.trapping_signal() == trap || status.stopping_signal() == trap => Ok(()),
-        Some(status) => Err(TrackingRefused::Unexpected(format!("it stopped otherwise: {status:?}"))),
-        None => Err(TrackingRefused::Unexpected("it exited".to_owned())),
+        Some(status) => Err(TrackingUnavailable::Unexpected(format!("it stopped otherwise: {status:?}"))),
+        None => Err(TrackingUnavailable::Unexpected("it exited".to_owned())),
     }
 }
 

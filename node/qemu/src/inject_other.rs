@@ -6,7 +6,7 @@ use nix::{errno::Errno, unistd::Pid};
 
 /// The reason why the writes of a new process cannot be tracked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TrackingRefused {
+pub enum TrackingUnavailable {
     /// The process could not be traced at all.
     #[error("tracing a new QEMU is forbidden ({0})")]
     Trace(Errno),
@@ -14,11 +14,11 @@ pub enum TrackingRefused {
     #[error("dirty tracking is implemented for x86-64 only")]
     Architecture,
     /// The launch did not ask for it.
-    #[error("tracking was not asked for")]
-    NotAsked,
+    #[error("dirty tracking was not requested")]
+    NotRequested,
 }
 
-impl TrackingRefused {
+impl TrackingUnavailable {
     pub(crate) fn left_it_running(&self) -> bool {
         true
     }
@@ -28,6 +28,6 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
     Err(Errno::ENOSYS)
 }
 
-pub(crate) fn take_userfaultfd(_: Pid, _: BorrowedFd<'_>) -> Result<OwnedFd, TrackingRefused> {
-    Err(TrackingRefused::Architecture)
+pub(crate) fn take_userfaultfd(_: Pid, _: BorrowedFd<'_>) -> Result<OwnedFd, TrackingUnavailable> {
+    Err(TrackingUnavailable::Architecture)
 }

@@ -1,13 +1,13 @@
-//! The definition of a machine to start, and the QEMU command line for it.
+//! A machine's configuration, and its QEMU command line.
 //!
-//! Both sides of a move build their command line here from the same definition, so they have the same devices at the
-//! same addresses; only descriptor numbers differ, and QEMU does not send those.
+//! Source and target of a migration build their command lines from the same configuration, so they have the same
+//! devices at the same addresses. Only descriptor numbers differ, and QEMU does not send those.
 
 use std::{ffi::OsString, os::fd::OwnedFd, os::fd::RawFd, path::PathBuf};
 
 use crate::{
-    boot::{Boot, OpenBoot},
-    devices::{self, DISC_DRIVES, DISKS_MAX, DiscFd, DiskFd, NICS_MAX, NicFd, VirtioOptions},
+    boot::{BootFiles, BootSource},
+    devices::{self, CDROM_DRIVES, CdromFd, DISKS_MAX, DiskFd, NICS_MAX, NicFd, VirtioOptions},
     guest_agent::CHANNEL,
     video::VIDEO_BYTES,
 };
@@ -18,14 +18,14 @@ const WATCHDOG_SLOT: usize = 0x5;
 /// Maximum length of a disk's serial number in bytes: virtio-blk has no room for more.
 const SERIAL_MAX: usize = 20;
 
-/// PCI slot of the disk that a [`Boot::Sector`] is on.
+/// PCI slot of the disk that a [`BootSource::Sector`] is on.
 const SECTOR_SLOT: usize = 0x7;
 
 /// Time for which the firmware of a machine with a screen waits for Esc, which opens its boot menu, in milliseconds.
 const BOOT_MENU_MS: u32 = 2_000;
 
-/// Hyper-V's interfaces that spare Windows its costly timers and its watchdog's blue screens. None depends on the host's
-/// processors, so they keep no guest from moving. QEMU, "Hyper-V Enlightenments".
+/// Hyper-V enlightenments that spare Windows its costly timers and watchdog blue screens. None depends on the host CPU,
+/// so they never block a migration. See QEMU, "Hyper-V Enlightenments".
 const HYPER_V: &str =
     ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-time=on,hv-vpindex=on,hv-runtime=on,hv-synic=on,hv-stimer=on";
 
@@ -46,7 +46,7 @@ pub enum Accelerator {
 
 /// The purpose of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum MachineRole {
     /// It boots.
     Fresh,
     /// It waits for the device state of another ([`crate::Machine::load_state`]).
@@ -58,19 +58,19 @@ pub enum Role {
 
 /// The unprivileged user QEMU runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Identity {
-    /// User number.
+pub struct ProcessUser {
+    /// User ID.
     pub uid: u32,
-    /// Group number.
+    /// Group ID.
     pub gid: u32,
 }
 
 /// Requirement for dirty tracking of the new process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrackingWish {
+pub enum TrackingMode {
     /// Start it only if its writes can be tracked.
     Required,
-    /// Start it anyway and report the reason; such a VM cannot move live.
+    /// Start it anyway and report the reason; such a VM cannot be live-migrated.
     Optional,
     /// Do not track.
     Off,
@@ -94,7 +94,7 @@ pub struct FirmwareFd {
 
 /// The definition of a machine to start.
 #[derive(Debug)]
-pub struct Launch {
+pub struct MachineConfig {
     /// The VM's name, for messages and the process title.
     pub name: String,
     /// The QEMU to start, an absolute path.
@@ -113,56 +113,55 @@ pub struct Launch {
     /// longer by [`VIDEO_BYTES`], which QEMU does not use.
     pub memory: OwnedFd,
     /// The source from which it boots. An incoming machine needs it too: the firmware must find it after a reset.
-    pub boot: Boot,
-    /// The machine has ports behind which its network cards and disks come and go. Must be equal on both sides of a move.
+    pub boot: BootSource,
+    /// The machine has root ports for hotplugging NICs and disks. Must match across a migration.
     pub ports: bool,
-    /// Its UUID, as text, which the guest reads from the firmware's tables at each boot. Must be equal on both sides of a
-    /// move, or the guest has another one after its next reboot. `None`: the tables have zeros there.
+    /// The UUID that the guest reads from the firmware tables at each boot. Must match across a migration, or it
+    /// changes at the next reboot. `None` means all zeros.
     pub uuid: Option<String>,
-    /// The machine reports a guest that stops to reset its watchdog ([`crate::MachineEvent::WatchdogExpired`]). Must be
-    /// equal on both sides of a move.
+    /// Reports a guest that no longer resets its watchdog ([`crate::MachineEvent::WatchdogExpired`]). Must match across
+    /// a migration.
     pub watchdog: bool,
     /// Options of its virtio devices, as far as its QEMU knows them ([`crate::known_virtio_options`]).
     pub virtio: VirtioOptions,
-    /// Network cards, in order.
+    /// NICs, in order.
     pub nics: Vec<NicFd>,
-    /// Disks, in order. [`Boot::Disk`] boots from the first.
+    /// Disks, in order. [`BootSource::Disk`] boots from the first.
     pub disks: Vec<DiskFd>,
-    /// The machine has a screen, a pointer, and drives for discs. Must be equal on both sides of a move.
+    /// The machine has a screen, a pointer and CD-ROM drives. Must match across a migration.
     pub screen: bool,
-    /// The discs in those drives.
-    pub discs: Vec<DiscFd>,
-    /// QEMU's end of the channel to a guest agent; `None`: the machine has no such device. Must be equal on both sides
-    /// of a move.
+    /// The ISOs in those drives.
+    pub cdroms: Vec<CdromFd>,
+    /// QEMU's end of the guest agent channel; `None` omits the device. Must match across a migration.
     pub agent: Option<OwnedFd>,
     /// The firmware; `None`: QEMU's BIOS.
     pub firmware: Option<FirmwareFd>,
-    /// QEMU's end of the connection to a [`crate::Tpm`]; `None`: the machine has none. Must be equal on both sides of a move.
+    /// QEMU's end of the connection to a [`crate::Tpm`], if any. Must match across a migration.
     pub tpm: Option<OwnedFd>,
-    /// Its clock shows the host's local time, and under KVM it has Hyper-V's interfaces. Must be equal on both sides of a move.
+    /// The RTC uses the host's local time, and under KVM Hyper-V enlightenments are on. Must match across a migration.
     pub windows: bool,
     /// The purpose: to boot, or to wait for device state.
-    pub role: Role,
+    pub role: MachineRole,
     /// The user to run as; `None` keeps the daemon's user, for a daemon that is not root. With [`Accelerator::Kvm`] the
     /// process also gets the group that may use `/dev/kvm`, and no other.
-    pub identity: Option<Identity>,
+    pub identity: Option<ProcessUser>,
     /// The `cgroup.procs` file of the control group to join before anything of QEMU runs.
     pub cgroup: Option<PathBuf>,
     /// Requirement for dirty tracking.
-    pub tracking: TrackingWish,
+    pub tracking: TrackingMode,
 }
 
 /// The descriptors a new process inherits, by number.
-pub(crate) struct Inherited<'a> {
+pub(crate) struct InheritedFds<'a> {
     pub(crate) memory: RawFd,
     pub(crate) qmp: RawFd,
     /// A second monitor, for [checkpoints](crate::checkpoint).
-    pub(crate) saves: RawFd,
+    pub(crate) save_qmp: RawFd,
     pub(crate) serial: RawFd,
-    pub(crate) boot: &'a OpenBoot,
+    pub(crate) boot: &'a BootFiles,
 }
 
-/// A [`Launch`] is invalid.
+/// A [`MachineConfig`] is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum LaunchError {
@@ -170,29 +169,29 @@ pub enum LaunchError {
     Characters { what: &'static str, value: String, extra: &'static str },
     #[error("the QEMU binary `{}` must be an absolute path", .0.display())]
     RelativeBinary(PathBuf),
-    #[error("`{0}` is no UUID like 7d444840-9dc0-41d1-b245-5ffdce74fad2")]
+    #[error("`{0}` is not a UUID like 7d444840-9dc0-41d1-b245-5ffdce74fad2")]
     Uuid(String),
     #[error("it needs at least one virtual CPU")]
     NoVcpus,
-    #[error("{0} bytes of memory are not whole MiB")]
+    #[error("{0} bytes of memory is not a whole number of MiB")]
     MemorySize(u64),
     #[error("its memory file does not have {bytes} bytes: {file_bytes:?}")]
     MemoryFile { bytes: u64, file_bytes: rustix::io::Result<i64> },
-    #[error("{0} network cards are more than {NICS_MAX}")]
+    #[error("{0} NICs exceed the limit of {NICS_MAX}")]
     TooManyNics(usize),
-    #[error("`{0}` is no network card address like 52:54:00:12:34:56")]
+    #[error("`{0}` is not a MAC address like 52:54:00:12:34:56")]
     Mac(String),
-    #[error("{0} disks are more than {DISKS_MAX}")]
+    #[error("{0} disks exceed the limit of {DISKS_MAX}")]
     TooManyDisks(usize),
     #[error("the serial number `{0}` is longer than {SERIAL_MAX} bytes")]
     SerialTooLong(String),
-    #[error("its devices are at {places:?}, and not each at a place of its own below {max}")]
+    #[error("device slots {places:?} must be unique and below {max}")]
     Slots { places: Vec<usize>, max: usize },
-    #[error("it is to boot from its first disk and has none")]
+    #[error("it has no disk to boot from")]
     NoBootDisk,
 }
 
-impl Launch {
+impl MachineConfig {
     /// Checks the definition before anything is started.
     pub(crate) fn check(&self) -> Result<(), LaunchError> {
         let plain = |what: &'static str, value: &str, extra: &'static str| {
@@ -237,11 +236,11 @@ impl Launch {
             }
         }
         let places = [
-            (NICS_MAX, self.nics.iter().map(|nic| nic.at).collect::<Vec<_>>()),
-            (DISKS_MAX, self.disks.iter().map(|disk| disk.at).collect()),
+            (NICS_MAX, self.nics.iter().map(|nic| nic.slot).collect::<Vec<_>>()),
+            (DISKS_MAX, self.disks.iter().map(|disk| disk.slot).collect()),
             (
-                if self.screen { DISC_DRIVES.into() } else { 0 },
-                self.discs.iter().map(|disc| disc.drive.into()).collect(),
+                if self.screen { CDROM_DRIVES.into() } else { 0 },
+                self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect(),
             ),
         ];
         for (max, places) in places {
@@ -249,16 +248,16 @@ impl Launch {
                 return Err(LaunchError::Slots { places, max });
             }
         }
-        if self.boot == Boot::Disk && self.disks.is_empty() {
+        if self.boot == BootSource::Disk && self.disks.is_empty() {
             return Err(LaunchError::NoBootDisk);
         }
         Ok(())
     }
 
     /// The arguments after the program's name.
-    pub(crate) fn arguments(&self, inherited: &Inherited<'_>) -> Vec<OsString> {
-        let Inherited { memory, qmp, saves, serial, boot } = inherited;
-        let mut line = Line::default();
+    pub(crate) fn arguments(&self, inherited: &InheritedFds<'_>) -> Vec<OsString> {
+        let InheritedFds { memory, qmp, save_qmp, serial, boot } = inherited;
+        let mut line = CommandLine::default();
         line.flag("-nodefaults").flag("-no-user-config").flag("-no-shutdown").flag("-S");
         line.with("-name", format!("guest={}", self.name.replace(',', ",,")));
         if let Some(uuid) = &self.uuid {
@@ -271,13 +270,15 @@ impl Launch {
         // keep the guest's memory out of it.
         let flash = if self.firmware.is_some() { ",pflash0=uefi-code,pflash1=uefi-variables" } else { "" };
         // `graphics=off` makes the BIOS use the serial console. A Linux kernel given directly needs no such option.
-        let is_serial = matches!(boot, OpenBoot::Disk) && self.firmware.is_none() && !self.screen;
-        let speaks = if is_serial { ",graphics=off" } else { "" };
+        let is_serial = matches!(boot, BootFiles::Disk) && self.firmware.is_none() && !self.screen;
+        let graphics = if is_serial { ",graphics=off" } else { "" };
         let is_secure = self.firmware.as_ref().is_some_and(|firmware| firmware.secure);
         let (machine, smm) = (&self.machine, if is_secure { ",smm=on" } else { "" });
         line.with(
             "-machine",
-            format!("{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{speaks}{smm}"),
+            format!(
+                "{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{graphics}{smm}"
+            ),
         );
         let accelerator = match self.accelerator {
             Accelerator::Kvm => "kvm",
@@ -289,12 +290,12 @@ impl Launch {
         let hyper_v = if self.windows && self.accelerator == Accelerator::Kvm { HYPER_V } else { "" };
         line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
         line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
-        let (size, share) = (self.memory_bytes, if self.role == Role::Trial { "off" } else { "on" });
+        let (size, share) = (self.memory_bytes, if self.role == MachineRole::Trial { "off" } else { "on" });
         line.with(
             "-object",
             format!("memory-backend-file,id={MEMORY_ID},share={share},size={size},mem-path=/proc/self/fd/{memory}"),
         );
-        // A guest that suspends itself would enter states that a move does not handle.
+        // A guest that suspends itself would enter states that migration does not handle.
         let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
         line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
         line.with("-rtc", if self.windows { "base=localtime" } else { "base=utc" });
@@ -316,36 +317,36 @@ impl Launch {
             }
         }
         line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-qmp", "chardev:qmp");
-        line.with("-chardev", format!("socket,id=saves,fd={saves}")).with("-qmp", "chardev:saves");
+        line.with("-chardev", format!("socket,id=saves,fd={save_qmp}")).with("-qmp", "chardev:saves");
         line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
         if let Some(agent) = &self.agent {
             use std::os::fd::AsRawFd;
             line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
-            line.with("-device", devices::channels(self.virtio).words());
+            line.with("-device", devices::virtio_serial(self.virtio).to_cli_arg());
             line.with("-device", format!("virtserialport,bus=channels.0,nr=1,chardev=agent,name={CHANNEL}"));
         }
         if self.screen {
-            self.add_screen(&mut line, matches!(boot, OpenBoot::Disk));
+            self.add_screen(&mut line, matches!(boot, BootFiles::Disk));
         }
         if self.ports {
-            for port in devices::ports() {
-                line.with("-device", port.words());
+            for port in devices::root_ports() {
+                line.with("-device", port.to_cli_arg());
             }
         }
         for nic in &self.nics {
             use std::os::fd::AsRawFd;
-            line.with("-netdev", format!("tap,id=net{},fd={}", nic.at, nic.tap.as_raw_fd()));
-            line.with("-device", devices::nic(nic, self.ports, self.virtio).words());
+            line.with("-netdev", format!("tap,id=net{},fd={}", nic.slot, nic.tap.as_raw_fd()));
+            line.with("-device", devices::nic(nic, self.ports, self.virtio).to_cli_arg());
         }
         for (number, disk) in self.disks.iter().enumerate() {
             use std::os::fd::AsRawFd;
-            let (at, socket) = (disk.at, disk.socket.as_raw_fd());
+            let (at, socket) = (disk.slot, disk.socket.as_raw_fd());
             line.with(
                 "-blockdev",
                 format!("driver=nbd,node-name=disk{at},server.type=fd,server.str={socket},discard=unmap"),
             );
-            let boots = if number == 0 && matches!(boot, OpenBoot::Disk) { ",bootindex=0" } else { "" };
-            line.with("-device", format!("{}{boots}", devices::disk(disk, self.ports, self.virtio).words()));
+            let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
+            line.with("-device", format!("{}{boots}", devices::disk(disk, self.ports, self.virtio).to_cli_arg()));
         }
         if let Some(FirmwareFd { code, variables, .. }) = &self.firmware {
             use std::os::fd::AsRawFd;
@@ -359,56 +360,56 @@ impl Launch {
             );
         }
         match boot {
-            OpenBoot::Disk => {}
-            OpenBoot::Kernel { kernel, initrd, append } => {
+            BootFiles::Disk => {}
+            BootFiles::Kernel { kernel, initrd, append } => {
                 line.with("-kernel", kernel.path());
                 if let Some(initrd) = initrd {
                     line.with("-initrd", initrd.path());
                 }
                 line.with("-append", append);
             }
-            OpenBoot::Sector(sector) => {
+            BootFiles::Sector(sector) => {
                 let file = sector.path();
                 line.with("-drive", format!("if=none,id=sector,format=raw,readonly=on,file={file},file.locking=off"));
                 line.with("-device", format!("virtio-blk-pci,drive=sector,addr={SECTOR_SLOT:#x},bootindex=0"));
             }
         }
-        if self.role != Role::Fresh {
+        if self.role != MachineRole::Fresh {
             line.with("-incoming", "defer");
         }
         line.0
     }
 
-    fn add_screen(&self, line: &mut Line, boots_by_firmware: bool) {
+    fn add_screen(&self, line: &mut CommandLine, boots_by_firmware: bool) {
         use std::os::fd::AsRawFd;
-        // Keys that wait in QEMU are in no device state, so it must not space them out. Nor is its idea of Caps Lock, by which
-        // it would press that.
+        // Keys queued in QEMU are not in the device state, so it must not delay them. Nor is its Caps Lock state, so it
+        // must not sync that.
         line.with("-vnc", "none,share=ignore,key-delay-ms=0,lock-key-sync=off");
         if boots_by_firmware {
             line.with("-boot", format!("menu=on,splash-time={BOOT_MENU_MS}"));
         }
         for device in devices::screen() {
-            line.with("-device", device.words());
+            line.with("-device", device.to_cli_arg());
         }
-        for DiscFd { drive, socket } in &self.discs {
-            let (node, socket) = (devices::disc_node(*drive), socket.as_raw_fd());
+        for CdromFd { drive, socket } in &self.cdroms {
+            let (node, socket) = (devices::cdrom_node(*drive), socket.as_raw_fd());
             line.with(
                 "-blockdev",
                 format!("driver=nbd,node-name={node},server.type=fd,server.str={socket},read-only=on"),
             );
         }
-        for drive in 0..DISC_DRIVES {
-            let has_disc = self.discs.iter().any(|disc| disc.drive == drive);
-            line.with("-device", devices::disc_drive(drive, has_disc).words());
+        for drive in 0..CDROM_DRIVES {
+            let has_medium = self.cdroms.iter().any(|cdrom| cdrom.drive == drive);
+            line.with("-device", devices::cdrom(drive, has_medium).to_cli_arg());
         }
     }
 }
 
-/// A command line in the making.
+/// A command line builder.
 #[derive(Default)]
-struct Line(Vec<OsString>);
+struct CommandLine(Vec<OsString>);
 
-impl Line {
+impl CommandLine {
     fn flag(&mut self, flag: &str) -> &mut Self {
         self.0.push(flag.into());
         self
@@ -437,11 +438,11 @@ mod tests {
     use super::*;
     use std::os::fd::AsRawFd;
 
-    fn launch(role: Role) -> Launch {
+    fn launch(role: MachineRole) -> MachineConfig {
         let memory = rustix::fs::memfd_create("test", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
         rustix::fs::ftruncate(&memory, 64 << 20).unwrap();
         let null = || std::fs::File::open("/dev/null").unwrap().into();
-        Launch {
+        MachineConfig {
             name: "a,b".to_owned(),
             binary: "/usr/bin/qemu".into(),
             accelerator: Accelerator::Tcg,
@@ -450,15 +451,15 @@ mod tests {
             vcpus: 2,
             memory_bytes: 64 << 20,
             memory,
-            boot: Boot::Kernel { kernel: "/dev/null".into(), initrd: None, append: "a b,c".to_owned() },
+            boot: BootSource::Kernel { kernel: "/dev/null".into(), initrd: None, append: "a b,c".to_owned() },
             ports: false,
             uuid: None,
             watchdog: false,
             screen: false,
-            discs: Vec::new(),
+            cdroms: Vec::new(),
             virtio: VirtioOptions::default(),
-            nics: vec![NicFd { at: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
-            disks: vec![DiskFd { at: 0, serial: "volume-7".to_owned(), socket: null() }],
+            nics: vec![NicFd { slot: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
+            disks: vec![DiskFd { slot: 0, serial: "volume-7".to_owned(), socket: null() }],
             agent: Some(null()),
             firmware: None,
             tpm: None,
@@ -466,17 +467,18 @@ mod tests {
             role,
             identity: None,
             cgroup: None,
-            tracking: TrackingWish::Off,
+            tracking: TrackingMode::Off,
         }
     }
 
     /// The command line without descriptor numbers: everything that determines the guest's hardware.
-    fn line(launch: &Launch) -> Vec<String> {
+    fn line(launch: &MachineConfig) -> Vec<String> {
         let file = tempfile::tempfile().unwrap();
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let boot = Boot::Kernel { kernel: path.into(), initrd: None, append: "a b,c".to_owned() };
-        let boot = OpenBoot::open(&boot, None).unwrap();
-        let arguments = launch.arguments(&Inherited { memory: 901, qmp: 902, saves: 904, serial: 903, boot: &boot });
+        let boot = BootSource::Kernel { kernel: path.into(), initrd: None, append: "a b,c".to_owned() };
+        let boot = BootFiles::open(&boot, None).unwrap();
+        let arguments =
+            launch.arguments(&InheritedFds { memory: 901, qmp: 902, save_qmp: 904, serial: 903, boot: &boot });
         let own = |number: RawFd| (format!("/proc/self/fd/{number}"), "/proc/self/fd/N");
         let arguments = arguments.into_iter().map(|argument| argument.into_string().unwrap());
         let own: Vec<_> = boot.descriptors().into_iter().map(own).collect();
@@ -486,8 +488,8 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_of_a_move_get_the_same_machine() {
-        let (source, mut target) = (line(&launch(Role::Fresh)), line(&launch(Role::Incoming)));
+    fn migration_source_and_target_match() {
+        let (source, mut target) = (line(&launch(MachineRole::Fresh)), line(&launch(MachineRole::Incoming)));
         assert_eq!(target.split_off(target.len() - 2), ["-incoming", "defer"]);
         let socketless = |arguments: Vec<String>| {
             let own = |argument: &String| {
@@ -499,8 +501,8 @@ mod tests {
     }
 
     #[test]
-    fn what_protects_the_host_is_on_every_line() {
-        let line = line(&launch(Role::Fresh)).join(" ");
+    fn hardening_options_are_always_present() {
+        let line = line(&launch(MachineRole::Fresh)).join(" ");
         for part in [
             "-nodefaults",
             "-no-user-config",
@@ -520,9 +522,9 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_has_flash_where_it_boots_by_uefi() {
+    fn only_uefi_machines_have_pflash() {
         let null = || std::fs::File::open("/dev/null").unwrap().into();
-        let mut launch = launch(Role::Fresh);
+        let mut launch = launch(MachineRole::Fresh);
         let plain = line(&launch).join(" ");
         assert!(!plain.contains("pflash"), "{plain}");
         launch.firmware = Some(FirmwareFd { code: null(), variables: null(), secure: false });
@@ -540,21 +542,21 @@ mod tests {
     #[test]
     fn a_machine_has_the_uuid_that_it_is_given() {
         const UUID: &str = "7d444840-9dc0-41d1-b245-5ffdce74fad2";
-        let with = |uuid: Option<&str>, role| Launch { uuid: uuid.map(str::to_owned), ..launch(role) };
-        for role in [Role::Fresh, Role::Incoming, Role::Trial] {
+        let with = |uuid: Option<&str>, role| MachineConfig { uuid: uuid.map(str::to_owned), ..launch(role) };
+        for role in [MachineRole::Fresh, MachineRole::Incoming, MachineRole::Trial] {
             assert!(line(&with(Some(UUID), role)).join(" ").contains(&format!(" -uuid {UUID} ")), "{role:?}");
             assert!(!line(&with(None, role)).join(" ").contains("-uuid"), "the machine that VMs had before: {role:?}");
         }
-        assert_eq!(with(Some(UUID), Role::Fresh).check(), Ok(()));
+        assert_eq!(with(Some(UUID), MachineRole::Fresh).check(), Ok(()));
         for wrong in ["", "7d444840", "7d444840-9dc0-41d1-b245-5ffdce74fadg", "7d4448409dc041d1b2455ffdce74fad2"] {
-            assert!(with(Some(wrong), Role::Fresh).check().is_err(), "{wrong}");
+            assert!(with(Some(wrong), MachineRole::Fresh).check().is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_card_tells_an_mtu_only_where_it_is_to() {
+    fn nic_advertises_mtu_only_if_set() {
         let device = |mtu| {
-            let mut launch = launch(Role::Fresh);
+            let mut launch = launch(MachineRole::Fresh);
             launch.nics[0].mtu = mtu;
             line(&launch).into_iter().find(|argument| argument.starts_with("virtio-net-pci")).unwrap()
         };
@@ -563,9 +565,9 @@ mod tests {
     }
 
     #[test]
-    fn with_ports_each_device_is_behind_its_own() {
-        let mut launch = launch(Role::Fresh);
-        (launch.ports, launch.disks[0].at) = (true, 5);
+    fn each_device_has_its_own_root_port() {
+        let mut launch = launch(MachineRole::Fresh);
+        (launch.ports, launch.disks[0].slot) = (true, 5);
         let line = line(&launch).join(" ");
         assert_eq!(line.matches("-device pcie-root-port,").count(), DISKS_MAX + NICS_MAX);
         for part in [
@@ -580,7 +582,7 @@ mod tests {
 
     #[test]
     fn emulated_vcpus_share_one_thread() {
-        let of = |accelerator| line(&Launch { accelerator, vcpus: 2, ..launch(Role::Fresh) }).join(" ");
+        let of = |accelerator| line(&MachineConfig { accelerator, vcpus: 2, ..launch(MachineRole::Fresh) }).join(" ");
         assert!(of(Accelerator::Tcg).contains("-accel tcg,thread=single "));
         assert!(of(Accelerator::Kvm).contains("-accel kvm "));
     }
@@ -589,7 +591,7 @@ mod tests {
     fn every_virtio_device_has_the_options_that_its_qemu_knows() {
         let with = |short_states| {
             let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
-            let line = line(&Launch { virtio, ..launch(Role::Fresh) });
+            let line = line(&MachineConfig { virtio, ..launch(MachineRole::Fresh) });
             line.into_iter().filter(|argument| argument.starts_with("virtio-")).collect::<Vec<_>>()
         };
         let devices = with(true);
@@ -601,7 +603,7 @@ mod tests {
     #[test]
     fn a_guest_may_drive_either_watchdog() {
         let line = |watchdog, machine: &str| {
-            line(&Launch { watchdog, machine: machine.to_owned(), ..launch(Role::Fresh) }).join(" ")
+            line(&MachineConfig { watchdog, machine: machine.to_owned(), ..launch(MachineRole::Fresh) }).join(" ")
         };
         let without = line(false, "pc-q35-7.2");
         assert!(!without.contains("watchdog") && !without.contains("noreboot"), "the machine that every VM has had");
@@ -614,24 +616,27 @@ mod tests {
 
     #[test]
     fn a_contradictory_launch_is_refused() {
-        assert_eq!(launch(Role::Fresh).check(), Ok(()));
-        let mut outside = launch(Role::Fresh);
-        outside.nics[0].at = NICS_MAX;
+        assert_eq!(launch(MachineRole::Fresh).check(), Ok(()));
+        let mut outside = launch(MachineRole::Fresh);
+        outside.nics[0].slot = NICS_MAX;
         assert!(outside.check().is_err());
         for mac in ["", "52:54:00:00:00", "52:54:00:00:00:0g", "52:54:00:00:00:01,x=y", "5254:00:00:00:01:1"] {
-            let mut launch = launch(Role::Fresh);
+            let mut launch = launch(MachineRole::Fresh);
             launch.nics[0].mac = mac.to_owned();
             assert!(launch.check().is_err(), "{mac}");
         }
         for serial in ["", "a b", "a,readonly=on", "012345678901234567890"] {
-            let mut launch = launch(Role::Fresh);
+            let mut launch = launch(MachineRole::Fresh);
             launch.disks[0].serial = serial.to_owned();
             assert!(launch.check().is_err(), "{serial}");
         }
         assert!(
-            Launch { boot: Boot::Disk, disks: Vec::new(), ..launch(Role::Fresh) }.check().is_err(),
+            MachineConfig { boot: BootSource::Disk, disks: Vec::new(), ..launch(MachineRole::Fresh) }.check().is_err(),
             "boots nothing"
         );
-        assert!(Launch { memory_bytes: 32 << 20, ..launch(Role::Fresh) }.check().is_err(), "not the file's size");
+        assert!(
+            MachineConfig { memory_bytes: 32 << 20, ..launch(MachineRole::Fresh) }.check().is_err(),
+            "not the file's size"
+        );
     }
 }

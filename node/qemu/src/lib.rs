@@ -1,77 +1,77 @@
-//! Runs stock QEMU as the CPU and the devices of one VM. No other package starts or drives a QEMU.
+//! Runs stock QEMU as the CPU and devices of one VM. No other package starts or controls QEMU.
 //!
-//! The [`Spawner`] is one permanent thread per daemon that starts every QEMU: as an unprivileged, sandboxed child that
-//! dies with the daemon, and that gets its memory, sockets and files as descriptors. A [`Child`] is such a process,
-//! from start to exit. A [`Machine`] is a child with its control socket ([`Qmp`]) and its serial port ([`Console`]),
-//! and is driven by the VM's actor. It takes commands, and returns [`MachineEvent`]s, device state and console output.
-//! It ends when QEMU exits, or when the machine is dropped, which kills QEMU.
+//! The [`QemuSpawner`] is one permanent thread per daemon. It starts every QEMU as an unprivileged, sandboxed child
+//! that dies with the daemon and gets its memory, sockets and files as descriptors. A [`ChildProcess`] is such a
+//! process. A [`QemuMachine`] adds its control socket ([`Qmp`]) and serial port ([`SerialConsole`]), and is driven by
+//! the VM's actor. It takes commands, and returns [`MachineEvent`]s, device state and console output. It ends when QEMU
+//! exits; dropping it kills QEMU.
 //!
-//! Every machine starts paused. Only [`Machine::cont`] makes a fresh one run its first instruction, or an incoming one
-//! its next.
+//! Every machine starts paused, and runs no instruction before [`QemuMachine::cont`].
 //!
-//! It must never depend on who may run a VM, nor on where its disks, cards and memory come from: it gets descriptors.
+//! This package must never depend on who may run a VM, nor on where its disks, NICs and memory come from: it gets
+//! descriptors.
 
 mod blocking;
-mod blocks;
 mod boot;
 mod capabilities;
+mod cdrom;
 mod checkpoint;
 mod child;
 mod console;
+mod device_state;
 mod devices;
-mod discs;
-mod execute;
-mod facts;
+mod exec;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod guest_agent;
+mod host_cpu;
+mod host_info;
+mod hotplug;
 #[cfg_attr(not(target_arch = "x86_64"), path = "inject_other.rs")]
 mod inject;
 mod launch;
 mod machine;
-mod outline;
-mod places;
-mod plug;
-mod processor;
-mod processors;
 mod qmp;
+mod ram_blocks;
+mod ram_section;
 mod screen;
 mod secure_boot;
 mod smi_lock;
 mod spawner;
-mod state;
+mod state_layout;
 mod sys;
 mod throttle;
 mod tpm;
 mod uefi;
+mod vcpu_stats;
 mod video;
 mod virtio;
 
 pub use blocking::in_place;
-pub use blocks::with_video;
-pub use boot::Boot;
-pub use capabilities::{AskError, Lack, known_virtio_options, what_is_missing};
+pub use boot::BootSource;
+pub use capabilities::{MissingCapability, QemuProbeError, known_virtio_options, missing_capabilities};
 pub use checkpoint::CheckpointError;
-pub use child::{Child, Exit, ExitStatus, STDERR_TAIL_BYTES, Tracking};
-pub use console::{CONSOLE_RING_BYTES, Console};
-pub use devices::{DISC_DRIVES, DISKS_MAX, DiscFd, DiskFd, NICS_MAX, NicFd, VirtioOptions};
-pub use facts::{FactError, QemuVersion, kvm_usable, qemu_version, tsc, x86_64_level};
+pub use child::{ChildProcess, ExitStatus, ProcessExit, STDERR_TAIL_BYTES, TrackingHandles};
+pub use console::{CONSOLE_RING_BYTES, SerialConsole};
+pub use device_state::{LoadError, SaveError};
+pub use devices::{CDROM_DRIVES, CdromFd, DISKS_MAX, DiskFd, NICS_MAX, NicFd, VirtioOptions};
 pub use guest_agent::{GuestAgent, GuestAgentError};
-pub use inject::TrackingRefused;
-pub use launch::{Accelerator, FirmwareFd, Identity, Launch, LaunchError, Role, TrackingWish};
-pub use machine::{Machine, MachineEvent, ProcessorsError, SlowDownError, StartError, Status};
-pub use outline::{Outline, OutlineError};
-pub use places::RamBlockError;
-pub use plug::Plugged;
-pub use processor::Processor;
-pub use processors::Processors;
-pub use qmp::{Event, MigrationError, Pending, Qmp, QmpError};
-pub use screen::{Pictures, Screen};
+pub use host_cpu::HostCpuInfo;
+pub use host_info::{QemuVersion, QemuVersionError, kvm_usable, qemu_version, tsc, x86_64_level};
+pub use hotplug::DeviceSlot;
+pub use inject::TrackingUnavailable;
+pub use launch::{Accelerator, FirmwareFd, LaunchError, MachineConfig, MachineRole, ProcessUser, TrackingMode};
+pub use machine::{MachineEvent, MachineStatus, QemuMachine, SetThrottleError, StartError, VcpuStatsError};
+pub use qmp::{MigrationError, PendingReply, Qmp, QmpError, QmpEvent};
+pub use ram_blocks::RamBlockError;
+pub use ram_section::with_video;
+pub use screen::{ScreenGate, VncConnection};
 pub use secure_boot::has_keys;
-pub use spawner::{SpawnError, Spawner};
-pub use state::{LoadError, SaveError};
+pub use spawner::{QemuSpawner, SpawnError};
+pub use state_layout::{StateLayout, StateLayoutError};
 pub use throttle::{ThrottleError, sweep as sweep_throttles};
-pub use tpm::{SWTPM, StateFrom, Tpm, TpmError, TpmLaunch, find_swtpm};
-pub use uefi::{Uefi, UefiError, are_variables};
+pub use tpm::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
+pub use uefi::{UefiError, UefiFirmware, is_variable_store};
+pub use vcpu_stats::VcpuStats;
 pub use video::{VIDEO_BYTES, VideoMemory};
-pub use virtio::being_set_up;
+pub use virtio::initializing_devices;

@@ -24,29 +24,29 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
 
 use crate::{
-    Child, Console, Event, Exit, Launch, Qmp, QmpError, SpawnError, Spawner, Tracking, TrackingRefused, VirtioOptions,
-    checkpoint::Checkpoints,
-    child::Sockets,
-    processors::Processors,
-    screen::{Pictures, Screen},
-    throttle::{Throttle, ThrottleError},
+    ChildProcess, MachineConfig, ProcessExit, QemuSpawner, Qmp, QmpError, QmpEvent, SerialConsole, SpawnError,
+    TrackingHandles, TrackingUnavailable, VirtioOptions,
+    checkpoint::CheckpointState,
+    child::ControlSockets,
+    screen::{ScreenGate, VncConnection},
+    throttle::{ThrottleError, VcpuThrottle},
+    vcpu_stats::VcpuStats,
     video::VideoMemory,
 };
 
 /// Time within which QEMU must reply.
-pub(crate) const REPLY_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause before a command is sent again, if too many others are unanswered.
-const BUSY_PAUSE: Duration = Duration::from_millis(100);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Lifts QEMU's own limits on a migration, which would delay the saving of device state. In bytes per second and
 /// milliseconds, each the largest value that every supported QEMU accepts.
 const BANDWIDTH_MAX: i64 = i64::MAX;
 const DOWNTIME_LIMIT_MS_MAX: u64 = 2_000_000;
 
-/// Number of times that QEMU announces the network cards of a loaded guest, from when it runs. Must be at least 1: with
-/// 0, a card whose driver can announce itself has no timer for that, and its next reset ends QEMU with signal 11 (seen
-/// in 10.0.2).
+/// How often QEMU announces a loaded guest's NICs once it runs. Must be at least 1: with 0, a NIC whose driver can
+/// announce itself has no timer for that, and its next reset kills QEMU with signal 11 (seen in 10.0.2).
 const ANNOUNCE_ROUNDS: u32 = 1;
 
 /// A machine was not started. No process is left.
@@ -55,16 +55,16 @@ pub enum StartError {
     /// The process could not be started.
     #[error(transparent)]
     Spawn(#[from] SpawnError),
-    /// QEMU exited before it was ready; `exit` has its last words.
-    #[error("VM `{name}` was not started: QEMU ended with {exit}")]
+    /// QEMU exited before it was ready; `exit` has the tail of its stderr.
+    #[error("VM `{name}` was not started: QEMU exited with {exit}")]
     Exited {
         /// The VM.
         name: String,
-        /// Its end.
-        exit: Exit,
+        /// How it exited.
+        exit: ProcessExit,
     },
     /// QEMU runs, but its control connection failed; it was killed.
-    #[error("VM `{name}` was not started: QEMU cannot be driven")]
+    #[error("VM `{name}` was not started: cannot control QEMU")]
     Qmp {
         /// The VM.
         name: String,
@@ -77,7 +77,7 @@ pub enum StartError {
     Sockets {
         /// The VM.
         name: String,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: std::io::Error,
     },
@@ -85,7 +85,7 @@ pub enum StartError {
 
 /// The guest could not be slowed down and runs at full speed.
 #[derive(Debug, thiserror::Error)]
-pub enum SlowDownError {
+pub enum SetThrottleError {
     /// QEMU did not list the threads of its vCPUs.
     #[error(transparent)]
     Qmp(#[from] QmpError),
@@ -96,7 +96,7 @@ pub enum SlowDownError {
 
 /// The load of a guest's vCPUs could not be read.
 #[derive(Debug, thiserror::Error)]
-pub enum ProcessorsError {
+pub enum VcpuStatsError {
     /// QEMU did not list the threads of its vCPUs.
     #[error(transparent)]
     Qmp(#[from] QmpError),
@@ -107,21 +107,22 @@ pub enum ProcessorsError {
 
 /// The state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Status {
+pub enum MachineStatus {
     /// The guest runs.
     Running,
-    /// The guest is paused, on command or by itself. With QEMU's word for it: `prelaunch`, `paused`, `postmigrate`,
+    /// The guest is paused, on command or by itself. Contains QEMU's run state: `prelaunch`, `paused`, `postmigrate`,
     /// `shutdown`, ...
     Paused(String),
     /// It waits for device state.
     Incoming,
     /// A request of a disk failed. It is parked in the device; `cont` issues it again.
     DiskFailed,
-    /// The guest cannot continue, though nobody paused it. With QEMU's word for it: `internal-error` if KVM has failed.
+    /// The guest cannot continue, though it was not paused. Contains QEMU's run state: `internal-error` if KVM has
+    /// failed.
     Failed(String),
 }
 
-/// QEMU's words for a guest that was paused on command, or whose pause had an event of its own.
+/// QEMU's run states for a guest that was paused on command, or whose pause had its own event.
 const PAUSED: [&str; 10] = [
     "colo",
     "finish-migrate",
@@ -142,7 +143,7 @@ pub enum MachineEvent {
     GuestShutdown {
         /// The guest did it.
         guest: bool,
-        /// QEMU's word for the reason: `guest-shutdown`, `host-qmp-quit`, ...
+        /// QEMU's reason: `guest-shutdown`, `host-qmp-quit`, ...
         reason: String,
     },
     /// The guest restarted.
@@ -150,13 +151,13 @@ pub enum MachineEvent {
         /// The guest did it.
         guest: bool,
     },
-    /// It is paused; [`Machine::status`] gives the reason.
+    /// It is paused; [`QemuMachine::status`] gives the reason.
     Stopped,
     /// It runs.
     Resumed,
-    /// The guest's kernel gave up; the machine is paused.
+    /// The guest's kernel panicked; the machine is paused.
     Panicked,
-    /// The guest has stopped to reset its watchdog. It runs on as it is.
+    /// The guest no longer resets its watchdog. It keeps running.
     WatchdogExpired,
     /// QEMU lives but no longer takes commands: kill it.
     ControlLost {
@@ -164,67 +165,67 @@ pub enum MachineEvent {
         reason: String,
     },
     /// The process has ended. The last event; every later call returns it again.
-    Exited(Exit),
+    Exited(ProcessExit),
 }
 
 /// A QEMU that answers commands. Dropping it kills the process.
 #[derive(Debug)]
-pub struct Machine {
-    child: Child,
+pub struct QemuMachine {
+    child: ChildProcess,
     qmp: Qmp,
     /// A second monitor, which only saves devices.
-    pub(crate) saves: Qmp,
-    console: Console,
-    pictures: Pictures,
+    pub(crate) save_qmp: Qmp,
+    console: SerialConsole,
+    screen_gate: ScreenGate,
     /// Present if its device states leave that out.
     video: Option<Arc<VideoMemory>>,
-    control_lost_told: AtomicBool,
-    /// For virtio devices that come later.
+    control_lost_reported: AtomicBool,
+    /// For hotplugged virtio devices.
     pub(crate) virtio: VirtioOptions,
-    /// A device has gone.
-    pub(crate) deleted: Notify,
+    /// Notified when a device is removed.
+    pub(crate) device_deleted: Notify,
     /// Set while the guest is slowed down.
-    throttle: Mutex<Option<Throttle>>,
+    throttle: Mutex<Option<VcpuThrottle>>,
     pub(crate) state_lock: Mutex<()>,
     /// A save has begun and may not have ended.
-    pub(crate) unsettled: AtomicBool,
+    pub(crate) save_pending: AtomicBool,
     /// Lock order: this, then `state_lock`.
-    pub(crate) checkpoints: Mutex<Checkpoints>,
+    pub(crate) checkpoints: Mutex<CheckpointState>,
 }
 
-impl Machine {
+impl QemuMachine {
     /// Starts a QEMU and waits until its machine is initialised and its memory mapped. Then it is paused, or waits for
     /// device state.
     ///
     /// # Errors
     /// See [`StartError`]; no process is left.
-    pub async fn start(spawner: &Spawner, launch: Launch) -> Result<Self, StartError> {
-        let (name, virtio, screen) = (launch.name.clone(), launch.virtio, launch.screen);
-        let mut child = spawner.spawn(launch).await?;
-        let Some(Sockets { qmp, saves, serial }) = child.sockets.take() else {
+    pub async fn start(spawner: &QemuSpawner, config: MachineConfig) -> Result<Self, StartError> {
+        let (name, virtio, screen) = (config.name.clone(), config.virtio, config.screen);
+        let mut child = spawner.spawn(config).await?;
+        let Some(ControlSockets { qmp, save_qmp, serial }) = child.sockets.take() else {
             unreachable!("a new child has its sockets")
         };
-        let console = Console::drain(serial, spawner.tasks())
+        let console = SerialConsole::start(serial, spawner.tasks())
             .map_err(|source| StartError::Sockets { name: name.clone(), source })?;
         let ready = async {
             let tasks = spawner.tasks();
-            let (qmp, saves) = tokio::try_join!(Qmp::connect(qmp, tasks), Qmp::connect(saves, tasks))?;
+            let (qmp, save_qmp) = tokio::try_join!(Qmp::connect(qmp, tasks), Qmp::connect(save_qmp, tasks))?;
             let on = |capability: &str| json!({ "capability": capability, "state": true });
             let capabilities = json!({ "capabilities": [on("x-ignore-shared"), on("events")] });
-            qmp.execute("migrate-set-capabilities", capabilities, REPLY_DEADLINE).await?;
+            qmp.execute("migrate-set-capabilities", capabilities, REPLY_TIMEOUT).await?;
             let parameters = json!({
                 "max-bandwidth": BANDWIDTH_MAX,
                 "downtime-limit": DOWNTIME_LIMIT_MS_MAX,
                 "announce-rounds": ANNOUNCE_ROUNDS,
             });
-            qmp.execute("migrate-set-parameters", parameters, REPLY_DEADLINE).await?;
-            Ok((qmp, saves))
+            qmp.execute("migrate-set-parameters", parameters, REPLY_TIMEOUT).await?;
+            Ok((qmp, save_qmp))
         };
-        let (qmp, saves) = match ready.await {
+        let (qmp, save_qmp) = match ready.await {
             Ok(monitors) => monitors,
             // The connection ends just before the process does, and the exit status gives the reason.
             Err(source @ QmpError::Closed { .. }) => {
-                return Err(match tokio::time::timeout(REPLY_DEADLINE, child.exited()).await {
+                return Err(match tokio::time::timeout(REPLY_TIMEOUT, child.exited()).await {
                     Ok(exit) => StartError::Exited { name, exit },
                     Err(_) => StartError::Qmp { name, source },
                 });
@@ -233,21 +234,21 @@ impl Machine {
         };
         let video = if screen { Some(VideoMemory::find(&qmp, child.pid()).await) } else { None };
         if let Some(Err(why)) = &video {
-            tracing::info!(vm = name, %why, "each device state has all of its video memory");
+            tracing::info!(vm = name, %why, "every device state will include all video memory");
         }
         Ok(Self {
-            pictures: Pictures::default(),
+            screen_gate: ScreenGate::default(),
             video: video.and_then(Result::ok).map(Arc::new),
             child,
             qmp,
-            saves,
+            save_qmp,
             console,
-            control_lost_told: false.into(),
+            control_lost_reported: false.into(),
             virtio,
-            deleted: Notify::new(),
+            device_deleted: Notify::new(),
             throttle: Mutex::new(None),
             state_lock: Mutex::new(()),
-            unsettled: false.into(),
+            save_pending: false.into(),
             checkpoints: Mutex::default(),
         })
     }
@@ -260,7 +261,7 @@ impl Machine {
 
     /// The process.
     #[must_use]
-    pub fn child(&self) -> &Child {
+    pub fn child(&self) -> &ChildProcess {
         &self.child
     }
 
@@ -272,14 +273,14 @@ impl Machine {
 
     /// The guest's serial port.
     #[must_use]
-    pub fn console(&self) -> &Console {
+    pub fn console(&self) -> &SerialConsole {
         &self.console
     }
 
-    /// The gate for the pictures of its screen.
+    /// The gate for its screen updates.
     #[must_use]
-    pub fn pictures(&self) -> &Pictures {
-        &self.pictures
+    pub fn screen_gate(&self) -> &ScreenGate {
+        &self.screen_gate
     }
 
     /// Its video memory, if its device states leave that out: whoever loads one [adds it](crate::with_video).
@@ -292,46 +293,45 @@ impl Machine {
     ///
     /// # Errors
     /// It has none, or QEMU has ended.
-    pub async fn screen(&self) -> std::io::Result<Screen> {
-        Screen::open(&self.qmp, self.pictures.clone()).await
+    pub async fn screen(&self) -> std::io::Result<VncConnection> {
+        VncConnection::open(&self.qmp, self.screen_gate.clone()).await
     }
 
     /// Gives away the handles for dirty tracking, once.
     ///
     /// # Errors
     /// The reason why there are none.
-    pub fn take_tracking(&mut self) -> Result<Tracking, TrackingRefused> {
+    pub fn take_tracking(&mut self) -> Result<TrackingHandles, TrackingUnavailable> {
         self.child.take_tracking()
     }
 
-    /// Pauses the guest. Afterwards its vCPUs stand still, its disk requests are complete and its network cards send
-    /// nothing. QEMU first waits for disk writes, which may be held back; so it may take any time, and that is no
-    /// failure (safety rule 16).
+    /// Pauses the guest. Afterwards its vCPUs are stopped, its disk requests are complete and its NICs send nothing.
+    /// QEMU first waits for disk writes, which may be held back, so any delay is normal (safety rule 16).
     ///
     /// # Errors
     /// [`QmpError::Rejected`] or [`QmpError::Closed`].
     pub async fn stop(&self) -> Result<(), QmpError> {
-        self.patient("stop").await.map(drop)
+        self.execute_without_timeout("stop").await.map(drop)
     }
 
-    /// Lets the guest run. It may take any time. Returns the duration of its standstill, if QEMU told both ends of it.
+    /// Resumes the guest, without a timeout. Returns the pause duration, if QEMU reported its start and end.
     ///
     /// # Errors
     /// [`QmpError::Rejected`]: it does not run. [`QmpError::Closed`]: unknown.
     pub async fn cont(&self) -> Result<Option<Duration>, QmpError> {
         loop {
-            match self.settle().await {
+            match self.wait_for_aborted_save().await {
                 Err(slow @ (QmpError::Slow { .. } | QmpError::Busy { .. })) => {
                     tracing::warn!(vm = self.name(), %slow);
-                    tokio::time::sleep(BUSY_PAUSE).await;
+                    tokio::time::sleep(BUSY_RETRY_DELAY).await;
                 }
                 settled => break settled?,
             }
         }
-        self.patient("cont").await?;
-        self.expect_checkpoint();
-        // QEMU tells the event before it answers.
-        Ok(self.qmp.stood())
+        self.execute_without_timeout("cont").await?;
+        self.presend_checkpoint();
+        // QEMU sends the event before the reply.
+        Ok(self.qmp.pause_duration())
     }
 
     /// Presses the guest's power button. The guest decides what follows.
@@ -346,7 +346,7 @@ impl Machine {
     ///
     /// # Errors
     /// QEMU does not list the threads of its vCPUs, or the kernel refuses.
-    pub async fn throttle(&self, percent: u8) -> Result<(), SlowDownError> {
+    pub async fn throttle(&self, percent: u8) -> Result<(), SetThrottleError> {
         let mut throttle = self.throttle.lock().await;
         if percent == 0 {
             // Dropping it restores the speed.
@@ -355,7 +355,7 @@ impl Machine {
         }
         let slowed = match throttle.take() {
             Some(throttle) => throttle,
-            None => Throttle::new(self.child.pid(), &self.vcpu_threads().await?)?,
+            None => VcpuThrottle::new(self.child.pid(), &self.vcpu_threads().await?)?,
         };
         slowed.set(percent)?;
         *throttle = Some(slowed);
@@ -366,14 +366,14 @@ impl Machine {
     ///
     /// # Errors
     /// QEMU does not list their threads, or the kernel does not report on them.
-    pub async fn processors(&self) -> Result<Processors, ProcessorsError> {
+    pub async fn vcpu_stats(&self) -> Result<VcpuStats, VcpuStatsError> {
         let threads = self.vcpu_threads().await?;
-        Ok(Processors::of(self.child.pid(), &threads)?)
+        Ok(VcpuStats::open(self.child.pid(), &threads)?)
     }
 
     /// The threads of the guest's vCPUs, each once: emulated vCPUs share one.
     async fn vcpu_threads(&self) -> Result<Vec<i32>, QmpError> {
-        let reply = self.qmp.execute("query-cpus-fast", json!({}), REPLY_DEADLINE).await?;
+        let reply = self.qmp.execute("query-cpus-fast", json!({}), REPLY_TIMEOUT).await?;
         let threads = reply.as_array().into_iter().flatten().filter_map(|cpu| cpu["thread-id"].as_i64());
         let mut threads: Vec<i32> = threads.filter_map(|thread| i32::try_from(thread).ok()).collect();
         threads.dedup();
@@ -401,14 +401,14 @@ impl Machine {
     ///
     /// # Errors
     /// [`QmpError::Rejected`] or [`QmpError::Closed`].
-    pub async fn status(&self) -> Result<Status, QmpError> {
-        let reply = self.patient("query-status").await?;
+    pub async fn status(&self) -> Result<MachineStatus, QmpError> {
+        let reply = self.execute_without_timeout("query-status").await?;
         Ok(match (reply["running"].as_bool(), reply["status"].as_str().unwrap_or_default()) {
-            (Some(true), _) => Status::Running,
-            (_, "inmigrate") => Status::Incoming,
-            (_, "io-error") => Status::DiskFailed,
-            (_, word) if PAUSED.contains(&word) => Status::Paused(word.to_owned()),
-            (_, word) => Status::Failed(word.to_owned()),
+            (Some(true), _) => MachineStatus::Running,
+            (_, "inmigrate") => MachineStatus::Incoming,
+            (_, "io-error") => MachineStatus::DiskFailed,
+            (_, status) if PAUSED.contains(&status) => MachineStatus::Paused(status.to_owned()),
+            (_, status) => MachineStatus::Failed(status.to_owned()),
         })
     }
 
@@ -419,7 +419,7 @@ impl Machine {
     /// # Errors
     /// See [`QmpError`].
     pub async fn failed_disks(&self) -> Result<Vec<(usize, &'static str)>, QmpError> {
-        let reply = self.qmp.execute("query-block", json!({}), REPLY_DEADLINE).await?;
+        let reply = self.qmp.execute("query-block", json!({}), REPLY_TIMEOUT).await?;
         let failed = reply.as_array().into_iter().flatten().filter_map(|disk| {
             let node = disk["inserted"]["node-name"].as_str()?;
             let why = match disk["io-status"].as_str()? {
@@ -427,7 +427,7 @@ impl Machine {
                 "failed" => "a request failed",
                 _ => return None,
             };
-            // One that has grown has its size behind its number.
+            // A resized disk's node name has its size as a suffix.
             Some((node.strip_prefix("disk")?.split('-').next()?.parse().ok()?, why))
         });
         Ok(failed.collect())
@@ -438,18 +438,18 @@ impl Machine {
     pub async fn next_event(&self) -> MachineEvent {
         while let Some(event) = self.qmp.next_event().await {
             if event.name == "DEVICE_DELETED" {
-                self.deleted.notify_waiters();
+                self.device_deleted.notify_waiters();
             }
             if let Some(event) = translate(&event) {
                 return event;
             }
         }
         // Usually the connection ends because the process does. Report the other case once.
-        if !self.control_lost_told.load(Ordering::Relaxed) {
+        if !self.control_lost_reported.load(Ordering::Relaxed) {
             if let Ok(exit) = tokio::time::timeout(CONTROL_GRACE, self.child.exited()).await {
                 return MachineEvent::Exited(exit);
             }
-            self.control_lost_told.store(true, Ordering::Relaxed);
+            self.control_lost_reported.store(true, Ordering::Relaxed);
             let reason = self.qmp.closed().unwrap_or_default();
             return MachineEvent::ControlLost { reason };
         }
@@ -457,15 +457,15 @@ impl Machine {
     }
 
     /// Sends a command once and waits for its reply without a deadline.
-    async fn patient(&self, command: &'static str) -> Result<Value, QmpError> {
+    async fn execute_without_timeout(&self, command: &'static str) -> Result<Value, QmpError> {
         let mut pending = loop {
             match self.qmp.begin(command, json!({}), None) {
-                Err(QmpError::Busy { .. }) => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(QmpError::Busy { .. }) => tokio::time::sleep(BUSY_RETRY_DELAY).await,
                 begun => break begun?,
             }
         };
         loop {
-            match pending.wait(REPLY_DEADLINE).await {
+            match pending.wait(REPLY_TIMEOUT).await {
                 Err(slow @ QmpError::Slow { .. }) => tracing::warn!(vm = self.name(), %slow),
                 answered => return answered,
             }
@@ -473,7 +473,7 @@ impl Machine {
     }
 
     async fn command(&self, command: &'static str) -> Result<(), QmpError> {
-        self.qmp.execute(command, json!({}), REPLY_DEADLINE).await.map(|_: Value| ())
+        self.qmp.execute(command, json!({}), REPLY_TIMEOUT).await.map(|_: Value| ())
     }
 }
 
@@ -481,7 +481,7 @@ impl Machine {
 const CONTROL_GRACE: Duration = Duration::from_secs(2);
 
 /// Translates an event of QEMU; `None` if it says nothing about the machine's state.
-fn translate(event: &Event) -> Option<MachineEvent> {
+fn translate(event: &QmpEvent) -> Option<MachineEvent> {
     let guest = || event.data["guest"].as_bool().unwrap_or(false);
     match event.name.as_str() {
         "SHUTDOWN" => {
@@ -492,7 +492,7 @@ fn translate(event: &Event) -> Option<MachineEvent> {
         "STOP" => Some(MachineEvent::Stopped),
         "RESUME" => Some(MachineEvent::Resumed),
         "GUEST_PANICKED" => Some(MachineEvent::Panicked),
-        // Of a machine without [`Launch::watchdog`], QEMU resets the guest itself.
+        // Of a machine without [`MachineConfig::watchdog`], QEMU resets the guest itself.
         "WATCHDOG" if event.data["action"] == "none" => Some(MachineEvent::WatchdogExpired),
         _ => None,
     }

@@ -1,6 +1,7 @@
-//! Connections to QEMU's VNC server, which listens nowhere and gets each as a descriptor.
+//! Connections to QEMU's VNC server, which has no listener and receives each as a descriptor.
 //!
-//! Pictures are output: those of a guest in lockstep wait until its secondary has the epoch in which they were read (safety rule 9).
+//! Screen updates are output: in lockstep they wait until the secondary has the epoch in which they were read (safety
+//! rule 9).
 
 use std::{
     io,
@@ -15,63 +16,63 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Qmp, console::held::Held, sys};
+use crate::{Qmp, console::output_hold::OutputHold, sys};
 
 /// Time within which QEMU must take a connection.
-const DEADLINE: Duration = Duration::from_secs(10);
-/// Longest wait until QEMU has read something, and the pause between two looks. It reports that in no other way.
-const READ_MAX: Duration = Duration::from_millis(50);
-const READ_LOOK: Duration = Duration::from_millis(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout and poll interval for QEMU to read input. It reports that in no other way.
+const READ_TIMEOUT: Duration = Duration::from_millis(50);
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The gate for everything that the connections to one machine read. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Pictures {
+pub struct ScreenGate {
     /// Lock order: this, then `held`.
-    gate: watch::Sender<Gate>,
+    state: watch::Sender<GateState>,
     /// Number of pieces that are held back.
     held: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Gate {
+struct GateState {
     /// Number of pieces that were read.
     read: u64,
-    held: Option<Held>,
+    held: Option<OutputHold>,
 }
 
-impl Gate {
+impl GateState {
     /// Number of pieces that may be shown.
-    fn open(&self) -> u64 {
-        self.held.as_ref().map_or(self.read, Held::open)
+    fn visible_end(&self) -> u64 {
+        self.held.as_ref().map_or(self.read, OutputHold::visible_end)
     }
 }
 
-impl Pictures {
-    fn change(&self, change: impl FnOnce(&mut Gate)) {
-        self.gate.send_modify(|gate| {
+impl ScreenGate {
+    fn update(&self, change: impl FnOnce(&mut GateState)) {
+        self.state.send_modify(|gate| {
             change(gate);
-            self.held.send_replace(gate.read - gate.open());
+            self.held.send_replace(gate.read - gate.visible_end());
         });
     }
 
-    /// As [`Console::hold`](crate::Console::hold).
+    /// As [`SerialConsole::hold`](crate::SerialConsole::hold).
     pub fn hold(&self, number: u64) {
-        self.change(|gate| gate.held = Some(Held::new(number, gate.open())));
+        self.update(|gate| gate.held = Some(OutputHold::new(number, gate.visible_end())));
     }
 
-    /// As [`Console::seal`](crate::Console::seal).
+    /// As [`SerialConsole::seal`](crate::SerialConsole::seal).
     pub fn seal(&self) {
-        self.change(|Gate { read, held }| held.iter_mut().for_each(|held| held.seal(*read)));
+        self.update(|GateState { read, held }| held.iter_mut().for_each(|held| held.seal(*read)));
     }
 
-    /// As [`Console::release`](crate::Console::release).
+    /// As [`SerialConsole::release`](crate::SerialConsole::release).
     pub fn release(&self, epoch: u64) {
-        self.change(|gate| gate.held.iter_mut().for_each(|held| held.release(epoch)));
+        self.update(|gate| gate.held.iter_mut().for_each(|held| held.release(epoch)));
     }
 
-    /// As [`Console::let_go`](crate::Console::let_go).
-    pub fn let_go(&self, number: u64) {
-        self.change(|gate| gate.held = gate.held.take().filter(|held| held.number() > number));
+    /// As [`SerialConsole::stop_holding`](crate::SerialConsole::stop_holding).
+    pub fn stop_holding(&self, number: u64) {
+        self.update(|gate| gate.held = gate.held.take().filter(|held| held.number() > number));
     }
 
     /// The number of pieces held back, as a watch.
@@ -81,36 +82,36 @@ impl Pictures {
     }
 
     /// Waits until a piece that was just read may be shown.
-    async fn pass(&self) {
-        let mut piece = 0;
-        self.change(|gate| {
+    async fn wait_visible(&self) {
+        let mut chunk = 0;
+        self.update(|gate| {
             gate.read += 1;
-            piece = gate.read;
+            chunk = gate.read;
         });
         // The sender lives as long as this.
-        let _ = self.gate.subscribe().wait_for(|gate| gate.open() >= piece).await;
+        let _ = self.state.subscribe().wait_for(|gate| gate.visible_end() >= chunk).await;
     }
 }
 
 /// One connection to a machine's screen. It speaks RFB (RFC 6143), without a password.
 #[derive(Debug)]
-pub struct Screen {
+pub struct VncConnection {
     socket: tokio::net::UnixStream,
-    pictures: Pictures,
+    gate: ScreenGate,
 }
 
-impl Screen {
-    pub(crate) async fn open(qmp: &Qmp, pictures: Pictures) -> io::Result<Self> {
+impl VncConnection {
+    pub(crate) async fn open(qmp: &Qmp, gate: ScreenGate) -> io::Result<Self> {
         static OPENED: AtomicU64 = AtomicU64::new(0);
         let name = format!("screen{}", OPENED.fetch_add(1, Ordering::Relaxed));
         let (ours, theirs) = UnixStream::pair()?;
-        let lend = qmp.begin("getfd", json!({ "fdname": name }), Some(theirs.into()));
+        let getfd = qmp.begin("getfd", json!({ "fdname": name }), Some(theirs.into()));
         let add = qmp.begin("add_client", json!({ "protocol": "vnc", "fdname": name }), None);
-        for command in [lend, add] {
-            command.map_err(io::Error::other)?.wait(DEADLINE).await.map_err(io::Error::other)?;
+        for command in [getfd, add] {
+            command.map_err(io::Error::other)?.wait(CONNECT_TIMEOUT).await.map_err(io::Error::other)?;
         }
         ours.set_nonblocking(true)?;
-        Ok(Self { socket: tokio::net::UnixStream::from_std(ours)?, pictures })
+        Ok(Self { socket: tokio::net::UnixStream::from_std(ours)?, gate })
     }
 
     /// Reads what QEMU has sent, once it may be shown; 0: QEMU has closed the connection. Cancelling it loses bytes.
@@ -126,7 +127,7 @@ impl Screen {
             }
         };
         if read > 0 {
-            self.pictures.pass().await;
+            self.gate.wait_visible().await;
         }
         Ok(read)
     }
@@ -147,23 +148,23 @@ impl Screen {
     }
 
     /// Waits until the guest would still have the input so far after a failover.
-    pub async fn covered(&self) {
-        self.pictures.pass().await;
+    pub async fn wait_checkpointed(&self) {
+        self.gate.wait_visible().await;
     }
 
-    /// Sends keys or a movement, and waits a moment until QEMU has read that. It drops input while the guest stands still, so nobody may halt
-    /// the guest meanwhile.
+    /// Sends key or pointer input, and briefly waits until QEMU has read it. QEMU drops input for a paused guest, so it
+    /// must not be paused meanwhile.
     ///
     /// # Errors
-    /// QEMU has closed the connection, or reads nothing from it any more.
-    pub async fn give(&self, input: &[u8]) -> io::Result<()> {
-        let until = Instant::now() + READ_MAX;
+    /// QEMU has closed the connection, or stopped reading from it.
+    pub async fn send_input(&self, input: &[u8]) -> io::Result<()> {
+        let until = Instant::now() + READ_TIMEOUT;
         // A connection that is full must not keep the guest from being halted.
         if self.socket.try_write(input)? < input.len() {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        while sys::unread(&self.socket)? && Instant::now() < until {
-            sleep(READ_LOOK).await;
+        while sys::has_unread(&self.socket)? && Instant::now() < until {
+            sleep(READ_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -178,28 +179,28 @@ mod tests {
 
     use super::*;
 
-    fn is_shown(piece: Pin<&mut impl Future<Output = ()>>) -> bool {
-        piece.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    fn is_shown(chunk: Pin<&mut impl Future<Output = ()>>) -> bool {
+        chunk.poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
     #[test]
-    fn a_picture_of_a_guest_in_lockstep_is_shown_once_its_second_node_has_it() {
-        let pictures = Pictures::default();
-        assert!(is_shown(pin!(pictures.pass())), "without lockstep nothing waits");
+    fn lockstep_updates_are_held_until_acked() {
+        let gate = ScreenGate::default();
+        assert!(is_shown(pin!(gate.wait_visible())), "without lockstep nothing waits");
 
-        pictures.hold(1);
-        let (mut first, mut second) = (pin!(pictures.pass()), pin!(pictures.pass()));
+        gate.hold(1);
+        let (mut first, mut second) = (pin!(gate.wait_visible()), pin!(gate.wait_visible()));
         assert!(!is_shown(first.as_mut()));
-        assert_eq!(*pictures.held().borrow(), 1, "it asks for an epoch");
-        pictures.seal();
+        assert_eq!(*gate.held().borrow(), 1, "it asks for an epoch");
+        gate.seal();
         assert!(!is_shown(first.as_mut()) && !is_shown(second.as_mut()));
-        pictures.release(1);
+        gate.release(1);
         assert!(is_shown(first) && !is_shown(second.as_mut()), "the second was read after the epoch's end");
 
-        pictures.hold(2);
-        pictures.let_go(1);
+        gate.hold(2);
+        gate.stop_holding(1);
         assert!(!is_shown(second.as_mut()));
-        pictures.let_go(2);
+        gate.stop_holding(2);
         assert!(is_shown(second));
     }
 }

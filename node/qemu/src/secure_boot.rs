@@ -59,7 +59,7 @@ pub(crate) fn with_certificates(variables: &[u8]) -> Option<Vec<u8>> {
             if variable.starts_with(&VALID) && variable[VENDOR_AT..data_at] == key(vendor, name) {
                 enrolled += 1;
                 if memmem::find(&variable, certificate).is_none() {
-                    variable.extend(list_of(certificate)?);
+                    variable.extend(signature_list(certificate)?);
                 }
             }
         }
@@ -81,7 +81,7 @@ fn key(vendor: [u8; 16], name: &str) -> Vec<u8> {
 }
 
 /// A list of signatures with one certificate.
-fn list_of(certificate: &[u8]) -> Option<Vec<u8>> {
+fn signature_list(certificate: &[u8]) -> Option<Vec<u8>> {
     let entry = u32::try_from(MICROSOFT.len() + certificate.len()).ok()?;
     let sizes = [LIST_HEADER_BYTES + entry, 0, entry].map(u32::to_le_bytes);
     Some([&X509, sizes.as_flattened(), &MICROSOFT, certificate].concat())

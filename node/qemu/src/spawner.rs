@@ -2,7 +2,7 @@
 //!
 //! Two things belong to a thread and not to a process: tracing, and the signal a child gets when its parent dies. A QEMU
 //! started from a thread of a pool would be killed when the pool retires that thread. So one thread lives as long as the
-//! [`Spawner`], and when it ends, with the daemon or before, the kernel kills every QEMU it started.
+//! [`QemuSpawner`], and when it ends, with the daemon or before, the kernel kills every QEMU it started.
 //!
 //! Launches arrive in a bounded mailbox; processes go back to the caller. If the caller has gone away, its process is
 //! killed and reaped.
@@ -18,17 +18,17 @@ use std::{
 };
 
 use nix::unistd::Gid;
-use pollux_cgroup::THREADS_BEYOND_VCPUS;
+use pollux_cgroup::THREAD_OVERHEAD;
 use rustix::fs::{Mode, OFlags};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Accelerator, Child, Identity, Launch, TrackingRefused, TrackingWish,
-    boot::OpenBoot,
-    child::{Sockets, Spawned},
-    execute::{Executing, Execution, execute},
-    launch::{Inherited, LaunchError},
+    Accelerator, ChildProcess, MachineConfig, ProcessUser, TrackingMode, TrackingUnavailable,
+    boot::BootFiles,
+    child::{ControlSockets, SpawnedProcess},
+    exec::{ExecRequest, StartedProcess, execute},
+    launch::{InheritedFds, LaunchError},
 };
 
 /// Maximum number of launches that wait for the thread.
@@ -37,7 +37,7 @@ const LAUNCHES_MAX: usize = 16;
 /// A QEMU was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
 pub enum SpawnError {
-    /// The launch contradicts itself, or QEMU cannot do it.
+    /// The configuration is inconsistent or unsupported.
     #[error("VM `{name}` cannot be started: {reason}")]
     BadLaunch {
         /// The VM.
@@ -47,13 +47,13 @@ pub enum SpawnError {
         reason: LaunchError,
     },
     /// A file that it boots from could not be opened.
-    #[error("VM `{name}` cannot be started: cannot open `{}`, which it boots", path.display())]
+    #[error("VM `{name}` cannot be started: cannot open its boot file `{}`", path.display())]
     BootFile {
         /// The VM.
         name: String,
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -64,7 +64,7 @@ pub enum SpawnError {
         name: String,
         /// The step that failed.
         step: &'static str,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -75,7 +75,7 @@ pub enum SpawnError {
         name: String,
         /// The program.
         binary: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -86,60 +86,62 @@ pub enum SpawnError {
         name: String,
         /// The reason, with the remedy.
         #[source]
-        source: TrackingRefused,
+        source: TrackingUnavailable,
     },
     /// The spawner was shut down.
-    #[error("VM `{name}` cannot be started: the spawner has ended")]
-    Ended {
+    #[error("VM `{name}` cannot be started: the spawner has shut down")]
+    ShutDown {
         /// The VM.
         name: String,
     },
 }
 
-/// A program that serves one QEMU, and is as confined as that.
-pub(crate) struct Companion {
+/// A helper program for one QEMU, confined in the same way.
+pub(crate) struct HelperLaunch {
     /// The VM's name.
     pub(crate) name: String,
     pub(crate) binary: PathBuf,
-    /// The first word of its command line.
+    /// Its `argv[0]`.
     pub(crate) title: &'static str,
     pub(crate) arguments: Vec<OsString>,
     /// It inherits these under their numbers.
     pub(crate) descriptors: Vec<OwnedFd>,
     /// A detached mount that becomes its `/tmp`.
     pub(crate) tmp: OwnedFd,
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<ProcessUser>,
     pub(crate) cgroup: Option<PathBuf>,
 }
 
-enum Job {
-    Start { launch: Box<Launch>, reply: oneshot::Sender<Result<Spawned, SpawnError>> },
-    Companion { launch: Companion, reply: oneshot::Sender<Result<Spawned, SpawnError>> },
-    Trial { binary: PathBuf, identity: Option<Identity>, reply: oneshot::Sender<Result<(), SpawnError>> },
+enum SpawnJob {
+    Start { launch: Box<MachineConfig>, reply: oneshot::Sender<Result<SpawnedProcess, SpawnError>> },
+    Helper { launch: HelperLaunch, reply: oneshot::Sender<Result<SpawnedProcess, SpawnError>> },
+    Trial { binary: PathBuf, identity: Option<ProcessUser>, reply: oneshot::Sender<Result<(), SpawnError>> },
 }
 
 /// Starts QEMUs. Dropping it or [shutting it down](Self::shutdown) kills all of them.
 #[derive(Debug)]
-pub struct Spawner {
-    jobs: Mutex<Option<mpsc::Sender<Job>>>,
+pub struct QemuSpawner {
+    jobs: Mutex<Option<mpsc::Sender<SpawnJob>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     tasks: TaskTracker,
 }
 
-impl Spawner {
+impl QemuSpawner {
     /// Starts the thread.
     ///
     /// # Errors
     /// The system cannot create a thread.
     pub fn start() -> io::Result<Self> {
-        let (jobs, mut inbox) = mpsc::channel::<Job>(LAUNCHES_MAX);
+        let (jobs, mut inbox) = mpsc::channel::<SpawnJob>(LAUNCHES_MAX);
         let thread = std::thread::Builder::new().name("qemu-spawner".to_owned()).spawn(move || {
             while let Some(job) = inbox.blocking_recv() {
                 // If the caller has gone away, dropping the reply kills and reaps the process.
                 match job {
-                    Job::Start { launch, reply } => drop(reply.send(start(*launch))),
-                    Job::Companion { launch, reply } => drop(reply.send(start_companion(launch))),
-                    Job::Trial { binary, identity, reply } => drop(reply.send(trial(binary, identity))),
+                    SpawnJob::Start { launch, reply } => drop(reply.send(start(*launch))),
+                    SpawnJob::Helper { launch, reply } => drop(reply.send(start_helper(launch))),
+                    SpawnJob::Trial { binary, identity, reply } => {
+                        drop(reply.send(run_tracking_probe(binary, identity)))
+                    }
                 }
             }
         })?;
@@ -150,21 +152,21 @@ impl Spawner {
     ///
     /// # Errors
     /// See [`SpawnError`]; no process is left.
-    pub async fn spawn(&self, launch: Launch) -> Result<Child, SpawnError> {
+    pub async fn spawn(&self, launch: MachineConfig) -> Result<ChildProcess, SpawnError> {
         let name = launch.name.clone();
-        let spawned = self.ask(&name, |reply| Job::Start { launch: Box::new(launch), reply }).await?;
+        let spawned = self.submit(&name, |reply| SpawnJob::Start { launch: Box::new(launch), reply }).await?;
         self.watch(spawned)
     }
 
-    /// The same for a companion.
-    pub(crate) async fn spawn_companion(&self, launch: Companion) -> Result<Child, SpawnError> {
+    /// The same for a helper.
+    pub(crate) async fn spawn_helper(&self, launch: HelperLaunch) -> Result<ChildProcess, SpawnError> {
         let name = launch.name.clone();
-        self.watch(self.ask(&name, |reply| Job::Companion { launch, reply }).await?)
+        self.watch(self.submit(&name, |reply| SpawnJob::Helper { launch, reply }).await?)
     }
 
-    fn watch(&self, spawned: Spawned) -> Result<Child, SpawnError> {
+    fn watch(&self, spawned: SpawnedProcess) -> Result<ChildProcess, SpawnError> {
         let name = spawned.name.clone();
-        Child::watch(spawned, &self.tasks).map_err(|source| SpawnError::Step {
+        ChildProcess::watch(spawned, &self.tasks).map_err(|source| SpawnError::Step {
             name,
             step: "watch the process",
             source,
@@ -176,20 +178,20 @@ impl Spawner {
     ///
     /// # Errors
     /// [`SpawnError::Untracked`] if its writes cannot be tracked, others if it cannot be started.
-    pub async fn try_tracking(&self, binary: PathBuf, identity: Option<Identity>) -> Result<(), SpawnError> {
-        self.ask(TRIAL, |reply| Job::Trial { binary, identity, reply }).await
+    pub async fn probe_tracking(&self, binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), SpawnError> {
+        self.submit(TRIAL, |reply| SpawnJob::Trial { binary, identity, reply }).await
     }
 
-    async fn ask<T>(
+    async fn submit<T>(
         &self,
         name: &str,
-        job: impl FnOnce(oneshot::Sender<Result<T, SpawnError>>) -> Job,
+        job: impl FnOnce(oneshot::Sender<Result<T, SpawnError>>) -> SpawnJob,
     ) -> Result<T, SpawnError> {
-        let ended = || SpawnError::Ended { name: name.to_owned() };
+        let ended = || SpawnError::ShutDown { name: name.to_owned() };
         let jobs = self.jobs.lock().expect("no holder panics").clone().ok_or_else(ended)?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         jobs.send(job(reply)).await.map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?
+        result.await.map_err(|_| ended())?
     }
 
     /// The tracker of the tasks of children and machines.
@@ -211,41 +213,41 @@ impl Spawner {
 }
 
 /// Starts one QEMU; runs on the spawner's thread.
-fn start(launch: Launch) -> Result<Spawned, SpawnError> {
+fn start(launch: MachineConfig) -> Result<SpawnedProcess, SpawnError> {
     let name = launch.name.clone();
     let failed = |step| {
         let name = name.clone();
         move |source: io::Error| SpawnError::Step { name, step, source }
     };
     launch.check().map_err(|reason| SpawnError::BadLaunch { name: name.clone(), reason })?;
-    let boot = OpenBoot::open(&launch.boot, launch.identity).map_err(|(path, source)| SpawnError::BootFile {
+    let boot = BootFiles::open(&launch.boot, launch.identity).map_err(|(path, source)| SpawnError::BootFile {
         name: name.clone(),
         path,
         source,
     })?;
-    let (qmp, qmp_theirs) = UnixStream::pair().map_err(failed("make its control socket"))?;
-    let (saves, saves_theirs) = UnixStream::pair().map_err(failed("make its second control socket"))?;
-    let (serial, serial_theirs) = UnixStream::pair().map_err(failed("make its serial port"))?;
-    let cgroup = open_group(&name, launch.cgroup.as_deref())?;
-    let inherited = Inherited {
+    let (qmp, qmp_theirs) = UnixStream::pair().map_err(failed("create its control socket"))?;
+    let (save_qmp, save_qmp_theirs) = UnixStream::pair().map_err(failed("create its second control socket"))?;
+    let (serial, serial_theirs) = UnixStream::pair().map_err(failed("create its serial port"))?;
+    let cgroup = open_cgroup(&name, launch.cgroup.as_deref())?;
+    let inherited = InheritedFds {
         memory: launch.memory.as_raw_fd(),
         qmp: qmp_theirs.as_raw_fd(),
-        saves: saves_theirs.as_raw_fd(),
+        save_qmp: save_qmp_theirs.as_raw_fd(),
         serial: serial_theirs.as_raw_fd(),
         boot: &boot,
     };
     let arguments: Vec<OsString> = launch.arguments(&inherited);
-    let mut descriptors = vec![inherited.memory, inherited.qmp, inherited.saves, inherited.serial];
+    let mut descriptors = vec![inherited.memory, inherited.qmp, inherited.save_qmp, inherited.serial];
     descriptors.extend(boot.descriptors());
     descriptors.extend(launch.nics.iter().map(|nic| nic.tap.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
-    descriptors.extend(launch.discs.iter().map(|disc| disc.socket.as_raw_fd()));
+    descriptors.extend(launch.cdroms.iter().map(|cdrom| cdrom.socket.as_raw_fd()));
     descriptors.extend(launch.agent.iter().chain(&launch.tpm).map(AsRawFd::as_raw_fd));
     let flash = launch.firmware.iter().flat_map(|firmware| [&firmware.code, &firmware.variables]);
     descriptors.extend(flash.map(AsRawFd::as_raw_fd));
 
     let groups = if launch.accelerator == Accelerator::Kvm { kvm_group() } else { None };
-    let order = Execution {
+    let request = ExecRequest {
         name: &launch.name,
         binary: &launch.binary,
         title: "qemu",
@@ -255,34 +257,34 @@ fn start(launch: Launch) -> Result<Spawned, SpawnError> {
         cgroup,
         tmp: None,
         identity: launch.identity,
-        threads: u64::from(launch.vcpus.saturating_add(THREADS_BEYOND_VCPUS)),
-        wish: launch.tracking,
+        threads: u64::from(launch.vcpus.saturating_add(THREAD_OVERHEAD)),
+        tracking: launch.tracking,
     };
-    let Executing { process, stderr, uffd } = execute(order)?;
-    Ok(Spawned { name, process, stderr, sockets: Some(Sockets { qmp, saves, serial }), uffd })
+    let StartedProcess { process, stderr, uffd } = execute(request)?;
+    Ok(SpawnedProcess { name, process, stderr, sockets: Some(ControlSockets { qmp, save_qmp, serial }), uffd })
 }
 
-/// Starts one companion; runs on the spawner's thread.
-fn start_companion(launch: Companion) -> Result<Spawned, SpawnError> {
-    let Companion { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
-    let order = Execution {
+/// Starts one helper; runs on the spawner's thread.
+fn start_helper(launch: HelperLaunch) -> Result<SpawnedProcess, SpawnError> {
+    let HelperLaunch { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
+    let request = ExecRequest {
         name: &name,
         binary: &binary,
         title,
         arguments,
         descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
         groups: Vec::new(),
-        cgroup: open_group(&name, cgroup.as_deref())?,
+        cgroup: open_cgroup(&name, cgroup.as_deref())?,
         tmp: Some(tmp),
         identity,
-        threads: THREADS_BEYOND_VCPUS.into(),
-        wish: TrackingWish::Off,
+        threads: THREAD_OVERHEAD.into(),
+        tracking: TrackingMode::Off,
     };
-    let Executing { process, stderr, uffd } = execute(order)?;
-    Ok(Spawned { name, process, stderr, sockets: None, uffd })
+    let StartedProcess { process, stderr, uffd } = execute(request)?;
+    Ok(SpawnedProcess { name, process, stderr, sockets: None, uffd })
 }
 
-fn open_group(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, SpawnError> {
+fn open_cgroup(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, SpawnError> {
     let opened = procs.map(|procs| rustix::fs::open(procs, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()));
     let step = "open the control group's `cgroup.procs`";
     opened.transpose().map_err(|errno| SpawnError::Step { name: name.to_owned(), step, source: errno.into() })
@@ -291,9 +293,9 @@ fn open_group(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, Spawn
 /// The process name of the test of tracking.
 const TRIAL: &str = "trial";
 
-/// See [`Spawner::try_tracking`]; runs on the spawner's thread.
-fn trial(binary: PathBuf, identity: Option<Identity>) -> Result<(), SpawnError> {
-    let order = Execution {
+/// See [`QemuSpawner::probe_tracking`]; runs on the spawner's thread.
+fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), SpawnError> {
+    let request = ExecRequest {
         name: TRIAL,
         binary: &binary,
         title: "qemu",
@@ -303,11 +305,11 @@ fn trial(binary: PathBuf, identity: Option<Identity>) -> Result<(), SpawnError> 
         cgroup: None,
         tmp: None,
         identity,
-        threads: THREADS_BEYOND_VCPUS.into(),
-        wish: TrackingWish::Required,
+        threads: THREAD_OVERHEAD.into(),
+        tracking: TrackingMode::Required,
     };
     // Dropping the result kills the process.
-    execute(order).map(drop)
+    execute(request).map(drop)
 }
 
 /// The group that may use KVM, if there is one: an unprivileged QEMU needs it.

@@ -42,7 +42,7 @@ pub(crate) fn watch(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 nix::ioctl_read_bad!(outq, nix::libc::TIOCOUTQ, nix::libc::c_int);
 
 /// Tells whether the other end of a socket has yet to read something that was written here.
-pub(crate) fn unread(socket: &impl AsFd) -> io::Result<bool> {
+pub(crate) fn has_unread(socket: &impl AsFd) -> io::Result<bool> {
     let mut bytes = 0;
     // SAFETY: the descriptor is open for as long as it is borrowed, and the request writes one int to where it is told.
     unsafe { outq(socket.as_fd().as_raw_fd(), &raw mut bytes) }?;

@@ -1,9 +1,9 @@
-//! Slows a guest down: its vCPU threads run for a share of each tenth of a second, and stand still for the rest.
+//! Throttles a guest: its vCPU threads run for only a share of every 100 ms.
 //!
-//! The kernel does it, by a CPU quota on a control group per vCPU thread, below QEMU's own group. The quota is
-//! `cpu.max` of a threaded group if the `cpu` controller is on the unified hierarchy, and `cpu.cfs_quota_us` if it is
-//! on one of its own. QEMU's other threads keep their speed. A [`Throttle`] belongs to its machine; dropping it
-//! restores the speed and removes its groups. [`sweep`] removes the groups that a killed daemon left.
+//! The kernel enforces a CPU quota on one control group per vCPU thread, below QEMU's own group: `cpu.max` of a
+//! threaded group if the `cpu` controller is on the unified hierarchy, or `cpu.cfs_quota_us` under cgroup v1. QEMU's
+//! other threads are unaffected. A [`VcpuThrottle`] belongs to its machine; dropping it restores full speed and removes
+//! its groups. [`sweep`] removes those that a killed daemon left.
 
 use std::{
     fs, io,
@@ -26,44 +26,44 @@ const PREFIX: &str = "pollux-vcpu-";
 pub enum ThrottleError {
     /// The `cpu` controller is not available to the daemon.
     #[error(
-        "the guest cannot be slowed down: this host offers no cpu controller for control groups; mount one, or \
-         delegate it to the daemon (systemd: Delegate=cpu)"
+        "the guest cannot be throttled: this host has no cpu controller for control groups; mount one, or delegate it \
+         to the daemon (systemd: Delegate=cpu)"
     )]
     NoController,
     /// A group could not be made or changed.
-    #[error("the guest cannot be slowed down: {}: {source}", path.display())]
+    #[error("the guest cannot be throttled: {}: {source}", path.display())]
     Group {
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
 }
 
-/// The place of the `cpu` controller: the unified hierarchy, or one of its own.
+/// Where the `cpu` controller is: on the unified or on a v1 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Hierarchy {
+enum CpuHierarchy {
     Unified(PathBuf),
-    Own(PathBuf),
+    Legacy(PathBuf),
 }
 
 /// The groups of a guest's vCPU threads.
 #[derive(Debug)]
-pub(crate) struct Throttle {
-    base: Hierarchy,
+pub(crate) struct VcpuThrottle {
+    base: CpuHierarchy,
     groups: Vec<PathBuf>,
     threads: Vec<i32>,
 }
 
-impl Throttle {
+impl VcpuThrottle {
     /// Makes a group for each of `threads` of the process `pid`, without a limit yet.
     ///
     /// # Errors
     /// [`ThrottleError`]; then no group remains.
     pub(crate) fn new(pid: i32, threads: &[i32]) -> Result<Self, ThrottleError> {
         let base = hierarchy(pid)?;
-        if let Hierarchy::Unified(parent) = &base {
+        if let CpuHierarchy::Unified(parent) = &base {
             write(&parent.join("cgroup.subtree_control"), "+cpu")?;
         }
         let mut throttle = Self { base, groups: Vec::new(), threads: threads.to_vec() };
@@ -73,11 +73,11 @@ impl Throttle {
                 .map_err(|source| ThrottleError::Group { path: group.clone(), source })?;
             throttle.groups.push(group.clone());
             match &throttle.base {
-                Hierarchy::Unified(_) => {
+                CpuHierarchy::Unified(_) => {
                     write(&group.join("cgroup.type"), "threaded")?;
                     write(&group.join("cgroup.threads"), &thread.to_string())?;
                 }
-                Hierarchy::Own(_) => write(&group.join("tasks"), &thread.to_string())?,
+                CpuHierarchy::Legacy(_) => write(&group.join("tasks"), &thread.to_string())?,
             }
         }
         Ok(throttle)
@@ -92,10 +92,10 @@ impl Throttle {
         let quota = (PERIOD_US * left / 100).max(QUOTA_US_MIN);
         for group in &self.groups {
             match &self.base {
-                Hierarchy::Unified(_) if percent == 0 => write(&group.join("cpu.max"), "max")?,
-                Hierarchy::Unified(_) => write(&group.join("cpu.max"), &format!("{quota} {PERIOD_US}"))?,
-                Hierarchy::Own(_) if percent == 0 => write(&group.join("cpu.cfs_quota_us"), "-1")?,
-                Hierarchy::Own(_) => {
+                CpuHierarchy::Unified(_) if percent == 0 => write(&group.join("cpu.max"), "max")?,
+                CpuHierarchy::Unified(_) => write(&group.join("cpu.max"), &format!("{quota} {PERIOD_US}"))?,
+                CpuHierarchy::Legacy(_) if percent == 0 => write(&group.join("cpu.cfs_quota_us"), "-1")?,
+                CpuHierarchy::Legacy(_) => {
                     write(&group.join("cpu.cfs_period_us"), &PERIOD_US.to_string())?;
                     write(&group.join("cpu.cfs_quota_us"), &quota.to_string())?;
                 }
@@ -105,24 +105,24 @@ impl Throttle {
     }
 
     fn parent(&self) -> &Path {
-        let (Hierarchy::Unified(parent) | Hierarchy::Own(parent)) = &self.base;
+        let (CpuHierarchy::Unified(parent) | CpuHierarchy::Legacy(parent)) = &self.base;
         parent
     }
 }
 
-impl Drop for Throttle {
+impl Drop for VcpuThrottle {
     fn drop(&mut self) {
         // A thread that has ended is in no group; the others return to the group that they came from.
         let home = self.parent().join(match self.base {
-            Hierarchy::Unified(_) => "cgroup.threads",
-            Hierarchy::Own(_) => "tasks",
+            CpuHierarchy::Unified(_) => "cgroup.threads",
+            CpuHierarchy::Legacy(_) => "tasks",
         });
         for thread in &self.threads {
             let _ = in_place(|| fs::write(&home, thread.to_string()));
         }
         for group in &self.groups {
             if let Err(error) = in_place(|| fs::remove_dir(group)) {
-                tracing::warn!(group = %group.display(), %error, "a control group stays; the next start removes it");
+                tracing::warn!(group = %group.display(), %error, "cannot remove a control group; the next start will remove it");
             }
         }
     }
@@ -131,7 +131,7 @@ impl Drop for Throttle {
 /// Removes the groups that an earlier run of this daemon left, except those of processes that still run.
 pub fn sweep() {
     let Ok(pid) = i32::try_from(std::process::id()) else { return };
-    let Ok(Hierarchy::Unified(parent) | Hierarchy::Own(parent)) = hierarchy(pid) else { return };
+    let Ok(CpuHierarchy::Unified(parent) | CpuHierarchy::Legacy(parent)) = hierarchy(pid) else { return };
     let Ok(entries) = fs::read_dir(&parent) else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
         // The kernel refuses to remove a group that still has threads.
@@ -142,14 +142,14 @@ pub fn sweep() {
 }
 
 /// Finds the group below which the groups for the threads of `pid` are made.
-fn hierarchy(pid: i32) -> Result<Hierarchy, ThrottleError> {
+fn hierarchy(pid: i32) -> Result<CpuHierarchy, ThrottleError> {
     let read = |path: String| {
         fs::read_to_string(&path).map_err(|source| ThrottleError::Group { path: PathBuf::from(path), source })
     };
     let mounts = read("/proc/self/mountinfo".into())?;
     let groups = read(format!("/proc/{pid}/cgroup"))?;
     let found = find(&mounts, &groups).ok_or(ThrottleError::NoController)?;
-    if let Hierarchy::Unified(parent) = &found {
+    if let CpuHierarchy::Unified(parent) = &found {
         let controllers = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
         if !controllers.split_whitespace().any(|name| name == "cpu") {
             return Err(ThrottleError::NoController);
@@ -160,7 +160,7 @@ fn hierarchy(pid: i32) -> Result<Hierarchy, ThrottleError> {
 
 /// Finds the hierarchy with the `cpu` controller, or else the unified one, from `/proc/self/mountinfo` and
 /// `/proc/PID/cgroup`.
-fn find(mounts: &str, groups: &str) -> Option<Hierarchy> {
+fn find(mounts: &str, groups: &str) -> Option<CpuHierarchy> {
     let path = |wanted: &dyn Fn(&str) -> bool| {
         groups.lines().find_map(|line| {
             let mut parts = line.splitn(3, ':');
@@ -169,12 +169,12 @@ fn find(mounts: &str, groups: &str) -> Option<Hierarchy> {
         })
     };
     let has_cpu = |list: &str| list.split(',').any(|name| name == "cpu");
-    let own = find_mount(mounts, |kind, options| kind == "cgroup" && has_cpu(options)).zip(path(&has_cpu));
-    if let Some((mount, path)) = own {
-        return Some(Hierarchy::Own(mount.join(path)));
+    let legacy = find_mount(mounts, |kind, options| kind == "cgroup" && has_cpu(options)).zip(path(&has_cpu));
+    if let Some((mount, path)) = legacy {
+        return Some(CpuHierarchy::Legacy(mount.join(path)));
     }
     let unified = find_mount(mounts, |kind, _| kind == "cgroup2").zip(path(&str::is_empty));
-    unified.map(|(mount, path)| Hierarchy::Unified(mount.join(path)))
+    unified.map(|(mount, path)| CpuHierarchy::Unified(mount.join(path)))
 }
 
 fn write(path: &Path, what: &str) -> Result<(), ThrottleError> {
@@ -186,23 +186,23 @@ mod tests {
     use super::*;
 
     const UNIFIED: &str = "30 20 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
-    const OWN: &str = "31 20 0:27 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
+    const LEGACY: &str = "31 20 0:27 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                        32 20 0:28 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
 
     #[test]
     fn the_controller_is_found_on_the_unified_hierarchy() {
         let found = find(UNIFIED, "0::/system.slice/pollux.service\n");
-        assert_eq!(found, Some(Hierarchy::Unified("/sys/fs/cgroup/system.slice/pollux.service".into())));
+        assert_eq!(found, Some(CpuHierarchy::Unified("/sys/fs/cgroup/system.slice/pollux.service".into())));
     }
 
     #[test]
-    fn a_hierarchy_of_its_own_goes_before_a_unified_one_without_it() {
-        let found = find(OWN, "4:cpuset:/\n3:cpu,cpuacct:/pollux\n0::/elsewhere\n");
-        assert_eq!(found, Some(Hierarchy::Own("/sys/fs/cgroup/cpu,cpuacct/pollux".into())));
+    fn legacy_cpu_hierarchy_is_preferred() {
+        let found = find(LEGACY, "4:cpuset:/\n3:cpu,cpuacct:/pollux\n0::/elsewhere\n");
+        assert_eq!(found, Some(CpuHierarchy::Legacy("/sys/fs/cgroup/cpu,cpuacct/pollux".into())));
     }
 
     #[test]
-    fn without_control_groups_there_is_none() {
+    fn no_hierarchy_without_cgroup_mounts() {
         assert_eq!(find("25 1 8:1 / / rw - ext4 /dev/sda1 rw\n", "0::/\n"), None);
     }
 }

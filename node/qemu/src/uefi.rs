@@ -30,7 +30,7 @@ const FIRMWARE_BYTES_MAX: u64 = 8 << 20;
 /// Unit in which flash is mapped, in bytes.
 const FLASH_BLOCK_BYTES: usize = 4096;
 /// Length of the digest that is reported, in bytes: enough to distinguish builds.
-const TOLD_BYTES: usize = 8;
+const BUILD_ID_BYTES: usize = 8;
 
 /// Offset of the four bytes that identify a firmware volume, such as the variables; and those bytes.
 const MAGIC_AT: usize = 40;
@@ -38,10 +38,10 @@ const MAGIC: &[u8] = b"_FVH";
 
 /// A firmware that guests can boot from.
 #[derive(Debug)]
-pub struct Uefi {
+pub struct UefiFirmware {
     code: OwnedFd,
     variables: Bytes,
-    build: String,
+    build_id: String,
 }
 
 /// No firmware can be used.
@@ -52,12 +52,12 @@ pub enum UefiError {
     Read {
         /// Its path.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         source: io::Error,
     },
     /// A file of it has the wrong content.
-    #[error("`{}` is no UEFI firmware: {why}", path.display())]
-    Odd {
+    #[error("`{}` is not UEFI firmware: {why}", path.display())]
+    Invalid {
         /// Its path.
         path: PathBuf,
         /// The fault.
@@ -65,14 +65,14 @@ pub enum UefiError {
     },
 }
 
-impl Uefi {
+impl UefiFirmware {
     /// Reads the firmware in a directory.
     ///
     /// # Errors
     /// See [`UefiError`].
     pub fn read(directory: &Path) -> Result<Self, UefiError> {
         let code = directory.join(CODE);
-        Self::of(&whole(&code)?, code, &variables_in(&directory.join(VARIABLES))?)
+        Self::new(&read_image(&code)?, code, &read_variables(&directory.join(VARIABLES))?)
     }
 
     /// The same for the firmware with Secure Boot.
@@ -81,28 +81,32 @@ impl Uefi {
     /// See [`UefiError`].
     pub fn read_secure(directory: &Path) -> Result<Self, UefiError> {
         let (code, path) = (directory.join(SECURE_CODE), directory.join(SECURE_VARIABLES));
-        let code_bytes = whole(&code)?;
-        let enrolled = with_certificates(&variables_in(&path)?);
-        Self::of(&code_bytes, code, &enrolled.ok_or(UefiError::Odd { path, why: "it holds no keys for Secure Boot" })?)
+        let code_bytes = read_image(&code)?;
+        let enrolled = with_certificates(&read_variables(&path)?);
+        Self::new(
+            &code_bytes,
+            code,
+            &enrolled.ok_or(UefiError::Invalid { path, why: "it holds no keys for Secure Boot" })?,
+        )
     }
 
-    fn of(code_bytes: &[u8], code: PathBuf, variables: &[u8]) -> Result<Self, UefiError> {
+    fn new(code_bytes: &[u8], code: PathBuf, variables: &[u8]) -> Result<Self, UefiError> {
         let mut both = digest::Context::new(&digest::SHA256);
         both.update(code_bytes);
         both.update(variables);
-        let mut build = String::new();
-        for byte in both.finish().as_ref().iter().take(TOLD_BYTES) {
+        let mut build_id = String::new();
+        for byte in both.finish().as_ref().iter().take(BUILD_ID_BYTES) {
             // Writing to a string does not fail.
-            let _ = write!(build, "{byte:02x}");
+            let _ = write!(build_id, "{byte:02x}");
         }
-        let code = sealed(code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
-        Ok(Self { code, variables: Bytes::copy_from_slice(variables), build })
+        let code = sealed_memfd(code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
+        Ok(Self { code, variables: Bytes::copy_from_slice(variables), build_id })
     }
 
     /// Identifies the firmware, to compare hosts: part of a digest of code and variables.
     #[must_use]
-    pub fn build(&self) -> &str {
-        &self.build
+    pub fn build_id(&self) -> &str {
+        &self.build_id
     }
 
     /// The variables of a new machine; those of every machine have this length.
@@ -122,37 +126,37 @@ impl Uefi {
 
 /// Tells whether these bytes begin like the variables of a firmware.
 #[must_use]
-pub fn are_variables(bytes: &[u8]) -> bool {
+pub fn is_variable_store(bytes: &[u8]) -> bool {
     bytes.get(MAGIC_AT..).is_some_and(|rest| rest.starts_with(MAGIC))
 }
 
-fn variables_in(path: &Path) -> Result<Vec<u8>, UefiError> {
-    let bytes = whole(path)?;
-    if are_variables(&bytes) {
+fn read_variables(path: &Path) -> Result<Vec<u8>, UefiError> {
+    let bytes = read_image(path)?;
+    if is_variable_store(&bytes) {
         Ok(bytes)
     } else {
-        Err(UefiError::Odd { path: path.to_owned(), why: "it holds no variables" })
+        Err(UefiError::Invalid { path: path.to_owned(), why: "it holds no variables" })
     }
 }
 
-fn whole(path: &Path) -> Result<Vec<u8>, UefiError> {
+fn read_image(path: &Path) -> Result<Vec<u8>, UefiError> {
     let read = || {
         let mut bytes = Vec::new();
         File::open(path)?.take(FIRMWARE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     let bytes = read().map_err(|source| UefiError::Read { path: path.to_owned(), source })?;
-    let odd = |why| Err(UefiError::Odd { path: path.to_owned(), why });
+    let invalid = |why| Err(UefiError::Invalid { path: path.to_owned(), why });
     match bytes.len() {
-        0 => odd("it is empty"),
-        length if length as u64 > FIRMWARE_BYTES_MAX => odd("it is larger than 8 MiB"),
-        length if !length.is_multiple_of(FLASH_BLOCK_BYTES) => odd("its size is no multiple of 4 KiB"),
+        0 => invalid("it is empty"),
+        length if length as u64 > FIRMWARE_BYTES_MAX => invalid("it is larger than 8 MiB"),
+        length if !length.is_multiple_of(FLASH_BLOCK_BYTES) => invalid("its size is not a multiple of 4 KiB"),
         _ => Ok(bytes),
     }
 }
 
 /// Makes a memory file with these bytes that nobody can change.
-fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
+fn sealed_memfd(bytes: &[u8]) -> io::Result<OwnedFd> {
     let copy = rustix::fs::memfd_create("pollux-uefi", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     let mut copy = File::from(copy);
     copy.write_all(bytes)?;
@@ -171,25 +175,25 @@ mod tests {
         variables
     }
 
-    fn host(code: &[u8], variables: &[u8]) -> (tempfile::TempDir, Result<Uefi, UefiError>) {
+    fn host(code: &[u8], variables: &[u8]) -> (tempfile::TempDir, Result<UefiFirmware, UefiError>) {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join(CODE), code).unwrap();
         std::fs::write(directory.path().join(VARIABLES), variables).unwrap();
-        let read = Uefi::read(directory.path());
+        let read = UefiFirmware::read(directory.path());
         (directory, read)
     }
 
     #[test]
-    fn two_hosts_know_whether_they_have_the_same() {
-        let build = |code: u8| host(&[code; 8192], &variables(4096)).1.unwrap().build().to_owned();
+    fn build_id_covers_code_and_variables() {
+        let build = |code: u8| host(&[code; 8192], &variables(4096)).1.unwrap().build_id().to_owned();
         assert_eq!(build(1), build(1));
         assert_ne!(build(1), build(2));
         let (_, other) = host(&[1; 8192], &variables(8192));
-        assert_ne!(build(1), other.unwrap().build(), "other variables at first");
+        assert_ne!(build(1), other.unwrap().build_id(), "other variables at first");
     }
 
     #[test]
-    fn what_was_read_stays_when_the_files_change() {
+    fn loaded_firmware_survives_file_changes() {
         let (directory, uefi) = host(&[1; 8192], &variables(4096));
         let uefi = uefi.unwrap();
         std::fs::write(directory.path().join(CODE), [2; 8192]).unwrap();
@@ -203,17 +207,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_firmware_is_named() {
-        let nowhere = Uefi::read(Path::new("/nonexistent")).unwrap_err().to_string();
+    fn invalid_firmware_is_reported() {
+        let nowhere = UefiFirmware::read(Path::new("/nonexistent")).unwrap_err().to_string();
         assert!(nowhere.contains("/nonexistent/OVMF_CODE_4M.fd") && nowhere.contains("package ovmf"), "{nowhere}");
-        for (code, variables, words) in [
-            (&[][..], &variables(4096)[..], "OVMF_CODE_4M.fd` is no UEFI firmware: it is empty"),
-            (&[1; 100], &variables(4096), "no multiple of 4 KiB"),
+        for (code, variables, expected) in [
+            (&[][..], &variables(4096)[..], "OVMF_CODE_4M.fd` is not UEFI firmware: it is empty"),
+            (&[1; 100], &variables(4096), "not a multiple of 4 KiB"),
             (&[1; 9 << 20], &variables(4096), "larger than 8 MiB"),
-            (&[1; 4096], &[0xff; 4096], "OVMF_VARS_4M.fd` is no UEFI firmware: it holds no variables"),
+            (&[1; 4096], &[0xff; 4096], "OVMF_VARS_4M.fd` is not UEFI firmware: it holds no variables"),
         ] {
             let why = host(code, variables).1.unwrap_err().to_string();
-            assert!(why.contains(words), "{why}");
+            assert!(why.contains(expected), "{why}");
         }
     }
 }

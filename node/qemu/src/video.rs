@@ -1,11 +1,12 @@
 //! The video memory of a machine with a screen.
 //!
-//! It is QEMU's own, so a device state has all of it, and a guest that changes one pixel would cost an epoch of lockstep megabytes. Where the daemon
-//! can read it, states leave it out, and their user carries the pages that changed as those of the guest's memory (docs/adr/0039).
+//! It belongs to QEMU, so a device state includes all of it, and one changed pixel would add megabytes to a checkpoint.
+//! If the daemon can read it, states omit it, and the caller transfers its dirty pages like guest memory
+//! (docs/adr/0039).
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
-use crate::{Qmp, RamBlockError, blocks::VIDEO, places};
+use crate::{Qmp, RamBlockError, ram_blocks, ram_section::VIDEO};
 
 /// Size of the video memory: enough for 1920 by 1080 pixels.
 pub const VIDEO_BYTES: u64 = 8 << 20;
@@ -19,8 +20,8 @@ pub struct VideoMemory {
 
 impl VideoMemory {
     pub(crate) async fn find(qmp: &Qmp, pid: i32) -> Result<Self, RamBlockError> {
-        let (process, places) = places::of(qmp, pid).await?;
-        let found = places.iter().find(|place| place.name.ends_with(VIDEO) && place.bytes as u64 == VIDEO_BYTES);
+        let (process, blocks) = ram_blocks::query(qmp, pid).await?;
+        let found = blocks.iter().find(|block| block.name.ends_with(VIDEO) && block.bytes as u64 == VIDEO_BYTES);
         let video = Self { process, address: found.ok_or(RamBlockError::NotListed)?.address };
         video.read(0, &mut [0])?;
         Ok(video)

@@ -1,10 +1,10 @@
-//! Virtio devices in a device state that a driver is setting up.
+//! Finds the virtio devices in a device state that a driver is still initializing.
 //!
-//! A driver tells a device in steps which features it wants and where its queues are. QEMU keeps that in registers
-//! until the driver enables the queue. A device state lacks these registers ([`crate::devices`]): a device that was saved
-//! in between has zeros there when it goes on, and never answers its driver.
+//! A driver negotiates features and queue addresses in steps. QEMU keeps them in registers until the queue is enabled.
+//! A device state lacks these registers ([`crate::devices`]), so a device saved in between resumes with zeros there,
+//! and never responds to its driver.
 //!
-//! The beginning of such a device in a state, with the length of each part in bytes:
+//! The start of such a device's section, with the length of each part in bytes:
 //!
 //! ```text
 //!   version 4, PCI configuration 256 or 4096, interrupts 16; if it has MSI-X vectors: 16 for each, a bit for each, 2
@@ -12,18 +12,18 @@
 //!   queues 4, for each: size 4, address 8, index 2; if it has MSI-X vectors: 2
 //! ```
 
-use crate::outline::sections;
+use crate::state_layout::sections;
 
 /// Part of the name of each virtio device's section, behind its address.
 const VIRTIO: &str = "/virtio-";
-/// The same of a network card.
-const CARD: &str = "/virtio-net";
+/// The same for a NIC.
+const NIC: &str = "/virtio-net";
 /// Bits of the status: a driver has found the device; it is ready; it has given up.
 const DRIVER: u8 = 2;
 const DRIVER_OK: u8 = 4;
 const FAILED: u8 = 128;
-/// The feature by which a driver may set up single queues of a running device anew. Linux does so with network cards, such
-/// as when a user changes the size of their rings.
+/// Lets a driver reset single queues of a running device. Linux does so for NICs, for example when their rings are
+/// resized.
 const RING_RESET: u64 = 1 << 40;
 /// The name of the part with all features, behind its mark and length and before its version.
 const FEATURES: &[u8] = b"\x05\x15virtio/64bit_features\0\0\0\x01";
@@ -34,24 +34,23 @@ const CONFIGURATION_EXPRESS: usize = 4096;
 /// PCI capabilities: PCI Express, which only a device behind a port has, and MSI-X.
 const EXPRESS: u8 = 0x10;
 const MSIX: u8 = 0x11;
-/// Place of the first capability's address in the configuration.
+/// Offset of the capabilities pointer in the configuration space.
 const CAPABILITIES_AT: usize = 0x34;
 /// Maximum number of capabilities in the configuration.
 const CAPABILITIES_MAX: usize = 48;
 
-/// Names the virtio devices in `state` that a driver is setting up: a guest that goes on from this state may have lost
-/// them.
+/// Lists the virtio devices in `state` that are being initialized. They may be dead after a resume from it.
 #[must_use]
-pub fn being_set_up(state: &[u8]) -> Vec<String> {
+pub fn initializing_devices(state: &[u8]) -> Vec<String> {
     let names = sections(state).into_iter().filter_map(|(section, device)| {
-        let lacks = section.name.contains(VIRTIO) && is_being_set_up(device, section.name.ends_with(CARD))?;
-        lacks.then_some(section.name)
+        let initializing = section.name.contains(VIRTIO) && is_initializing(device, section.name.ends_with(NIC))?;
+        initializing.then_some(section.name)
     });
     names.collect()
 }
 
 /// `None`: the device is saved in an unknown form.
-fn is_being_set_up(device: &[u8], card: bool) -> Option<bool> {
+fn is_initializing(device: &[u8], is_nic: bool) -> Option<bool> {
     let mut rest = device;
     let vectors = skip_pci(&mut rest)?;
     let [status, _, _, _] = take::<4>(&mut rest)?;
@@ -61,13 +60,13 @@ fn is_being_set_up(device: &[u8], card: bool) -> Option<bool> {
     if status & DRIVER_OK == 0 {
         return Some(true);
     }
-    if !card || features(device)? & RING_RESET == 0 {
+    if !is_nic || features(device)? & RING_RESET == 0 {
         return Some(false);
     }
     take::<4>(&mut rest)?;
-    let configuration = number(&mut rest)?;
+    let configuration = take_len(&mut rest)?;
     skip(&mut rest, configuration)?;
-    for _ in 0..number(&mut rest)? {
+    for _ in 0..take_len(&mut rest)? {
         take::<4>(&mut rest)?;
         let address = u64::from_be_bytes(take(&mut rest)?);
         skip(&mut rest, if vectors { 4 } else { 2 })?;
@@ -112,7 +111,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     Some(*taken)
 }
 
-fn number(rest: &mut &[u8]) -> Option<usize> {
+fn take_len(rest: &mut &[u8]) -> Option<usize> {
     usize::try_from(u32::from_be_bytes(take(rest)?)).ok()
 }
 
@@ -145,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_being_set_up_from_its_driver_to_its_readiness() {
+    fn device_initializes_until_driver_ok() {
         for express in [false, true] {
-            let is = |status| is_being_set_up(&device(express, status, 0, &[0]), false);
+            let is = |status| is_initializing(&device(express, status, 0, &[0]), false);
             assert_eq!([0, 1, 15, 64 | 15].map(is), [Some(false); 4], "nobody drives it, or it is ready");
             assert_eq!([3, 11].map(is), [Some(true); 2]);
             assert_eq!(is(FAILED | 3), Some(false), "its driver has given up");
@@ -155,19 +154,19 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_of_a_running_card_that_is_set_up_anew_counts_too() {
-        let is = |features, queues: &[u64], card| is_being_set_up(&device(true, 15, features, queues), card);
+    fn nic_queue_reset_counts_as_initializing() {
+        let is = |features, queues: &[u64], is_nic| is_initializing(&device(true, 15, features, queues), is_nic);
         assert_eq!(is(RING_RESET, &[0x1000, 0, 0x3000], true), Some(true));
         assert_eq!(is(RING_RESET, &[0x1000, 0x2000, 0x3000], true), Some(false));
         assert_eq!(is(0, &[0x1000, 0, 0x3000], true), Some(false), "its driver does not want this queue");
-        assert_eq!(is(RING_RESET, &[0x1000, 0], false), Some(false), "as a disk with fewer processors than queues");
+        assert_eq!(is(RING_RESET, &[0x1000, 0], false), Some(false), "like a disk with more queues than vCPUs");
     }
 
     #[test]
-    fn what_is_cut_short_is_unknown() {
-        let whole = device(true, 15, RING_RESET, &[0x1000]);
-        for length in 0..whole.len() {
-            assert_eq!(is_being_set_up(&whole[..length], true), None, "{length} of {} bytes", whole.len());
+    fn truncated_device_is_unknown() {
+        let full = device(true, 15, RING_RESET, &[0x1000]);
+        for length in 0..full.len() {
+            assert_eq!(is_initializing(&full[..length], true), None, "{length} of {} bytes", full.len());
         }
     }
 }

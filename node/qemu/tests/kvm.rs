@@ -1,48 +1,47 @@
-//! Tracking and the move where the processor itself runs the guest, and not a translator that is part of QEMU: whether the
-//! kernel notes what KVM writes is a question of its own.
+//! Dirty tracking and migration under KVM rather than TCG: the kernel must also see the writes made through KVM.
 //!
-//! The guest's pages are copied by what the daemon copies them with: gathered into frames, which are read and put into the other
-//! memory.
+//! Pages are copied as the daemon copies them: encoded into frames, then decoded into the other memory.
 
-use crate::guest::{PAGES_WRITTEN, PATIENCE, World, counts_on, kvm_opens, memory, numbers, writes_all};
+use crate::guest::{PAGES_WRITTEN, QemuFixture, TIMEOUT, kvm_opens, memory, numbers, wait_for_count, wait_for_writes};
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::{Machine, Role, Tracking};
+use pollux_qemu::{MachineRole, QemuMachine, TrackingHandles};
 use pollux_wire::{
     id::{Generation, OpId, VmId},
-    page::{Encoder, HEADER_BYTES, Run, Stamp, decode},
+    page::{FrameStamp, HEADER_BYTES, PageEncoder, PageRun, decode},
 };
 
 /// Pages in a frame.
 const FRAME_PAGES: usize = 256;
-/// Rounds beside the running guest.
+/// Number of pre-copy rounds.
 const ROUNDS: u32 = 5;
-/// Numbers that the guest prints after the move.
+/// Numbers that the guest prints after the migration.
 const NUMBERS: usize = 20;
 
-async fn start(world: &World, memory: &GuestMemory, role: Role) -> (Machine, DirtyTracker) {
-    let launch = world.launch_kvm("castor", memory, role);
-    let mut machine = Machine::start(&world.spawner, launch).await.unwrap();
-    let Tracking { pid, pidfd, uffd } = machine.take_tracking().unwrap();
+async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: MachineRole) -> (QemuMachine, DirtyTracker) {
+    let launch = fixture.kvm_config("castor", memory, role);
+    let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let TrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
     let tracker = DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap();
     (machine, tracker)
 }
 
 /// Brings the pages of `set` from one memory to the other, and takes them out of it.
-fn copy(set: &mut PageSet, here: &GuestMemory, there: &GuestMemory) {
-    let mut encoder = Encoder::new();
-    let stamp = Stamp { vm: VmId(1), operation: OpId([1; 16]), generation: Generation(1), round: 1, first_sequence: 0 };
+fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMemory) {
+    let mut encoder = PageEncoder::new();
+    let stamp =
+        FrameStamp { vm: VmId(1), operation: OpId([1; 16]), generation: Generation(1), round: 1, first_sequence: 0 };
     let pages: Vec<u64> = set.iter().collect();
     for batch in pages.chunks(FRAME_PAGES) {
         for page in batch {
-            encoder.gather(*page, |content| here.read_page(*page, content)).unwrap();
+            encoder.gather(*page, |content| source_memory.read_page(*page, content)).unwrap();
         }
         let frame = encoder.finish(&stamp, true);
         let (header, body): (&[u8; HEADER_BYTES], _) = frame.split_first_chunk().unwrap();
-        for run in decode(header, body, there.pages(), &mut Vec::new()).unwrap().runs() {
+        for run in decode(header, body, target_memory.pages(), &mut Vec::new()).unwrap().runs() {
             match run {
-                Run::Zero { first, pages } => there.zero_range(first..first + u64::from(pages)).unwrap(),
-                Run::Sent { first, content } => there.put_pages(first, content).unwrap(),
-                Run::Changed { .. } => panic!("nobody sent a difference"),
+                PageRun::Zero { first, pages } => target_memory.zero_range(first..first + u64::from(pages)).unwrap(),
+                PageRun::Sent { first, content } => target_memory.write_pages(first, content).unwrap(),
+                PageRun::Delta { .. } => panic!("nobody sent a difference"),
             }
         }
     }
@@ -59,85 +58,85 @@ fn counts(memory: &GuestMemory) -> Vec<u32> {
     PAGES_WRITTEN.map(count).collect()
 }
 
-/// The guest's count after a move.
+/// The guest's count after a migration.
 #[derive(Debug)]
-struct Moved {
+struct MigrationResult {
     /// Every page holds at the target what it held at the paused source.
-    memory_is_whole: bool,
-    /// The last number printed before the move.
-    said: u32,
-    /// The numbers printed after it; none where the guest went astray.
-    goes_on: Vec<u32>,
+    memory_matches: bool,
+    /// The last number printed before the migration.
+    last_before: u32,
+    /// The numbers printed after it; none if the guest crashed.
+    after: Vec<u32>,
 }
 
-impl Moved {
+impl MigrationResult {
     /// The guest counts on as if nothing had happened.
-    fn counts_on(&self) -> bool {
-        // The line at the cut may be in two halves, one on each side.
-        let begins = self.goes_on.first().is_some_and(|first| (1..=2).contains(&first.wrapping_sub(self.said)));
-        self.memory_is_whole && begins && self.goes_on.windows(2).all(|pair| pair[1] == pair[0] + 1)
+    fn is_continuous(&self) -> bool {
+        // The line at the switchover may be split between both sides.
+        let begins = self.after.first().is_some_and(|first| (1..=2).contains(&first.wrapping_sub(self.last_before)));
+        self.memory_matches && begins && self.after.windows(2).all(|pair| pair[1] == pair[0] + 1)
     }
 }
 
-/// The whole move: rounds beside the running guest, pause, the last pages, device state, and on at the target. Without
-/// `scan_after_pause` what was written since the last round is forgotten.
-async fn move_it(scan_after_pause: bool) -> Moved {
-    let (world, here, there) = (World::new(), memory(), memory());
-    let (source, mut tracker) = start(&world, &here, Role::Fresh).await;
-    let (target, _tracker) = start(&world, &there, Role::Incoming).await;
+/// A complete migration: pre-copy, pause, final pages, device state, resume. Without `scan_after_pause`, writes since
+/// the last round are lost.
+async fn migrate(scan_after_pause: bool) -> MigrationResult {
+    let (fixture, source_memory, target_memory) = (QemuFixture::new(), memory(), memory());
+    let (source, mut tracker) = start(&fixture, &source_memory, MachineRole::Fresh).await;
+    let (target, _tracker) = start(&fixture, &target_memory, MachineRole::Incoming).await;
     source.cont().await.unwrap();
-    counts_on(&source, NUMBERS).await;
-    // What the waiting machine's own start put into its memory has no place in this guest.
-    there.zero_range(0..there.pages()).unwrap();
+    wait_for_count(&source, NUMBERS).await;
+    // Clear anything that the incoming machine wrote at startup.
+    target_memory.zero_range(0..target_memory.pages()).unwrap();
 
-    let mut pending = PageSet::empty(here.pages());
+    let mut pending = PageSet::empty(source_memory.pages());
     tracker.scan(&mut pending).unwrap();
-    here.data_ranges().unwrap().into_iter().for_each(|range| pending.insert_range(range));
+    source_memory.data_ranges().unwrap().into_iter().for_each(|range| pending.insert_range(range));
     for _ in 0..ROUNDS {
-        copy(&mut pending, &here, &there);
-        writes_all(&here).await;
+        copy(&mut pending, &source_memory, &target_memory);
+        wait_for_writes(&source_memory).await;
         tracker.scan(&mut pending).unwrap();
         assert!(pending.iter().eq(PAGES_WRITTEN), "it writes these pages and no other: {pending:?}");
     }
-    copy(&mut pending, &here, &there);
-    writes_all(&here).await;
+    copy(&mut pending, &source_memory, &target_memory);
+    wait_for_writes(&source_memory).await;
 
     source.stop().await.unwrap();
     if scan_after_pause {
         tracker.scan(&mut pending).unwrap();
-        copy(&mut pending, &here, &there);
+        copy(&mut pending, &source_memory, &target_memory);
     }
     let state = source.save_state().await.unwrap();
     if scan_after_pause {
         tracker.scan(&mut pending).unwrap();
-        copy(&mut pending, &here, &there);
+        copy(&mut pending, &source_memory, &target_memory);
     }
-    let said = *numbers(&source.console().log()).last().unwrap();
+    let last_before = *numbers(&source.console().log()).last().unwrap();
     target.load_state(state).await.unwrap();
-    let memory_is_whole = counts(&here) == counts(&there);
+    let memory_matches = counts(&source_memory) == counts(&target_memory);
     source.kill();
     target.cont().await.unwrap();
 
-    // One whose memory is not whole may do anything, also nothing.
-    let patience = if scan_after_pause { PATIENCE } else { PATIENCE / 30 };
-    let _ = tokio::time::timeout(patience, counts_on(&target, NUMBERS)).await;
-    Moved { memory_is_whole, said, goes_on: numbers(&target.console().log()) }
+    // A guest with incomplete memory may hang.
+    let limit = if scan_after_pause { TIMEOUT } else { TIMEOUT / 30 };
+    let _ = tokio::time::timeout(limit, wait_for_count(&target, NUMBERS)).await;
+    MigrationResult { memory_matches, last_before, after: numbers(&target.console().log()) }
 }
 
 #[tokio::test]
-async fn a_guest_moves_while_it_runs_and_counts_on() {
+async fn live_migration_preserves_the_count() {
     if kvm_opens() {
-        let moved = move_it(true).await;
-        assert!(moved.goes_on.len() >= NUMBERS, "{moved:?}");
-        assert!(moved.counts_on(), "{moved:?}");
+        let result = migrate(true).await;
+        assert!(result.after.len() >= NUMBERS, "{result:?}");
+        assert!(result.is_continuous(), "{result:?}");
     }
 }
 
-/// The proof can fail: without the scan after the pause, what the guest wrote last is not there.
+/// Negative control: without the scan after the pause, the last writes are lost.
 #[tokio::test]
 async fn without_the_scan_after_the_pause_its_count_is_wrong() {
     if kvm_opens() {
-        let moved = move_it(false).await;
-        assert!(!moved.memory_is_whole && !moved.counts_on(), "{moved:?}");
+        let result = migrate(false).await;
+        assert!(!result.memory_matches && !result.is_continuous(), "{result:?}");
     }
 }

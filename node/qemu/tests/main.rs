@@ -1,12 +1,12 @@
 //! The integration tests of this package. They are one program, so that they are compiled and linked once.
 
 mod cgroup;
+mod device_init;
 mod guest;
+mod hotplug;
 mod kvm;
-mod moves;
-mod plugs;
+mod migration;
 mod process;
-mod setups;
 mod smi_lock;
-mod stops;
+mod unexpected_stops;
 mod video;

@@ -1,21 +1,22 @@
-//! The life of a QEMU process: how it starts, as whom, and that nothing survives its owner.
+//! The lifecycle of a QEMU process: its start, its user, and that nothing outlives its owner.
 
 use std::{fs, io::Read, process::Stdio, time::Duration};
 
 use crate::guest;
-use crate::guest::{Disguise, NOBODY, PATIENCE, World, exists, memory, until};
+use crate::guest::{BootFormat, NOBODY, QemuFixture, TIMEOUT, exists, memory, wait_until};
 use pollux_qemu::{
-    ExitStatus, Launch, Machine, MachineEvent, Role, SpawnError, Spawner, StartError, Status, TrackingWish,
+    ExitStatus, MachineConfig, MachineEvent, MachineRole, MachineStatus, QemuMachine, QemuSpawner, SpawnError,
+    StartError, TrackingMode,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
 #[tokio::test]
 async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
-    let (world, memory) = (World::new(), memory());
-    let machine = world.start("polite, isn't it", &memory, Disguise::Sector, Role::Fresh).await;
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let machine = fixture.start("polite, isn't it", &memory, BootFormat::Sector, MachineRole::Fresh).await;
     let pid = machine.child().pid();
 
-    assert_eq!(machine.status().await.unwrap(), Status::Paused("prelaunch".to_owned()));
+    assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("prelaunch".to_owned()));
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let field =
         |name: &str| status.lines().find(|line| line.starts_with(name)).unwrap().split_ascii_whitespace().nth(1);
@@ -40,8 +41,8 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
 /// Neither the daemon's, which a panic may write, nor QEMU's.
 #[tokio::test]
 async fn a_guests_memory_is_in_no_core_dump() {
-    let (world, memory) = (World::new(), memory());
-    let machine = world.start("discreet", &memory, Disguise::Sector, Role::Fresh).await;
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let machine = fixture.start("discreet", &memory, BootFormat::Sector, MachineRole::Fresh).await;
     for process in ["self".to_owned(), machine.child().pid().to_string()] {
         let smaps = fs::read_to_string(format!("/proc/{process}/smaps")).unwrap();
         let (mut lines, mut mappings) = (smaps.lines(), 0);
@@ -55,11 +56,11 @@ async fn a_guests_memory_is_in_no_core_dump() {
 }
 
 #[tokio::test]
-async fn quit_ends_it_and_says_so() {
-    let (world, memory) = (World::new(), memory());
-    let machine = world.start("quits", &memory, Disguise::Kernel, Role::Fresh).await;
+async fn quit_exits_and_reports_events() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let machine = fixture.start("quits", &memory, BootFormat::Kernel, MachineRole::Fresh).await;
     machine.cont().await.unwrap();
-    assert_eq!(machine.status().await.unwrap(), Status::Running);
+    assert_eq!(machine.status().await.unwrap(), MachineStatus::Running);
     machine.quit().await.unwrap();
 
     let mut events = Vec::new();
@@ -84,32 +85,32 @@ const POWER_OFF: [u8; 11] = [0xfa, 0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf
 /// `cli`, "reset" to the keyboard controller, `hlt` for ever.
 const RESET: [u8; 8] = [0xfa, 0xb0, 0xfe, 0xe6, 0x64, 0xf4, 0xeb, 0xfd];
 
-/// A guest that switches itself off is no machine that died: its process stays until somebody decides.
+/// A guest power-off is not a machine failure: the process stays until its owner decides.
 #[tokio::test]
-async fn a_guest_that_switches_itself_off_is_told_and_kept() {
-    let (world, memory) = (World::new(), memory());
-    let boot = guest::sector(&world.path("off"), &POWER_OFF);
-    let launch = Launch { boot, ..world.launch("tired", &memory, Disguise::Sector, Role::Fresh) };
-    let machine = Machine::start(&world.spawner, launch).await.unwrap();
+async fn power_off_is_reported_and_process_stays() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let boot = guest::sector(&fixture.path("off"), &POWER_OFF);
+    let launch = MachineConfig { boot, ..fixture.config("tired", &memory, BootFormat::Sector, MachineRole::Fresh) };
+    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
     let off = MachineEvent::GuestShutdown { guest: true, reason: "guest-shutdown".to_owned() };
-    tokio::time::timeout(PATIENCE, async { while machine.next_event().await != off {} }).await.unwrap();
-    tokio::time::timeout(PATIENCE, async { while machine.next_event().await != MachineEvent::Stopped {} })
+    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != off {} }).await.unwrap();
+    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != MachineEvent::Stopped {} })
         .await
         .unwrap();
-    assert_eq!(machine.status().await.unwrap(), Status::Paused("shutdown".to_owned()));
+    assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("shutdown".to_owned()));
     assert_eq!(machine.child().exit(), None);
 }
 
 #[tokio::test]
-async fn a_guest_that_starts_over_is_told_and_the_power_button_is_accepted() {
-    let (world, memory) = (World::new(), memory());
-    let boot = guest::sector(&world.path("reset"), &RESET);
-    let launch = Launch { boot, ..world.launch("restless", &memory, Disguise::Sector, Role::Fresh) };
-    let machine = Machine::start(&world.spawner, launch).await.unwrap();
+async fn reset_is_reported_and_powerdown_accepted() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let boot = guest::sector(&fixture.path("reset"), &RESET);
+    let launch = MachineConfig { boot, ..fixture.config("restless", &memory, BootFormat::Sector, MachineRole::Fresh) };
+    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
     let reset = MachineEvent::Reset { guest: true };
-    tokio::time::timeout(PATIENCE, async { while machine.next_event().await != reset {} }).await.unwrap();
+    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != reset {} }).await.unwrap();
     machine.powerdown().await.unwrap();
 }
 
@@ -122,41 +123,45 @@ const HANG: [u8; 39] = [
 ];
 
 #[tokio::test]
-async fn a_guest_that_hangs_is_told_and_left_as_it_is() {
-    let (world, memory) = (World::new(), memory());
-    let boot = guest::sector(&world.path("hangs"), &HANG);
-    let launch = Launch { boot, watchdog: true, ..world.launch("stuck", &memory, Disguise::Sector, Role::Fresh) };
-    let machine = Machine::start(&world.spawner, launch).await.unwrap();
+async fn watchdog_expiry_is_only_reported() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let boot = guest::sector(&fixture.path("hangs"), &HANG);
+    let launch = MachineConfig {
+        boot,
+        watchdog: true,
+        ..fixture.config("stuck", &memory, BootFormat::Sector, MachineRole::Fresh)
+    };
+    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    let told = async { while machine.next_event().await != MachineEvent::WatchdogExpired {} };
-    tokio::time::timeout(PATIENCE, told).await.unwrap();
-    assert_eq!(machine.status().await.unwrap(), Status::Running);
+    let expired = async { while machine.next_event().await != MachineEvent::WatchdogExpired {} };
+    tokio::time::timeout(TIMEOUT, expired).await.unwrap();
+    assert_eq!(machine.status().await.unwrap(), MachineStatus::Running);
 }
 
 #[tokio::test]
 async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
-    let (world, memory) = (World::new(), memory());
-    let dropped = world.start("dropped", &memory, Disguise::Sector, Role::Fresh).await;
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let dropped = fixture.start("dropped", &memory, BootFormat::Sector, MachineRole::Fresh).await;
     let pid = dropped.child().pid();
     drop(dropped);
-    until("the dropped machine's process to go", || !exists(pid)).await;
+    wait_until("the dropped machine's process to go", || !exists(pid)).await;
 
-    let kept = world.start("kept", &memory, Disguise::Sector, Role::Fresh).await;
-    tokio::time::timeout(PATIENCE, world.spawner.shutdown())
+    let kept = fixture.start("kept", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    tokio::time::timeout(TIMEOUT, fixture.spawner.shutdown())
         .await
         .expect("shutdown waits for what it killed, not longer");
     assert!(!exists(kept.child().pid()));
     assert_eq!(kept.child().exit().unwrap().status, ExitStatus::Signal(9));
-    let late = world.spawner.spawn(world.launch("late", &memory, Disguise::Sector, Role::Fresh)).await;
-    assert!(matches!(late, Err(SpawnError::Ended { .. })));
+    let late = fixture.spawner.spawn(fixture.config("late", &memory, BootFormat::Sector, MachineRole::Fresh)).await;
+    assert!(matches!(late, Err(SpawnError::ShutDown { .. })));
 }
 
-/// Not a test of its own: the process that [`a_killed_daemon_takes_its_qemu_along`] starts and kills.
+/// Not a test of its own: the process that [`qemu_dies_with_killed_daemon`] starts and kills.
 #[tokio::test]
 #[ignore = "started by another test"]
 async fn a_daemon_that_waits_to_be_killed() {
-    let (world, memory) = (World::new(), memory());
-    let machine = world.start("orphan to be", &memory, Disguise::Sector, Role::Fresh).await;
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let machine = fixture.start("orphan to be", &memory, BootFormat::Sector, MachineRole::Fresh).await;
     machine.cont().await.unwrap();
     // Negative control: nothing ties this one to the life of its parent.
     let mut other = tokio::process::Command::new("sleep");
@@ -167,7 +172,7 @@ async fn a_daemon_that_waits_to_be_killed() {
 }
 
 #[tokio::test]
-async fn a_killed_daemon_takes_its_qemu_along() {
+async fn qemu_dies_with_killed_daemon() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
     let mut daemon = tokio::process::Command::new(std::env::current_exe().unwrap())
@@ -178,7 +183,7 @@ async fn a_killed_daemon_takes_its_qemu_along() {
         .spawn()
         .unwrap();
     let read = || fs::read_to_string(&file).unwrap_or_default();
-    until("the daemon to start its QEMU", || read().ends_with('\n')).await;
+    wait_until("the daemon to start its QEMU", || read().ends_with('\n')).await;
     let processes: Vec<i32> = read().split_ascii_whitespace().map(|process| process.parse().unwrap()).collect();
     let [qemu, other] = processes[..] else { panic!("not two processes: {processes:?}") };
     let name = fs::read_to_string(format!("/proc/{qemu}/comm")).unwrap();
@@ -188,40 +193,41 @@ async fn a_killed_daemon_takes_its_qemu_along() {
 
     // Nobody's child any more, it is reaped by whoever inherits orphans here; a zombie is dead enough.
     let gone = || fs::read_to_string(format!("/proc/{qemu}/stat")).map_or(true, |stat| stat.contains(") Z "));
-    tokio::time::timeout(Duration::from_secs(5), until("QEMU to follow its daemon", gone)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), wait_until("QEMU to follow its daemon", gone)).await.unwrap();
     let ended = kill_process(Pid::from_raw(other).unwrap(), Signal::KILL);
     assert!(ended.is_ok(), "the control itself is broken: a child that nothing ties to its parent is gone, too");
 }
 
 #[tokio::test]
-async fn what_cannot_start_says_why_and_leaves_nothing() {
-    let (world, memory) = (World::new(), memory());
-    let launch = || world.launch("refused", &memory, Disguise::Sector, Role::Fresh);
-    let spawn = |launch: Launch| world.spawner.spawn(launch);
+async fn failed_start_gives_reason_and_leaks_nothing() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let launch = || fixture.config("refused", &memory, BootFormat::Sector, MachineRole::Fresh);
+    let spawn = |launch: MachineConfig| fixture.spawner.spawn(launch);
 
-    let missing = spawn(Launch { binary: "/nonexistent/qemu".into(), ..launch() }).await;
+    let missing = spawn(MachineConfig { binary: "/nonexistent/qemu".into(), ..launch() }).await;
     assert!(matches!(missing, Err(SpawnError::Exec { .. })), "{missing:?}");
-    let boot = pollux_qemu::Boot::Sector(world.path("nothing"));
-    assert!(matches!(spawn(Launch { boot, ..launch() }).await, Err(SpawnError::BootFile { .. })));
-    for odd in [
-        Launch { machine: "q35,accel=kvm".to_owned(), ..launch() },
-        Launch { cpu: "max id=x".to_owned(), ..launch() },
-        Launch { vcpus: 0, ..launch() },
-        Launch { memory_bytes: 4096, ..launch() },
-        Launch { binary: "qemu".into(), ..launch() },
+    let boot = pollux_qemu::BootSource::Sector(fixture.path("nothing"));
+    assert!(matches!(spawn(MachineConfig { boot, ..launch() }).await, Err(SpawnError::BootFile { .. })));
+    for invalid in [
+        MachineConfig { machine: "q35,accel=kvm".to_owned(), ..launch() },
+        MachineConfig { cpu: "max id=x".to_owned(), ..launch() },
+        MachineConfig { vcpus: 0, ..launch() },
+        MachineConfig { memory_bytes: 4096, ..launch() },
+        MachineConfig { binary: "qemu".into(), ..launch() },
     ] {
-        assert!(matches!(spawn(odd).await, Err(SpawnError::BadLaunch { .. })));
+        assert!(matches!(spawn(invalid).await, Err(SpawnError::BadLaunch { .. })));
     }
     // A control group whose file takes no process number.
-    let cgroup = Some(world.path("no such group"));
-    assert!(matches!(spawn(Launch { cgroup, ..launch() }).await, Err(SpawnError::Step { .. })));
-    let joined = spawn(Launch { cgroup: Some("/dev/full".into()), ..launch() }).await;
+    let cgroup = Some(fixture.path("no such group"));
+    assert!(matches!(spawn(MachineConfig { cgroup, ..launch() }).await, Err(SpawnError::Step { .. })));
+    let joined = spawn(MachineConfig { cgroup: Some("/dev/full".into()), ..launch() }).await;
     assert!(
         matches!(&joined, Err(SpawnError::Step { step: "join the VM's control group", .. })),
         "a step that fails in the new process is named: {joined:?}"
     );
 
-    let unknown = Machine::start(&world.spawner, Launch { machine: "pc-q35-0.1".to_owned(), ..launch() }).await;
+    let unknown =
+        QemuMachine::start(&fixture.spawner, MachineConfig { machine: "pc-q35-0.1".to_owned(), ..launch() }).await;
     match unknown {
         Err(StartError::Exited { exit, .. }) => {
             assert_eq!(exit.status, ExitStatus::Code(1));
@@ -232,39 +238,40 @@ async fn what_cannot_start_says_why_and_leaves_nothing() {
     assert_eq!(children(), Vec::<i32>::new(), "no process is left");
 }
 
-/// A program that is no QEMU: it starts, and exits without a word on its control socket.
+/// A program other than QEMU starts, and exits without writing to the control socket.
 #[tokio::test]
-async fn a_program_that_is_no_qemu_is_found_out() {
-    let (world, memory) = (World::new(), memory());
-    let launch = world.launch("true", &memory, Disguise::Sector, Role::Fresh);
-    let started = Machine::start(&world.spawner, Launch { binary: "/bin/true".into(), ..launch }).await;
+async fn non_qemu_binary_fails_to_start() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let launch = fixture.config("true", &memory, BootFormat::Sector, MachineRole::Fresh);
+    let started = QemuMachine::start(&fixture.spawner, MachineConfig { binary: "/bin/true".into(), ..launch }).await;
     assert!(matches!(started, Err(StartError::Exited { .. })), "{started:?}");
 }
 
 #[tokio::test]
-async fn tracking_is_there_when_asked_for_and_only_once() {
-    let (world, memory) = (World::new(), memory());
-    for (wish, expected) in [(TrackingWish::Required, true), (TrackingWish::Optional, true), (TrackingWish::Off, false)]
+async fn requested_tracking_can_be_taken_once() {
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    for (mode, expected) in [(TrackingMode::Required, true), (TrackingMode::Optional, true), (TrackingMode::Off, false)]
     {
-        let launch = world.launch("tracked", &memory, Disguise::Sector, Role::Fresh);
-        let mut machine = Machine::start(&world.spawner, Launch { tracking: wish, ..launch }).await.unwrap();
-        assert_eq!(machine.take_tracking().is_ok(), expected, "{wish:?}");
+        let launch = fixture.config("tracked", &memory, BootFormat::Sector, MachineRole::Fresh);
+        let mut machine =
+            QemuMachine::start(&fixture.spawner, MachineConfig { tracking: mode, ..launch }).await.unwrap();
+        assert_eq!(machine.take_tracking().is_ok(), expected, "{mode:?}");
         assert!(machine.take_tracking().is_err());
     }
 }
 
 /// A kernel that only root may read, as some distributions install it, below a directory nobody may enter.
 #[tokio::test]
-async fn a_file_that_nobody_may_read_boots_all_the_same() {
+async fn root_only_kernel_file_still_boots() {
     use std::os::unix::fs::PermissionsExt;
-    let (world, memory) = (World::new(), memory());
-    let launch = world.launch("secret", &memory, Disguise::Kernel, Role::Fresh);
+    let (fixture, memory) = (QemuFixture::new(), memory());
+    let launch = fixture.config("secret", &memory, BootFormat::Kernel, MachineRole::Fresh);
     for name in ["kernel", "initrd"] {
-        fs::set_permissions(world.path(name), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(fixture.path(name), fs::Permissions::from_mode(0o600)).unwrap();
     }
-    let machine = Machine::start(&world.spawner, launch).await.unwrap();
+    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    guest::counts_on(&machine, 3).await;
+    guest::wait_for_count(&machine, 3).await;
 }
 
 #[tokio::test]
@@ -274,18 +281,18 @@ async fn the_version_is_known() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_start_at_once_and_a_caller_that_leaves_costs_nothing() {
+async fn cancelled_spawns_leak_no_process() {
     const MACHINES: usize = 6;
-    let world = World::new();
+    let fixture = QemuFixture::new();
     let memories: Vec<_> = (0..MACHINES).map(|_| memory()).collect();
     for memory in &memories {
-        // Leaves before the answer.
-        let launch = world.launch("left alone", memory, Disguise::Sector, Role::Fresh);
-        let _ = tokio::time::timeout(Duration::ZERO, world.spawner.spawn(launch)).await;
+        // Cancelled before the reply.
+        let launch = fixture.config("left alone", memory, BootFormat::Sector, MachineRole::Fresh);
+        let _ = tokio::time::timeout(Duration::ZERO, fixture.spawner.spawn(launch)).await;
     }
     let mut machines = Vec::new();
     for memory in &memories {
-        machines.push(world.start("one of many", memory, Disguise::Sector, Role::Fresh).await);
+        machines.push(fixture.start("one of many", memory, BootFormat::Sector, MachineRole::Fresh).await);
     }
     let mut mine: Vec<i32> = machines.iter().map(|machine| machine.child().pid()).collect();
     mine.sort_unstable();
@@ -307,6 +314,6 @@ fn children() -> Vec<i32> {
 /// The spawner is shared between threads.
 const _: fn() = || {
     fn shared<T: Send + Sync>() {}
-    shared::<Spawner>();
-    shared::<Machine>();
+    shared::<QemuSpawner>();
+    shared::<QemuMachine>();
 };

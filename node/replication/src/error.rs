@@ -5,10 +5,10 @@ use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_wire::{
     codec::{DecodeError, EncodeError},
     fault::RemoteError,
-    page::{NoRoom, PageError, Stamp},
+    page::{FrameFull, FrameStamp, PageError},
 };
 
-use super::{GuestError, comparing::PagesOutOfRange, staging::STAGED_BYTES_MAX};
+use super::{GuestError, staging::STAGED_BYTES_MAX, verify::PagesOutOfRange};
 
 pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
@@ -35,9 +35,9 @@ pub enum ReplicationError {
     Stream(#[from] StreamError),
     #[error("connected twice")]
     AlreadyConnected,
-    #[error("the target took nothing of what was sent to it for {} s", .ms / 1000)]
+    #[error("the target accepted no data for {} s", .ms / 1000)]
     Stalled { ms: u64 },
-    #[error("the link to the target was busy with other traffic, such as replicas of volumes, and carried nothing of this guest for {} s", .ms / 1000)]
+    #[error("the link to the target was busy with other traffic, such as volume replication, and carried no data of this guest for {} s", .ms / 1000)]
     Starved { ms: u64 },
     #[error("the source closed the connection")]
     SourceClosed,
@@ -50,22 +50,22 @@ pub enum ReplicationError {
     #[error("a control message of {0} bytes is too long")]
     MessageTooLong(usize),
     #[error(transparent)]
-    FrameFull(#[from] NoRoom),
+    FrameFull(#[from] FrameFull),
     #[error(transparent)]
     InvalidFrame(#[from] PageError),
-    #[error("a frame of {} for {} at {} is refused", .stamp.operation, .stamp.vm, .stamp.generation)]
-    FrameFenced { stamp: Stamp },
+    #[error("rejected a frame of {} for {} at {}", .stamp.operation, .stamp.vm, .stamp.generation)]
+    FrameFenced { stamp: FrameStamp },
     #[error("a frame starts at page {found} of its stream, not at {expected}")]
     FrameOutOfOrder { found: u64, expected: u64 },
     #[error(transparent)]
     PagesOutOfRange(#[from] PagesOutOfRange),
-    #[error("a device state of {state_bytes} bytes in {packed_bytes} is too long")]
+    #[error("a device state of {state_bytes} bytes ({packed_bytes} compressed) is too long")]
     StateTooLong { state_bytes: u64, packed_bytes: u64 },
     #[error("the source closed the connection before the device state")]
     StateMissing,
     #[error("the device state is {found} bytes, not {expected}")]
     StateLength { found: usize, expected: usize },
-    #[error("the device state cannot be unpacked: {0}")]
+    #[error("the device state cannot be decompressed: {0}")]
     Decompress(#[source] lz4_flex::block::DecompressError),
 
     // The source of a migration.
@@ -81,39 +81,38 @@ pub enum ReplicationError {
     TargetNotConnected,
     #[error("the target closed the connection")]
     TargetClosed,
-    #[error("the target did not take in round {round} within {} s", .ms / 1000)]
+    #[error("the target did not receive round {round} within {} s", .ms / 1000)]
     RoundTimeout { round: u32, ms: u64 },
-    #[error("the move was called off")]
+    #[error("the migration was aborted")]
     Cancelled,
 
     // The primary: first copy.
     #[error("the secondary is not connected")]
     SecondaryNotConnected,
-    #[error("a round trip to the second node takes {ms} ms, and lockstep needs {ms_max} at most")]
+    #[error("a round trip to the secondary takes {ms} ms, but lockstep allows at most {ms_max} ms")]
     LatencyTooHigh { ms: u128, ms_max: u64 },
-    #[error(
-        "it writes faster than its memory can be copied, and a user wants it to be held back for {0} % of its time at most"
-    )]
+    #[error("it writes faster than its memory can be copied, and may be throttled for at most {0} % of the time")]
     CopyThrottleLimit(u8),
     #[error("the guest writes faster than its memory can be copied: {left_mib} MiB are left")]
     NotConverging { left_mib: u64 },
-    #[error("the second node could not load the guest: {0}")]
+    #[error("the secondary could not load the guest: {0}")]
     TrialRefused(#[source] RemoteError),
-    #[error("the second node could not load the guest: it did not report the result within {} s", .ms / 1000)]
+    #[error("the secondary could not load the guest: it did not report the result within {} s", .ms / 1000)]
     TrialTimeout { ms: u64 },
-    #[error("the secondary names pages that are not in the guest")]
+    #[error("the secondary reported pages outside guest memory")]
     ResyncOutOfRange,
-    #[error("the secondary has no remnant")]
+    #[error("the secondary has no retained memory")]
     NoRetainedMemory,
 
     // The primary: epochs.
     #[error(
-        "it stood still for {percent} % of the time because it writes or sends more than the link carries, and a user wants {most} % at most"
+        "it was paused for {percent} % of the time because it writes or sends more than the link carries, and the \
+         configured limit is {most} %"
     )]
     ThrottleLimit { percent: u8, most: u8 },
-    #[error("the guest has written {0} pages within an epoch, more than a secondary takes at once")]
+    #[error("the guest wrote {0} pages in one epoch, more than a secondary can stage")]
     EpochTooLarge(u64),
-    #[error("the secondary takes {ms} ms to acknowledge an epoch, and has {PAIR_FENCE_MS}")]
+    #[error("the secondary takes {ms} ms to acknowledge an epoch, but the limit is {PAIR_FENCE_MS} ms")]
     AckTooLate { ms: u128 },
     #[error("the secondary has not acknowledged an epoch for {ms} ms")]
     AckTimeout { ms: u64 },
@@ -121,13 +120,13 @@ pub enum ReplicationError {
     PairEnded,
 
     // The primary: switchover to the next pair.
-    #[error("its copy has ended")]
+    #[error("its copy was aborted")]
     CopyEnded,
-    #[error("no epoch could be the last one of its pair")]
+    #[error("no epoch was usable as the pair's final one")]
     NoFinalEpoch,
     #[error("its memory changed after its last epoch; try again")]
     MemoryChanged,
-    #[error("the next pair has the guest")]
+    #[error("a new pair has taken over the guest")]
     Superseded,
     #[error("its new secondary was not ready within {ms} ms")]
     ReadyTimeout { ms: u64 },
@@ -135,32 +134,32 @@ pub enum ReplicationError {
     // The sink.
     #[error("there is no standby yet")]
     NoStandby,
-    #[error("its owner has said nothing for {ms} ms")]
+    #[error("its owner has been unresponsive for {ms} ms")]
     HeartbeatTimeout { ms: u64 },
-    #[error("epochs began where a move was expected")]
+    #[error("expected a migration, but epochs began")]
     UnexpectedLockstep,
-    #[error("an epoch came where a move was expected")]
+    #[error("expected a migration, but received an epoch")]
     UnexpectedEpoch,
     #[error("epoch {epoch} does not follow epoch {last}")]
     EpochOutOfOrder { epoch: u64, last: u64 },
-    #[error("an epoch has more console output than is kept of it")]
+    #[error("an epoch's console output exceeds the buffer")]
     ConsoleOverflow,
     #[error("the device state of epoch {0} is invalid: {1}")]
     InvalidState(u64, #[source] GuestError),
     #[error("its last device state is invalid: {0}")]
     InvalidFinalState(#[source] GuestError),
-    #[error("more than {STAGED_BYTES_MAX} bytes of pages came during its trial")]
+    #[error("more than {STAGED_BYTES_MAX} bytes of pages arrived during its trial load")]
     TrialOverflow,
-    #[error("the second node could not load the guest: {0}")]
+    #[error("the secondary could not load the guest: {0}")]
     TrialFailed(#[source] GuestError),
 
     // Samples.
     #[error("the target cannot be reached: {0}")]
     TargetUnreachable(#[source] OpenError),
-    #[error("the target does not take pages: {0}")]
+    #[error("the target does not accept pages: {0}")]
     SampleRefused(#[source] StreamError),
-    #[error("the target did not take 16 MiB within {} s", .ms / 1000)]
+    #[error("the target did not receive 16 MiB within {} s", .ms / 1000)]
     SampleTimeout { ms: u64 },
-    #[error("more than {0} frames to measure with")]
+    #[error("the sample has more than {0} frames")]
     SampleTooLarge(u32),
 }

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use pollux_vm::convergence::{Plan, Sample, plan};
+use pollux_vm::convergence::{MigrationEstimate, MigrationSample, estimate_migration};
 use pollux_wire::limits::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-use super::{flow::Link, pace::interval, sample::touched, staging::STAGED_BYTES_MAX};
+use super::{
+    checkpoint_pacing::interval, flow_control::LinkEstimate, sample::distinct_pages, staging::STAGED_BYTES_MAX,
+};
 
-/// Minimum speed at which pages are copied aside, in bytes per second.
-const ASIDE_BYTES_PER_S: f64 = 2e9;
+/// Minimum speed of copying pages to the epoch buffer, in bytes per second.
+const BUFFER_BYTES_PER_S: f64 = 2e9;
 /// Number of simulated epochs. Each depends on the duration of the previous one; after this many they are stable, or
 /// grow without end.
 const EPOCHS: usize = 30;
@@ -18,10 +20,10 @@ const COPIED_MS: u64 = 100;
 
 /// The expected epochs of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Epochs {
+pub struct EpochForecast {
     /// Pause per epoch.
     pub halted: Duration,
-    /// Maximum delay of an answer: it waits for the next pause, and until the secondary has that epoch.
+    /// Maximum output delay: the wait for the next pause, and then until the secondary has that epoch.
     pub delay: Duration,
     /// Part of the time in which the guest would run, in percent.
     pub speed_percent: u32,
@@ -33,7 +35,7 @@ pub struct Epochs {
     pub stalls: Option<String>,
 }
 
-/// Simulates the epochs of a guest that is paused for `halt` per epoch even if it has written nothing.
+/// Simulates the epochs of a guest that is paused for `base_pause` per epoch even if it has written nothing.
 #[must_use]
 #[expect(
     clippy::cast_precision_loss,
@@ -41,29 +43,29 @@ pub struct Epochs {
     clippy::cast_sign_loss,
     reason = "numbers of pages and bytes are far below 2^52, and never negative"
 )]
-pub fn epochs(sample: &Sample, halt: Duration) -> Epochs {
+pub fn simulate_epochs(sample: &MigrationSample, base_pause: Duration) -> EpochForecast {
     let (rate, set) = (sample.dirty_pages_per_s as f64, sample.dirty_pages_max.max(1) as f64);
     let page = PAGE_BYTES as f64;
-    let real = 1.0 - (sample.zero_permille.min(1000) as f64) / 1000.0;
-    let link = Link::of(sample.bytes_per_s.max(1) as f64 / (real.max(0.001) * page));
-    let (mut halted, mut sent, mut run, mut dirty) = (halt, Duration::ZERO, Duration::ZERO, 0.0);
-    let (mut held_back, mut full) = (Duration::ZERO, Duration::MAX);
+    let nonzero = 1.0 - (sample.zero_permille.min(1000) as f64) / 1000.0;
+    let link = LinkEstimate::with_rate(sample.bytes_per_s.max(1) as f64 / (nonzero.max(0.001) * page));
+    let (mut halted, mut sent, mut run, mut dirty) = (base_pause, Duration::ZERO, Duration::ZERO, 0.0);
+    let (mut throttled, mut max_run) = (Duration::ZERO, Duration::MAX);
     for _ in 0..EPOCHS {
-        run = interval(halted).max(sent.saturating_sub(held_back)).min(full.max(halted));
-        dirty = touched(rate, set, run.as_secs_f64());
-        halted = halt + Duration::from_secs_f64(dirty * page / ASIDE_BYTES_PER_S);
-        sent = Duration::from_secs_f64(dirty * real * page / sample.bytes_per_s.max(1) as f64);
-        (held_back, full) = (link.stand(run, dirty as u64), link.full(run, dirty as u64));
+        run = interval(halted).max(sent.saturating_sub(throttled)).min(max_run.max(halted));
+        dirty = distinct_pages(rate, set, run.as_secs_f64());
+        halted = base_pause + Duration::from_secs_f64(dirty * page / BUFFER_BYTES_PER_S);
+        sent = Duration::from_secs_f64(dirty * nonzero * page / sample.bytes_per_s.max(1) as f64);
+        (throttled, max_run) = (link.pause_time(run, dirty as u64), link.max_run_time(run, dirty as u64));
     }
-    // A guest that writes too fast is held back during the first copy, too.
-    let Plan { total_ms, .. } = plan(sample, COPIED_MS, true);
+    // A guest that writes too fast is throttled during the initial copy, too.
+    let MigrationEstimate { total_ms, .. } = estimate_migration(sample, COPIED_MS, true);
     let too_much = dirty * page > STAGED_BYTES_MAX as f64;
-    let whole = halted + held_back + run;
-    Epochs {
+    let period = halted + throttled + run;
+    EpochForecast {
         halted,
-        delay: whole,
-        speed_percent: (100.0 * run.as_secs_f64() / whole.as_secs_f64()).round() as u32,
-        wire_bytes_per_s: (dirty * real * page * sample.wire_permille as f64 / 1000.0 / whole.as_secs_f64()) as u64,
+        delay: period,
+        speed_percent: (100.0 * run.as_secs_f64() / period.as_secs_f64()).round() as u32,
+        wire_bytes_per_s: (dirty * nonzero * page * sample.wire_permille as f64 / 1000.0 / period.as_secs_f64()) as u64,
         copy_ms: total_ms,
         stalls: too_much.then(|| format!("it writes {} MiB within an epoch", (dirty * page) as u64 >> 20)),
     }
@@ -73,10 +75,10 @@ pub fn epochs(sample: &Sample, halt: Duration) -> Epochs {
 mod tests {
     use super::*;
 
-    const HALT: Duration = Duration::from_millis(10);
+    const PAUSE: Duration = Duration::from_millis(10);
 
-    fn guest(dirty_pages_per_s: u64, dirty_pages_max: u64) -> Sample {
-        Sample {
+    fn guest(dirty_pages_per_s: u64, dirty_pages_max: u64) -> MigrationSample {
+        MigrationSample {
             pages: 262_144,
             zero_permille: 0,
             wire_permille: 500,
@@ -88,18 +90,18 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_guest_pays_for_its_halts_alone() {
-        let idle = epochs(&guest(0, 1), HALT);
-        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (HALT, 83, 0));
-        assert_eq!((idle.delay, idle.stalls), (HALT * 6, None));
+    fn idle_guest_pays_only_for_pauses() {
+        let idle = simulate_epochs(&guest(0, 1), PAUSE);
+        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (PAUSE, 83, 0));
+        assert_eq!((idle.delay, idle.stalls), (PAUSE * 6, None));
     }
 
     #[test]
-    fn a_guest_that_writes_pays_more_and_one_that_outruns_the_link_is_held_back() {
-        let (idle, busy) = (epochs(&guest(0, 1), HALT), epochs(&guest(20_000, 50_000), HALT));
+    fn busy_guest_costs_more_and_is_throttled_beyond_link_speed() {
+        let (idle, busy) = (simulate_epochs(&guest(0, 1), PAUSE), simulate_epochs(&guest(20_000, 50_000), PAUSE));
         assert!(busy.delay > idle.delay && busy.wire_bytes_per_s > 10_000_000, "{busy:?}");
         assert_eq!(busy.stalls, None);
-        let wild = epochs(&guest(2_000_000, 260_000), HALT);
+        let wild = simulate_epochs(&guest(2_000_000, 260_000), PAUSE);
         assert!(wild.speed_percent < 30 && wild.stalls.is_none(), "{wild:?}");
     }
 }

@@ -6,12 +6,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_state::id::OpId;
-use pollux_wire::{fault::in_words, id::NodeId, limits::PAGE_BYTES};
+use pollux_wire::{fault::error_chain, id::NodeId, limits::PAGE_BYTES};
 
 use super::{
-    Compared,
-    cost::Took,
-    readers::{Reader, Traces},
+    VerifyProgress,
+    dirty_readers::{DirtyPageReader, PairTraces},
+    epoch_stats::EpochSample,
 };
 
 /// An operation on a guest or a machine failed, for this reason.
@@ -19,64 +19,65 @@ use super::{
 #[error("{0}")]
 pub struct GuestError(pub String);
 
-fn no_epochs() -> GuestError {
-    GuestError("this guest cannot be stopped for an epoch".into())
+fn epochs_unsupported() -> GuestError {
+    GuestError("this guest cannot be paused for an epoch".into())
 }
 
-/// The receiver of a guest's last state in a pair.
+/// The role in the next pair of the node that receives a guest's final state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heir {
-    /// It goes on with the guest.
-    Owner,
-    /// It may have to take over from that, and to undo its writes.
+pub enum NextPairRole {
+    /// It resumes the guest.
+    Primary,
+    /// It may have to take over from the new primary, and undo its writes.
     Secondary,
 }
 
-/// The memory with which a standby began, if that was left of an earlier machine of its VM on this node (safety rule 26).
+/// Describes the memory that a standby inherited from an earlier machine of its VM on this node (safety rule 26).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Remnant {
-    /// The pair in which it was last, and the pages that were written on this node since the last epoch of that. `None`: unknown.
-    pub of: Option<(OpId, PageSet)>,
+pub struct RetainedMemoryInfo {
+    /// Its last pair, and the pages written on this node since that pair's last epoch. `None`: unknown.
+    pub trace: Option<(OpId, PageSet)>,
 }
 
 /// The state of one guest, as far as a secondary or a target needs it.
 #[async_trait]
 pub trait GuestState: Send + Sync + 'static {
     /// The guest's memory.
-    fn memory(&self) -> Arc<dyn Memory>;
+    fn memory(&self) -> Arc<dyn PagedMemory>;
 
     /// Pages of its memory that were ever written; all others are zero.
     async fn populated(&self) -> Result<PageSet, GuestError>;
 
     /// A new reader: from here on [`GuestState::scan`] with it finds every write of the guest, whoever else scans.
-    async fn track(&self) -> Result<Reader, GuestError>;
+    async fn track(&self) -> Result<DirtyPageReader, GuestError>;
 
     /// Write-protects the pages again, then adds those written since the reader's last scan (or since it began) to
     /// `dirty`.
-    async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError>;
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestError>;
 
     /// The traces of its last pairs.
-    fn traces(&self) -> Traces {
-        Traces::default()
+    fn traces(&self) -> PairTraces {
+        PairTraces::default()
     }
 
-    /// For an owner: the epochs of `pair` begin, by this reader. That stays as its trace.
-    fn begins_epochs(&self, _pair: OpId, _reader: &Reader) {}
+    /// Primary: the epochs of `pair` begin, tracked by this reader, which is kept as the pair's trace.
+    fn begin_epochs(&self, _pair: OpId, _reader: &DirtyPageReader) {}
 
-    /// For a copy: the memory with which it began, unless that was empty.
-    fn remnant(&self) -> Option<Remnant> {
+    /// Standby: the retained memory that it started with, if any.
+    fn retained_memory(&self) -> Option<RetainedMemoryInfo> {
         None
     }
 
-    /// For a copy: its memory has every epoch of this pair that it has acknowledged, and will until the next call. `None`: of no pair.
-    fn vouch(&self, _pair: Option<OpId>) {}
+    /// Standby: declares that, until the next call, its memory holds every epoch that it acknowledges in this pair.
+    /// `None`: in no pair.
+    fn mark_synced(&self, _pair: Option<OpId>) {}
 
     /// The device state of a paused guest, without its memory.
     async fn save(&self) -> Result<Bytes, GuestError>;
 
     /// Returns the number for a new secondary. Whoever releases output held for secondaries names the highest number
     /// that it covers.
-    fn next_number(&self) -> u64 {
+    fn next_secondary_number(&self) -> u64 {
         0
     }
 
@@ -85,73 +86,74 @@ pub trait GuestState: Send + Sync + 'static {
     ///
     /// `after`: the number by which the guest's volumes know the epoch that the secondary has already; 0: it has none.
     async fn hold_output(&self, _number: u64, _secondary: NodeId, _after: u64) -> Result<(), GuestError> {
-        Err(no_epochs())
+        Err(epochs_unsupported())
     }
 
-    /// For a guest that is still halted at the end of the epoch with this `state`: the state with which `heir` takes its place in a new pair,
-    /// whose secondary is on the node `secondary`. For an owner the guest's volumes are handed over, until [`Self::take_back`].
-    async fn state_for(&self, _heir: Heir, _secondary: NodeId, _state: Bytes) -> Result<Bytes, GuestError> {
-        Err(no_epochs())
+    /// For a guest still paused at the end of the epoch with this `state`: the state for the given role in a new pair,
+    /// whose secondary is on the node `secondary`. For a primary, the guest's volumes are handed over until
+    /// [`Self::reclaim_volumes`].
+    async fn state_for(&self, _role: NextPairRole, _secondary: NodeId, _state: Bytes) -> Result<Bytes, GuestError> {
+        Err(epochs_unsupported())
     }
 
-    /// The guest stays here after all: takes its volumes back, if it may run. Call this before it goes on.
-    async fn take_back(&self) {}
+    /// The guest stays here after all: reclaims its volumes, if it may run. Call this before resuming it.
+    async fn reclaim_volumes(&self) {}
 
-    /// CPU time that each virtual processor has used so far. Empty: unknown.
-    fn worked(&self) -> Vec<Duration> {
+    /// CPU time used by each vCPU so far. Empty if unknown.
+    fn vcpu_times(&self) -> Vec<Duration> {
         Vec::new()
     }
 
-    /// Waits until its processors are idle, at most for this long.
-    async fn until_idle(&self, _most: Duration) {}
+    /// Waits at most this long until its vCPUs are idle.
+    async fn wait_until_idle(&self, _timeout: Duration) {}
 
     /// For a copy: waits until its host's network would let its frames pass, at most for as long as a source waits.
-    async fn until_reachable(&self) {}
+    async fn wait_until_reachable(&self) {}
 
     /// Prepares for the next pause while the guest runs, so that it is shorter.
-    async fn before_halt(&self) {}
+    async fn prepare_pause(&self) {}
 
     /// Pauses the guest briefly.
-    async fn halt(&self) -> Result<(), GuestError> {
-        Err(no_epochs())
+    async fn pause_briefly(&self) -> Result<(), GuestError> {
+        Err(epochs_unsupported())
     }
 
-    /// Like [`Self::halt`], for a guest whose device state is needed next.
-    async fn halt_to_save(&self) -> Result<(), GuestError> {
-        self.halt().await
+    /// Like [`Self::pause_briefly`], for a guest whose device state is needed next.
+    async fn pause_to_save(&self) -> Result<(), GuestError> {
+        self.pause_briefly().await
     }
 
-    /// Ends this epoch of a halted guest and returns its device state. Output until now belongs to the epoch; later
-    /// writes to its disks belong to the next one.
+    /// Ends this epoch of a paused guest and returns its device state. Output so far belongs to the epoch; later disk
+    /// writes belong to the next.
     async fn checkpoint(&self, _epoch: u64) -> Result<Bytes, GuestError> {
-        Err(no_epochs())
+        Err(epochs_unsupported())
     }
 
-    /// `false`: a driver in the guest was setting up a device at that checkpoint, and the device would be dead where the guest
-    /// goes on from there (safety rule 24). It is `true` again after a limited time.
-    fn can_go_on_from(&self, _state: &[u8]) -> bool {
+    /// False if a guest driver was initializing a device at that checkpoint, so that the device would be dead after a
+    /// resume from it (safety rule 24). Becomes true again after a limited time.
+    fn can_resume_from(&self, _state: &[u8]) -> bool {
         true
     }
 
-    /// True if its machine exists and responds. The end of a machine is reported elsewhere.
-    async fn is_well(&self) -> bool {
+    /// True if its machine exists and responds. A machine's exit is reported elsewhere.
+    async fn is_responsive(&self) -> bool {
         true
     }
 
-    /// Resumes a halted guest.
-    async fn go_on(&self) -> Result<(), GuestError> {
-        Err(no_epochs())
+    /// Resumes a briefly paused guest.
+    async fn unpause(&self) -> Result<(), GuestError> {
+        Err(epochs_unsupported())
     }
 
-    /// The device state of a guest that was halted for a trial; this ends no epoch.
+    /// The device state of a guest paused for a trial load; this ends no epoch.
     async fn sample_state(&self) -> Result<Bytes, GuestError> {
-        Err(no_epochs())
+        Err(epochs_unsupported())
     }
 
     /// For a complete copy: loads this device state into a machine that is then discarded, without changing the copy
     /// (safety rule 8).
     async fn try_state(&self, _state: Bytes) -> Result<(), GuestError> {
-        Err(no_epochs())
+        Err(epochs_unsupported())
     }
 
     /// The same for the state of an epoch.
@@ -159,16 +161,16 @@ pub trait GuestState: Send + Sync + 'static {
         self.try_state(state).await
     }
 
-    /// For a copy: checks that the device state has the same form as the one that was tried.
+    /// Standby: checks that the device state has the same layout as in the trial load.
     ///
     /// # Errors
-    /// The reason why it would not load, for people.
+    /// A readable reason why it would not load.
     fn check_state(&self, _state: &[u8]) -> Result<(), GuestError> {
         Ok(())
     }
 
-    /// True if these bytes are a whole device state, of whatever machine.
-    fn is_state(&self, _state: &[u8]) -> bool {
+    /// True if these bytes are a complete device state of any machine.
+    fn is_complete_state(&self, _state: &[u8]) -> bool {
         true
     }
 
@@ -181,11 +183,11 @@ pub trait GuestState: Send + Sync + 'static {
         false
     }
 
-    /// Records the cost of an epoch, for people; the guest measures the delay of its frames itself.
-    fn took(&self, _epoch: Took) {}
+    /// Records an epoch's cost for display; the guest measures its output delay itself.
+    fn record_epoch(&self, _epoch: EpochSample) {}
 
-    /// Records the progress of a comparison, for people.
-    fn compared(&self, _: Compared) {}
+    /// Records verification progress for display.
+    fn record_verify(&self, _: VerifyProgress) {}
 
     /// True if so much output is held that the guest must not send more.
     fn output_is_full(&self) -> bool {
@@ -193,7 +195,7 @@ pub trait GuestState: Send + Sync + 'static {
     }
 
     /// Waits until output is held.
-    async fn output_waits(&self) {
+    async fn wait_for_output(&self) {
         std::future::pending().await
     }
 
@@ -201,13 +203,13 @@ pub trait GuestState: Send + Sync + 'static {
     fn log(&self) -> ConsoleLog;
 
     /// The output from position `from` on, including output that is held for the secondary.
-    fn said_since(&self, from: u64) -> ConsoleLog {
+    fn console_since(&self, from: u64) -> ConsoleLog {
         self.log().since(from)
     }
 
     /// Puts console output from another node or an earlier run before the output of this one. Only before the guest
     /// runs.
-    fn remember(&self, log: &ConsoleLog);
+    fn prepend_console(&self, log: &ConsoleLog);
 }
 
 /// The last 64 KiB that a guest wrote to its serial console.
@@ -240,7 +242,7 @@ impl ConsoleLog {
 }
 
 /// A guest's memory, in pages.
-pub trait Memory: Send + Sync + 'static {
+pub trait PagedMemory: Send + Sync + 'static {
     /// Number of pages.
     fn pages(&self) -> u64;
 
@@ -248,7 +250,7 @@ pub trait Memory: Send + Sync + 'static {
     fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]);
 
     /// True if [`Self::read`] returns the difference to the receiver's copy of the page.
-    fn is_difference(&self, _page: u64) -> bool {
+    fn is_delta(&self, _page: u64) -> bool {
         false
     }
 
@@ -265,23 +267,23 @@ pub trait Memory: Send + Sync + 'static {
     fn zero(&self, pages: Range<u64>) -> Result<(), GuestError>;
 
     /// Applies a difference (XOR) to consecutive pages, beginning with `page`. Only before the guest runs.
-    fn amend(&self, page: u64, difference: &[u8]) -> Result<(), GuestError> {
+    fn apply_delta(&self, page: u64, delta: &[u8]) -> Result<(), GuestError> {
         let mut content = [0; PAGE_BYTES];
-        (page..).zip(difference.as_chunks::<PAGE_BYTES>().0).try_for_each(|(page, difference)| {
+        (page..).zip(delta.as_chunks::<PAGE_BYTES>().0).try_for_each(|(page, delta)| {
             self.read(page, &mut content);
-            apply(difference, &mut content);
+            xor_page(delta, &mut content);
             self.write(page, &content)
         })
     }
 }
 
-/// Not in [`Memory::amend`] itself, which is compiled with each implementation: there a debug build would go byte by byte.
+/// Not in [`PagedMemory::apply_delta`] itself, which is compiled with each implementation: there a debug build would go byte by byte.
 #[inline(never)]
-fn apply(difference: &[u8; PAGE_BYTES], content: &mut [u8; PAGE_BYTES]) {
-    content.iter_mut().zip(difference).for_each(|(byte, change)| *byte ^= change);
+fn xor_page(delta: &[u8; PAGE_BYTES], content: &mut [u8; PAGE_BYTES]) {
+    content.iter_mut().zip(delta).for_each(|(byte, change)| *byte ^= change);
 }
 
-impl Memory for GuestMemory {
+impl PagedMemory for GuestMemory {
     fn pages(&self) -> u64 {
         Self::pages(self)
     }
@@ -295,10 +297,10 @@ impl Memory for GuestMemory {
     }
 
     fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestError> {
-        self.put_pages(page, content).map_err(|error| GuestError(format!("the memory: {}", in_words(&error))))
+        self.write_pages(page, content).map_err(|error| GuestError(format!("guest memory: {}", error_chain(&error))))
     }
 
     fn zero(&self, pages: Range<u64>) -> Result<(), GuestError> {
-        self.zero_range(pages).map_err(|error| GuestError(format!("the memory: {}", in_words(&error))))
+        self.zero_range(pages).map_err(|error| GuestError(format!("guest memory: {}", error_chain(&error))))
     }
 }

@@ -1,83 +1,83 @@
 //! Replicates a VM's state to another node: guest memory, device state and console.
 //!
-//! A [`Source`] belongs to the node that runs the guest, a [`Sink`] to the node that gets the copy. The VM's actor
-//! starts one for each move and ends it with the move. Both report to it with [`pollux_vm::Event`]s over a bounded
-//! channel; a report after the end of a session is lost with that channel. The actor decides, according to the log, when
-//! to begin, to switch over and to give up.
+//! A [`MigrationSource`] runs on the guest's node, a [`ReplicationSink`] on the node that receives the copy. The VM's
+//! actor starts and stops one per migration. Both send it [`pollux_vm::VmEvent`]s over a bounded channel; events after
+//! the end of a session are dropped with that channel. The actor decides from the log when to start, switch over and
+//! abort.
 //!
 //! ```text
-//!   GuestState -> PageSet -> PageStream x 4 -> QUIC, bulk connection -> Sink -> GuestState
+//!   GuestState -> PageSet -> PageStream x 4 -> QUIC, bulk connection -> sink -> GuestState
 //!       |                                                                ^
 //!       `----- device state, console ---> control stream ----------------'
 //! ```
-//! It must never depend on the daemon, the log or the API: it uses the guest through [`GuestState`] and the node through
-//! [`Services`].
+//! It must never depend on the daemon, the log or the API: it uses the guest through [`GuestState`] and the node
+//! through [`ReplicationServices`].
 
-pub mod budget;
-mod comparing;
+pub mod bandwidth;
+mod checkpoint_pacing;
 mod connection;
-mod control;
-mod copies;
-mod cost;
+mod control_reader;
+mod control_stream;
+mod delta_cache;
+pub mod dirty_readers;
+mod epoch_stats;
 mod error;
-mod flow;
+mod flow_control;
 pub mod forecast;
 pub mod guest;
-mod hearing;
-mod pace;
-mod pages;
+mod page_stream;
 mod primary;
-pub mod readers;
 pub mod sample;
 mod sink;
 mod source;
 mod staging;
+mod verify;
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_link::{Class, Endpoint, To};
+use pollux_link::{Endpoint, PeerAddress, TrafficClass};
 use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use error::Result;
 
-pub use budget::Budget;
-pub use comparing::{Compared, PagesOutOfRange};
-pub use cost::{Cost, Costs, Took};
+pub use bandwidth::BandwidthBudget;
+pub use epoch_stats::{EpochHistory, EpochSample, EpochStats};
 pub use error::ReplicationError;
-pub use guest::{ConsoleLog, GuestError, GuestState, Heir, Memory, Remnant};
-pub use primary::{Base, Primary, Stand, Successor};
-pub use sink::{Kept, STREAMS_MAX, Sink, refuse};
-pub use source::{STREAMS, Source};
+pub use guest::{ConsoleLog, GuestError, GuestState, NextPairRole, PagedMemory, RetainedMemoryInfo};
+pub use primary::{BaseEpoch, LockstepPrimary, PairChangeRequest, SuccessorSession};
+pub use sink::{ReplicationSink, ReusedCopy, STREAMS_MAX, refuse};
+pub use source::{MigrationSource, STREAMS};
+pub use verify::{PagesOutOfRange, VerifyProgress};
 
 /// The services of a node that replication uses.
 #[derive(Clone)]
-pub struct Services {
+pub struct ReplicationServices {
     /// Connections to other nodes.
     pub endpoint: Endpoint,
     /// The rate limit for all bulk traffic of this node.
-    pub bulk: Arc<Budget>,
+    pub bulk: Arc<BandwidthBudget>,
     /// Tracks the tasks of all sessions.
     pub tasks: TaskTracker,
     /// The clock of the VM cores, in milliseconds.
     pub now: Arc<dyn Fn() -> Millis + Send + Sync>,
 }
 
-impl Services {
+impl ReplicationServices {
     /// Runs a task in the caller's tracing span.
     fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) {
         self.tasks.spawn(work.in_current_span());
     }
 
     /// Bytes sent to a node over the bulk connection.
-    fn sent_bytes(&self, to: &To) -> u64 {
-        self.endpoint.path(to.node, Class::Bulk).map_or(0, |path| path.sent_bytes)
+    fn sent_bytes(&self, to: &PeerAddress) -> u64 {
+        self.endpoint.path_stats(to.node, TrafficClass::Bulk).map_or(0, |path| path.sent_bytes)
     }
 
     /// The mean time of the last round trips over that connection.
-    fn round_trip(&self, to: &To) -> Duration {
-        Duration::from_micros(self.endpoint.path(to.node, Class::Bulk).map_or(0, |path| path.rtt_us))
+    fn round_trip(&self, to: &PeerAddress) -> Duration {
+        Duration::from_micros(self.endpoint.path_stats(to.node, TrafficClass::Bulk).map_or(0, |path| path.rtt_us))
     }
 }
 

@@ -1,9 +1,9 @@
-//! Takes a short sample for the forecast of a move: the guest's write rate, the content of its pages, and the speed of
-//! link and target.
+//! Takes a short sample for a migration forecast: the guest's dirty rate, its page contents, and the speed of link and
+//! target.
 //!
-//! This never disturbs a move. The guest is tracked for half a second, as for a move; some of its pages are compressed,
-//! sent to the target on the same kind of streams, decompressed there and dropped. A move that begins meanwhile takes
-//! over the tracker, and the sample fails; a sample never takes it from a move.
+//! The guest is tracked for half a second with a reader of its own, so a concurrent migration is not disturbed. Some of
+//! its pages are compressed, sent on the same kind of streams as in a migration, decompressed on the target and
+//! dropped.
 
 use std::{
     collections::BTreeSet,
@@ -13,19 +13,19 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_link::{RecvStream, SendStream, To};
+use pollux_link::{PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, Owner, VmId};
 use pollux_vm::{
     Millis,
-    convergence::Sample,
+    convergence::MigrationSample,
     event::RoundReport,
-    message::{Greeting, ProbeGreeting},
+    message::{ControlStreamHeader, ProbeStreamHeader},
 };
 use pollux_wire::{
-    limits::{Limit, PAGE_BYTES},
+    limits::{PAGE_BYTES, SizeLimit},
     method::VM_PROBE,
-    page::{self, HEADER_BYTES, Header},
+    page::{self, HEADER_BYTES, PageFrameHeader},
     record,
 };
 use tokio::{
@@ -35,18 +35,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    GuestState, ReplicationError, Result, STREAMS, Services, millis,
-    pages::{self, PIECE_PAGES, PageStream, Tally, Way},
+    GuestState, ReplicationError, ReplicationServices, Result, STREAMS, millis,
+    page_stream::{self, CHUNK_PAGES, PageStream, RoundCounters, SendLimiter},
 };
 
 /// Times of the two scans for written pages, in milliseconds after the beginning.
-const LOOKS_MS: [u64; 2] = [100, 500];
-/// Number of pieces of memory that are sent to measure the speed: 16 MiB.
-const PIECES: usize = 16;
+const SCAN_TIMES_MS: [u64; 2] = [100, 500];
+/// Number of memory chunks sent to measure the speed: 16 MiB.
+const SAMPLE_CHUNKS: usize = 16;
 /// Maximum time to open a stream, in milliseconds.
-const OPEN_MS_MAX: u64 = 2_000;
-/// Maximum time to send the pieces, in milliseconds: links below 40 Mbit/s need longer.
-const SEND_MS_MAX: u64 = 4_000;
+const OPEN_TIMEOUT_MS: u64 = 2_000;
+/// Timeout for sending the chunks, in milliseconds: links below 40 Mbit/s exceed it.
+const SEND_TIMEOUT_MS: u64 = 4_000;
 /// Maximum number of frames on one stream.
 const FRAMES_MAX: u32 = 64;
 /// Maximum number of probe streams that a node serves at once. Further ones wait, and time out.
@@ -55,29 +55,28 @@ const PROBES_MAX: usize = 8;
 const PRIORITY: i32 = -20;
 
 /// Limits the probe streams on this node.
-static ROOM: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(PROBES_MAX));
+static PROBE_SLOTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(PROBES_MAX));
 
-/// Takes a sample of a guest, the VM `vm` of `me`, and of the link to another node. `commit_ms` is the time that the
-/// log takes to answer.
+/// Samples the guest of the VM `vm`, owned by `me`, and the link to another node. `commit_ms` is the commit latency.
 ///
 /// # Errors
-/// The reason why there is no sample, for people.
+/// A readable reason why sampling failed.
 pub async fn take(
-    services: &Services,
+    services: &ReplicationServices,
     guest: Arc<dyn GuestState>,
     vm: VmId,
     me: Owner,
-    to: &To,
+    to: &PeerAddress,
     commit_ms: Millis,
-) -> Result<Sample, ReplicationError> {
+) -> Result<MigrationSample, ReplicationError> {
     let populated = guest.populated().await?;
-    let (dirty_pages_per_s, dirty_pages_max) = writes(&*guest, populated.len()).await?;
+    let (dirty_pages_per_s, dirty_pages_max) = measure_writes(&*guest, populated.len()).await?;
     let sent = send(services, &*guest, vm, me, to, &populated).await?;
 
     let real = sent.pages.saturating_sub(sent.zero_pages);
     let real_bytes = real * PAGE_BYTES as u64;
     let per = |part: u64, whole: u64| part.saturating_mul(1000).checked_div(whole);
-    Ok(Sample {
+    Ok(MigrationSample {
         pages: populated.len(),
         zero_permille: per(sent.zero_pages, sent.pages).unwrap_or(0),
         wire_permille: per(sent.wire_bytes, real_bytes).unwrap_or(1000),
@@ -90,19 +89,19 @@ pub async fn take(
 }
 
 /// The number of pages that the guest writes per second, each counted once, and the size of its working set.
-async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64)> {
+async fn measure_writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64)> {
     let reader = guest.track().await.map_err(ReplicationError::Tracking)?;
     let mut dirty = PageSet::empty(guest.memory().pages());
     let began = Instant::now();
-    let mut looks = [(0.0, 0); LOOKS_MS.len()];
-    for (look, at_ms) in looks.iter_mut().zip(LOOKS_MS) {
+    let mut scans = [(0.0, 0); SCAN_TIMES_MS.len()];
+    for (scan, at_ms) in scans.iter_mut().zip(SCAN_TIMES_MS) {
         tokio::time::sleep_until(began + Duration::from_millis(at_ms)).await;
         let at = began.elapsed();
         guest.scan(&reader, &mut dirty).await?;
-        *look = (at.as_secs_f64(), dirty.len());
+        *scan = (at.as_secs_f64(), dirty.len());
     }
-    let [first, second] = looks;
-    Ok(curve(first, second, populated))
+    let [first, second] = scans;
+    Ok(fit_working_set(first, second, populated))
 }
 
 /// Estimates the initial write rate, in pages per second, and the size of the working set from the number of distinct
@@ -111,7 +110,7 @@ async fn writes(guest: &dyn GuestState, populated: u64) -> Result<(u64, u64)> {
 /// A guest that writes at random in a working set of `w` pages has touched `w * (1 - exp(-r t / w))` of them after a
 /// time `t` (coupon collecting). `w` is found by bisection; if the second scan shows no saturation, it is the whole
 /// memory.
-fn curve(first: (f64, u64), second: (f64, u64), populated: u64) -> (u64, u64) {
+fn fit_working_set(first: (f64, u64), second: (f64, u64), populated: u64) -> (u64, u64) {
     #[expect(clippy::cast_precision_loss, reason = "pages of a guest are far below 2^52")]
     let float = |pages: u64| pages as f64;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and is never negative")]
@@ -128,7 +127,7 @@ fn curve(first: (f64, u64), second: (f64, u64), populated: u64) -> (u64, u64) {
     }
     // The rate that the first scan implies for a working set, and the pages that the second scan would then have shown.
     let rate = |set: f64| -set * (-u1 / set).ln_1p() / t1;
-    let shown = |set: f64| touched(rate(set), set, t2);
+    let shown = |set: f64| distinct_pages(rate(set), set, t2);
     let (mut least, mut most) = (u2, float(populated).max(u2 * 2.0));
     for _ in 0..60 {
         let middle = f64::midpoint(least, most);
@@ -138,16 +137,16 @@ fn curve(first: (f64, u64), second: (f64, u64), populated: u64) -> (u64, u64) {
 }
 
 /// Distinct pages written after `seconds`, at random in a working set of `set` pages, at `rate` writes per second.
-pub(crate) fn touched(rate: f64, set: f64, seconds: f64) -> f64 {
+pub(crate) fn distinct_pages(rate: f64, set: f64, seconds: f64) -> f64 {
     set * -(-rate * seconds / set).exp_m1()
 }
 
 /// No rate limit; the whole sample is shorter than any stall.
-struct Brief;
+struct NoLimit;
 
 #[async_trait]
-impl Way for Brief {
-    async fn may_send(&self, _: u64) {}
+impl SendLimiter for NoLimit {
+    async fn acquire(&self, _: u64) {}
 
     fn sent_bytes(&self) -> u64 {
         0
@@ -160,21 +159,21 @@ impl Way for Brief {
 
 /// Sends some of the guest's pages to `to`, which drops them.
 async fn send(
-    services: &Services,
+    services: &ReplicationServices,
     guest: &dyn GuestState,
     vm: VmId,
     me: Owner,
-    to: &To,
+    to: &PeerAddress,
     populated: &PageSet,
 ) -> Result<RoundReport> {
-    let pieces: BTreeSet<u64> = populated.iter().map(|page| page / PIECE_PAGES).collect();
-    let step = pieces.len().div_ceil(PIECES).max(1);
+    let chunks: BTreeSet<u64> = populated.iter().map(|page| page / CHUNK_PAGES).collect();
+    let step = chunks.len().div_ceil(SAMPLE_CHUNKS).max(1);
     let mut set = PageSet::empty(populated.pages());
-    for piece in pieces.into_iter().step_by(step) {
-        let range = piece * PIECE_PAGES..((piece + 1) * PIECE_PAGES).min(populated.pages());
+    for chunk in chunks.into_iter().step_by(step) {
+        let range = chunk * CHUNK_PAGES..((chunk + 1) * CHUNK_PAGES).min(populated.pages());
         range.filter(|page| populated.contains(*page)).for_each(|page| set.insert(page));
     }
-    let greeting = Greeting {
+    let session = ControlStreamHeader {
         vm,
         op: OpId([0; 16]),
         generation: Generation::default(),
@@ -184,56 +183,59 @@ async fn send(
         streams: STREAMS,
         traces: None,
     };
-    let header = record::encode(&ProbeGreeting { pages: populated.pages() }, Limit::Control);
+    let header = record::encode(&ProbeStreamHeader { pages: populated.pages() }, SizeLimit::Control);
     let header = Bytes::from(header?);
-    let (mut streams, mut answers) = (Vec::new(), Vec::new());
+    let (mut streams, mut replies) = (Vec::new(), Vec::new());
     for _ in 0..STREAMS {
-        let open =
-            services.endpoint.open(to, VM_PROBE, header.clone(), PRIORITY, Duration::from_millis(OPEN_MS_MAX)).await;
+        let open = services
+            .endpoint
+            .open(to, VM_PROBE, header.clone(), PRIORITY, Duration::from_millis(OPEN_TIMEOUT_MS))
+            .await;
         let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
-        streams.push(Arc::new(Mutex::new(PageStream::new(send, &greeting))));
-        answers.push(recv);
+        streams.push(Arc::new(Mutex::new(PageStream::new(send, &session))));
+        replies.push(recv);
     }
-    let (tally, began, cancel) = (Arc::new(Tally::default()), Instant::now(), CancellationToken::new());
+    let (counters, began, cancel) = (Arc::new(RoundCounters::default()), Instant::now(), CancellationToken::new());
     let _ends = cancel.clone().drop_guard();
     let all = async {
-        pages::send(&services.tasks, &cancel, &streams, 1, set, guest.memory(), &tally, Arc::new(Brief)).await?;
+        page_stream::send(&services.tasks, &cancel, &streams, 1, set, guest.memory(), &counters, Arc::new(NoLimit))
+            .await?;
         for stream in &streams {
             stream.lock().await.finish();
         }
-        for answer in &mut answers {
+        for reply in &mut replies {
             let mut done = [0];
-            answer.read_exact(&mut done).await.map_err(ReplicationError::SampleRefused)?;
+            reply.read_exact(&mut done).await.map_err(ReplicationError::SampleRefused)?;
         }
         Ok::<_, ReplicationError>(millis(began.elapsed()))
     };
-    let took_ms = tokio::time::timeout(Duration::from_millis(SEND_MS_MAX), all).await;
-    let took_ms = took_ms.map_err(|_| ReplicationError::SampleTimeout { ms: SEND_MS_MAX })??;
-    Ok(RoundReport { took_ms, ..tally.sent() })
+    let took_ms = tokio::time::timeout(Duration::from_millis(SEND_TIMEOUT_MS), all).await;
+    let took_ms = took_ms.map_err(|_| ReplicationError::SampleTimeout { ms: SEND_TIMEOUT_MS })??;
+    Ok(RoundReport { took_ms, ..counters.sent() })
 }
 
-/// The target's end of one probe stream: decompresses as a move would, keeps nothing, and reports the end.
-pub async fn drop_all(greeting: ProbeGreeting, mut send: SendStream, mut recv: RecvStream) {
-    let Ok(_room) = ROOM.acquire().await else { return };
+/// The target's side of a probe stream: decompresses as in a migration, discards the data, and acknowledges the end.
+pub async fn serve_probe(session: ProbeStreamHeader, mut send: SendStream, mut recv: RecvStream) {
+    let Ok(_permit) = PROBE_SLOTS.acquire().await else { return };
     let taking = async {
         let mut header = [0; HEADER_BYTES];
         let (mut body, mut scratch) = (Vec::new(), Vec::new());
         let mut frames = 0;
-        while pages::read_or_end(&mut recv, &mut header).await? {
+        while page_stream::read_or_end(&mut recv, &mut header).await? {
             frames += 1;
             if frames > FRAMES_MAX {
                 return Err(ReplicationError::SampleTooLarge(FRAMES_MAX));
             }
-            let length = Header::parse(&header)?.body_bytes();
+            let length = PageFrameHeader::parse(&header)?.body_bytes();
             body.resize(length, 0);
             recv.read_exact(&mut body).await?;
-            page::decode(&header, &body, greeting.pages, &mut scratch)?;
+            page::decode(&header, &body, session.pages, &mut scratch)?;
         }
         send.write_all(&[1]).await?;
         let _ = send.finish();
         Ok(())
     };
-    match tokio::time::timeout(Duration::from_millis(SEND_MS_MAX), taking).await {
+    match tokio::time::timeout(Duration::from_millis(SEND_TIMEOUT_MS), taking).await {
         Ok(Ok(())) => {}
         Ok(Err(why)) => tracing::debug!(%why, "dropped a probe stream"),
         Err(_) => tracing::debug!("a probe stream took too long"),
@@ -246,31 +248,31 @@ mod tests {
 
     /// The sample of a guest with that working set after so many seconds of random writes.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a test's own numbers")]
-    fn shows(rate: f64, set: f64, seconds: f64) -> (f64, u64) {
-        (seconds, touched(rate, set, seconds) as u64)
+    fn sample_at(rate: f64, set: f64, seconds: f64) -> (f64, u64) {
+        (seconds, distinct_pages(rate, set, seconds) as u64)
     }
 
     #[test]
-    fn a_steady_writer_has_no_bend() {
-        let (rate, most) = curve((0.1, 1_000), (0.5, 5_000), 100_000);
+    fn steady_writer_shows_no_saturation() {
+        let (rate, most) = fit_working_set((0.1, 1_000), (0.5, 5_000), 100_000);
         assert_eq!((rate, most), (10_000, 100_000));
     }
 
     #[test]
-    fn a_working_set_shows_in_the_bend() {
+    fn saturation_reveals_the_working_set() {
         let (rate, set) = (40_000.0, 8_000.0);
-        let (found_rate, found_set) = curve(shows(rate, set, 0.1), shows(rate, set, 0.5), 100_000);
+        let (found_rate, found_set) = fit_working_set(sample_at(rate, set, 0.1), sample_at(rate, set, 0.5), 100_000);
         assert!((39_000..41_000).contains(&found_rate), "{found_rate}");
         assert!((7_800..8_200).contains(&found_set), "{found_set}");
     }
 
     #[test]
-    fn one_that_writes_the_same_few_pages_is_known_after_the_first_look() {
-        assert_eq!(curve((0.1, 200), (0.5, 200), 100_000), (2_000, 200));
+    fn small_working_set_is_found_by_the_first_scan() {
+        assert_eq!(fit_working_set((0.1, 200), (0.5, 200), 100_000), (2_000, 200));
     }
 
     #[test]
     fn an_idle_guest_is_idle() {
-        assert_eq!(curve((0.1, 0), (0.5, 0), 100_000), (0, 1));
+        assert_eq!(fit_working_set((0.1, 0), (0.5, 0), 100_000), (0, 1));
     }
 }

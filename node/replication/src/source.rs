@@ -1,8 +1,8 @@
-//! The source: tracks the guest, and sends its pages and its device state.
+//! The migration source: tracks dirty pages, and sends memory and device state.
 //!
-//! Made for one move, and ended with it. The connection has one control stream and [`STREAMS`] page streams; a page
-//! always travels on the same stream (see [`super::pages`]), so that an older copy of it never arrives after a newer
-//! one. Slow work runs in tasks that report to the owner of the source.
+//! It lives for one migration. The connection has one control stream and [`STREAMS`] page streams; a page always uses
+//! the same stream (see [`super::pages`]), so an older copy never arrives after a newer one. Slow work runs in tasks
+//! that report to the source's owner.
 
 use std::{
     pin::pin,
@@ -14,14 +14,14 @@ use std::{
 };
 
 use async_trait::async_trait;
-use pollux_hooks::fault_points::{self, Place};
-use pollux_link::{RecvStream, To};
+use pollux_hooks::failpoints::{self, Failpoint};
+use pollux_link::{PeerAddress, RecvStream};
 use pollux_memory::PageSet;
-use pollux_state::operation::MoveReport;
+use pollux_state::operation::MigrationReport;
 use pollux_vm::{
-    Event,
+    VmEvent,
     event::RoundReport,
-    message::{Greeting, ToSource, ToTarget},
+    message::{ControlStreamHeader, ToSource, ToTarget},
 };
 use tokio::{
     sync::{Mutex, mpsc, watch},
@@ -30,92 +30,92 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Budget, GuestState, ReplicationError, Result, Services,
-    connection::Connection,
-    control::{receive_message, send_console, send_message},
+    BandwidthBudget, GuestState, ReplicationError, ReplicationServices, Result,
+    connection::ReplicationStreams,
+    control_stream::{receive_message, send_console, send_message},
+    dirty_readers::DirtyPageReader,
     micros, millis,
-    pages::{self, Tally, Way, unless_stalled},
-    readers::Reader,
+    page_stream::{self, RoundCounters, SendLimiter, with_stall_timeout},
 };
 
-/// Page streams of a move: as many as a small host can encode at once, with some margin for the link.
+/// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
 pub const STREAMS: u16 = 4;
 /// Maximum time for the content of the send buffers (16 MiB) to reach the target, in milliseconds: enough for 0.5
 /// Mbit/s.
-pub(crate) const LANDING_MS_MAX: u64 = 300_000;
+pub(crate) const DELIVERY_TIMEOUT_MS: u64 = 300_000;
 /// Interval between progress reports of a round, in milliseconds.
 const PROGRESS_MS: u64 = 200;
 /// One guest that is being copied to another node.
-pub struct Source {
-    session: Arc<Session>,
+pub struct MigrationSource {
+    session: Arc<SourceSession>,
 }
 
-struct Session {
-    services: Services,
+struct SourceSession {
+    services: ReplicationServices,
     guest: Arc<dyn GuestState>,
-    greeting: Greeting,
-    to: To,
-    /// The rate limit of this move.
-    budget: Budget,
-    events: mpsc::Sender<Event>,
+    header: ControlStreamHeader,
+    to: PeerAddress,
+    /// This migration's rate limit.
+    budget: BandwidthBudget,
+    events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
-    connection: OnceLock<Connection>,
+    connection: OnceLock<ReplicationStreams>,
     pending: Mutex<PageSet>,
-    reader: OnceLock<Reader>,
+    reader: OnceLock<DirtyPageReader>,
     /// Number of frames that the target has reported to be in its memory.
-    landed: watch::Sender<u64>,
+    delivered: watch::Sender<u64>,
     /// Position up to which the target has the guest's console output.
     console: AtomicU64,
     handed_over: AtomicBool,
 }
 
-impl Source {
+impl MigrationSource {
     /// Starts tracking and connects. Reports `PeerReady`, `PeerRefused` or `SessionLost`. `bandwidth` limits the
     /// copying, in bytes per second.
     #[must_use]
     pub fn start(
-        services: Services,
+        services: ReplicationServices,
         guest: Arc<dyn GuestState>,
-        greeting: Greeting,
-        to: To,
+        header: ControlStreamHeader,
+        to: PeerAddress,
         bandwidth: Option<u64>,
-        events: mpsc::Sender<Event>,
+        events: mpsc::Sender<VmEvent>,
     ) -> Self {
-        let pending = Mutex::new(PageSet::empty(greeting.pages));
-        let session = Arc::new(Session {
+        let pending = Mutex::new(PageSet::empty(header.pages));
+        let session = Arc::new(SourceSession {
             services,
             guest,
-            greeting,
+            header,
             to,
-            budget: Budget::new(bandwidth),
+            budget: BandwidthBudget::new(bandwidth),
             events,
             cancel: CancellationToken::new(),
             connection: OnceLock::new(),
             pending,
             reader: OnceLock::new(),
-            landed: watch::Sender::new(0),
+            delivered: watch::Sender::new(0),
             console: AtomicU64::new(0),
             handed_over: AtomicBool::new(false),
         });
         session.spawn(|session| async move {
             match session.connect().await {
                 Ok(control) => session.listen(control).await,
-                Err(why) => session.lost(why).await,
+                Err(error) => session.report_lost(error).await,
             }
         });
         Self { session }
     }
 
-    /// Sends pending pages, and waits until the target has them. Reports `RoundUnderWay`, then `RoundLanded`.
+    /// Sends pending pages, and waits until the target has them. Reports `RoundProgress`, then `RoundDelivered`.
     pub fn send_round(&self, round: u32) {
         self.session.spawn(move |session| async move {
             match session.send_round(round).await {
-                Ok(report) => session.tell(Event::RoundLanded(report)).await,
+                Ok(report) => session.notify(VmEvent::RoundDelivered(report)).await,
                 // The connection still works.
-                Err(why @ (ReplicationError::Stalled { .. } | ReplicationError::Starved { .. })) => {
-                    session.tell(Event::PeerRefused(why.to_string())).await;
+                Err(error @ (ReplicationError::Stalled { .. } | ReplicationError::Starved { .. })) => {
+                    session.notify(VmEvent::PeerRefused(error.to_string())).await;
                 }
-                Err(why) => session.lost(why).await,
+                Err(error) => session.report_lost(error).await,
             }
         });
     }
@@ -124,43 +124,47 @@ impl Source {
     pub fn scan(&self) {
         self.session.spawn(|session| async move {
             match session.scan_pending().await {
-                Ok(pending_pages) => session.tell(Event::Scanned { pending_pages }).await,
-                Err(why) => session.lost(why).await,
+                Ok(pending_pages) => session.notify(VmEvent::Scanned { pending_pages }).await,
+                Err(error) => session.report_lost(error).await,
             }
         });
     }
 
-    /// Sends the rest of a guest that was paused at `paused_at`; the result is `HandedOver` or `HandOverFailed`. Wait
-    /// for it even if the move is aborted meanwhile: until then QEMU is busy saving.
-    pub fn hand_over(&self, report: MoveReport, paused_at: Instant) -> impl Future<Output = Event> + Send + use<> {
+    /// Sends the rest of a guest paused at `paused_at`; yields `HandedOver` or `HandOverFailed`. Await it even if the
+    /// migration is aborted: until then QEMU is busy saving.
+    pub fn hand_over(
+        &self,
+        report: MigrationReport,
+        paused_at: Instant,
+    ) -> impl Future<Output = VmEvent> + Send + use<> {
         let session = self.session.clone();
         async move {
             match session.hand_over(report, paused_at).await {
-                Ok(()) => Event::HandedOver,
-                Err(why) => Event::HandOverFailed(why.to_string()),
+                Ok(()) => VmEvent::HandedOver,
+                Err(error) => VmEvent::HandOverFailed(error.to_string()),
             }
         }
     }
 
-    /// Ends the move on this side.
+    /// Ends the migration on this side.
     pub fn end(self, reason: &str) {
         let session = self.session;
         session.cancel.cancel();
-        let farewell = ToTarget::Abandon { reason: reason.to_owned() };
+        let abandon = ToTarget::Abandon { reason: reason.to_owned() };
         session.services.clone().spawn(async move {
             if let Some(connection) = session.connection.get() {
-                connection.part(&farewell).await;
+                connection.close(&abandon).await;
             }
         });
     }
 }
 
-/// Within the rate limits of the node and the move.
+/// Applies the node's and the migration's rate limits.
 #[async_trait]
-impl Way for Session {
-    async fn may_send(&self, bytes: u64) {
-        self.budget.take(bytes).await;
-        self.services.bulk.take(bytes).await;
+impl SendLimiter for SourceSession {
+    async fn acquire(&self, bytes: u64) {
+        self.budget.acquire(bytes).await;
+        self.services.bulk.acquire(bytes).await;
     }
 
     fn sent_bytes(&self) -> u64 {
@@ -168,16 +172,16 @@ impl Way for Session {
     }
 
     fn starved_ms_max(&self) -> u64 {
-        LANDING_MS_MAX
+        DELIVERY_TIMEOUT_MS
     }
 }
 
 /// Without a rate limit: the guest is paused.
-struct AtOnce(Arc<Session>);
+struct SwitchoverLimiter(Arc<SourceSession>);
 
 #[async_trait]
-impl Way for AtOnce {
-    async fn may_send(&self, _: u64) {}
+impl SendLimiter for SwitchoverLimiter {
+    async fn acquire(&self, _: u64) {}
 
     fn sent_bytes(&self) -> u64 {
         self.0.sent_bytes()
@@ -189,7 +193,7 @@ impl Way for AtOnce {
     }
 }
 
-impl Session {
+impl SourceSession {
     fn spawn<F, T>(self: &Arc<Self>, task: F)
     where
         F: FnOnce(Arc<Self>) -> T,
@@ -200,13 +204,13 @@ impl Session {
         self.services.spawn(cancel.run_until_cancelled_owned(task));
     }
 
-    async fn tell(&self, event: Event) {
+    async fn notify(&self, event: VmEvent) {
         // If nobody listens, the session has ended.
         let _ = self.events.send(event).await;
     }
 
-    async fn lost(&self, why: ReplicationError) {
-        self.tell(Event::SessionLost(why.to_string())).await;
+    async fn report_lost(&self, error: ReplicationError) {
+        self.notify(VmEvent::SessionLost(error.to_string())).await;
     }
 
     /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
@@ -217,22 +221,22 @@ impl Session {
         }
         *self.pending.lock().await = self.guest.populated().await?;
 
-        fault_points::at(Place::Connect).await;
-        let (connection, answers) = Connection::open(&self.services, &self.to, &self.greeting).await?;
+        failpoints::at(Failpoint::Connect).await;
+        let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
         if self.connection.set(connection).is_err() {
             return Err(ReplicationError::AlreadyConnected);
         }
-        Ok(answers)
+        Ok(replies)
     }
 
     /// Reads the target's messages until the stream ends.
-    async fn listen(&self, mut answers: RecvStream) {
+    async fn listen(&self, mut replies: RecvStream) {
         loop {
-            match receive_message(&mut answers).await {
-                Ok(Some(ToSource::Ready)) => self.tell(Event::PeerReady).await,
-                Ok(Some(ToSource::Landed { frames })) => drop(self.landed.send_replace(frames)),
+            match receive_message(&mut replies).await {
+                Ok(Some(ToSource::Ready)) => self.notify(VmEvent::PeerReady).await,
+                Ok(Some(ToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
                 Ok(Some(ToSource::Refused { reason })) => {
-                    return self.tell(Event::PeerRefused(format!("the target refused: {reason}"))).await;
+                    return self.notify(VmEvent::PeerRefused(format!("the target refused: {reason}"))).await;
                 }
                 // These belong to lockstep.
                 Ok(Some(
@@ -247,13 +251,13 @@ impl Session {
                 )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
-                Ok(None) => return self.lost(ReplicationError::TargetClosed).await,
-                Err(why) => return self.lost(why).await,
+                Ok(None) => return self.report_lost(ReplicationError::TargetClosed).await,
+                Err(error) => return self.report_lost(error).await,
             }
         }
     }
 
-    fn connected(&self) -> Result<&Connection> {
+    fn connected(&self) -> Result<&ReplicationStreams> {
         self.connection.get().ok_or(ReplicationError::TargetNotConnected)
     }
 
@@ -262,23 +266,23 @@ impl Session {
     /// have left.
     async fn send_round(self: &Arc<Self>, round: u32) -> Result<RoundReport> {
         let began = Instant::now();
-        let tally = Arc::new(Tally::default());
-        let so_far = || RoundReport { took_ms: millis(began.elapsed()), ..tally.sent() };
-        let mut landed = self.landed.subscribe();
+        let counters = Arc::new(RoundCounters::default());
+        let so_far = || RoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
+        let mut delivered = self.delivered.subscribe();
         let all = async {
-            self.send_pending(round, &tally, self.clone()).await?;
+            self.send_pending(round, &counters, self.clone()).await?;
             let connection = self.connected()?;
-            unless_stalled(&**self, self.send_console(connection)).await?;
+            with_stall_timeout(&**self, self.send_console(connection)).await?;
             let frames = connection.frames().await;
-            fault_points::at(Place::Round).await;
+            failpoints::at(Failpoint::Round).await;
             let end = ToTarget::RoundEnd { frames };
-            let said = async { send_message(&mut *connection.control.lock().await, &end).await };
-            unless_stalled(&**self, said).await?;
-            let landing = landed.wait_for(|landed| *landed >= frames);
-            match tokio::time::timeout(Duration::from_millis(LANDING_MS_MAX), landing).await {
+            let written = async { send_message(&mut *connection.control.lock().await, &end).await };
+            with_stall_timeout(&**self, written).await?;
+            let delivery = delivered.wait_for(|delivered| *delivered >= frames);
+            match tokio::time::timeout(Duration::from_millis(DELIVERY_TIMEOUT_MS), delivery).await {
                 // The session itself owns the sender, which outlives the wait.
                 Ok(_) => Ok(()),
-                Err(_) => Err(ReplicationError::RoundTimeout { round, ms: LANDING_MS_MAX }),
+                Err(_) => Err(ReplicationError::RoundTimeout { round, ms: DELIVERY_TIMEOUT_MS }),
             }
         };
         let mut all = pin!(all);
@@ -287,30 +291,45 @@ impl Session {
         loop {
             tokio::select! {
                 biased;
-                landed = &mut all => return landed.map(|()| so_far()),
+                delivered = &mut all => return delivered.map(|()| so_far()),
                 _ = ticks.tick() => {
-                    let (sent, left_pages) = (so_far(), tally.left_pages());
-                    self.tell(Event::RoundUnderWay { sent, left_pages }).await;
+                    let (sent, left_pages) = (so_far(), counters.left_pages());
+                    self.notify(VmEvent::RoundProgress { sent, left_pages }).await;
                 }
             }
         }
     }
 
     /// Sends the console output that the target does not have yet.
-    async fn send_console(&self, connection: &Connection) -> Result<()> {
+    async fn send_console(&self, connection: &ReplicationStreams) -> Result<()> {
         let mut control = connection.control.lock().await;
         let log = self.guest.log().since(self.console.load(Ordering::Relaxed));
-        let said = send_console(&mut control, &log).await?;
-        self.console.store(said, Ordering::Relaxed);
+        let written = send_console(&mut control, &log).await?;
+        self.console.store(written, Ordering::Relaxed);
         Ok(())
     }
 
-    async fn send_pending(&self, round: u32, tally: &Arc<Tally>, way: Arc<dyn Way>) -> Result<()> {
-        let pages = self.greeting.pages;
+    async fn send_pending(
+        &self,
+        round: u32,
+        counters: &Arc<RoundCounters>,
+        limiter: Arc<dyn SendLimiter>,
+    ) -> Result<()> {
+        let pages = self.header.pages;
         let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(pages));
         let connection = self.connected()?;
         let memory = self.guest.memory();
-        pages::send(&self.services.tasks, &self.cancel, &connection.streams, round, set, memory, tally, way).await
+        page_stream::send(
+            &self.services.tasks,
+            &self.cancel,
+            &connection.streams,
+            round,
+            set,
+            memory,
+            counters,
+            limiter,
+        )
+        .await
     }
 
     async fn scan_pending(&self) -> Result<u64> {
@@ -320,20 +339,20 @@ impl Session {
         Ok(pending.len())
     }
 
-    async fn hand_over(self: &Arc<Self>, mut report: MoveReport, paused_at: Instant) -> Result<()> {
-        self.cancel.run_until_cancelled(fault_points::at(Place::Paused)).await;
+    async fn hand_over(self: &Arc<Self>, mut report: MigrationReport, paused_at: Instant) -> Result<()> {
+        self.cancel.run_until_cancelled(failpoints::at(Failpoint::Paused)).await;
         let began = Instant::now();
         self.scan_pending().await?;
         let round = report.rounds + 1;
         // The last pages are sent while QEMU writes its device state. The save always runs to its end.
-        let tally = Arc::new(Tally::default());
+        let counters = Arc::new(RoundCounters::default());
         let pages = async {
-            let sent = self.send_pending(round, &tally, Arc::new(AtOnce(self.clone()))).await;
+            let sent = self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await;
             (sent, micros(began.elapsed()))
         };
         let saved = async {
-            let asked = Instant::now();
-            (self.guest.save().await, micros(asked.elapsed()))
+            let started = Instant::now();
+            (self.guest.save().await, micros(started.elapsed()))
         };
         let ((sent, pages_us), (state, save_us)) = tokio::join!(pages, saved);
         (report.parts.pages_us, report.parts.save_us) = (pages_us, save_us);
@@ -341,12 +360,12 @@ impl Session {
         sent?;
         // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
         if self.scan_pending().await? > 0 {
-            self.send_pending(round, &tally, Arc::new(AtOnce(self.clone()))).await?;
+            self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await?;
         }
         if self.cancel.is_cancelled() {
             return Err(ReplicationError::Cancelled);
         }
-        let last = tally.sent();
+        let last = counters.sent();
         report.rounds = round;
         report.pages += last.pages;
         report.zero_pages += last.zero_pages;
@@ -361,7 +380,7 @@ impl Session {
         // From here on the target may win, so closing the stream is no failure.
         self.handed_over.store(true, Ordering::Release);
         let last = async {
-            fault_points::at(Place::Complete).await;
+            failpoints::at(Failpoint::Complete).await;
             // Almost nothing is left, since the rounds have sent it.
             self.send_console(connection).await?;
             let mut control = connection.control.lock().await;

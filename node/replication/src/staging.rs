@@ -1,7 +1,7 @@
-//! A copy of a guest's memory that changes only by whole epochs.
+//! A copy of guest memory that changes only by complete epochs.
 //!
-//! Until epochs begin, pages are written to the memory directly. From then on they are staged, and applied together
-//! once the epoch is complete: a node that takes over in the middle of an epoch has the memory of the previous one.
+//! Until epochs begin, pages are written directly. From then on they are staged, and applied together once the epoch is
+//! complete: a takeover in mid-epoch finds the memory of the previous one.
 
 use std::{
     mem,
@@ -11,47 +11,47 @@ use std::{
 
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::{GuestError, Memory};
+use super::{GuestError, PagedMemory};
 
 /// Maximum size of the staged pages of one epoch, in bytes. An owner sends less, and waits for the acknowledgement
 /// before the next epoch; of epochs that it merges it sends few pages.
 pub(crate) const STAGED_BYTES_MAX: usize = 1 << 30;
 
-/// See the module's text.
-pub(crate) struct Staging {
-    memory: Arc<dyn Memory>,
+/// Wraps the standby's memory and buffers writes until their epoch is complete.
+pub(crate) struct StagedMemory {
+    memory: Arc<dyn PagedMemory>,
     /// `None`: pages are written directly.
-    staged: Mutex<Option<Epoch>>,
+    staged: Mutex<Option<StagedEpoch>>,
     /// True once the memory may belong to another session. Locked for reading while that is written.
-    is_shut: RwLock<bool>,
+    is_closed: RwLock<bool>,
 }
 
 /// Changes of memory, in the order in which they arrived.
 #[derive(Default)]
-pub(crate) struct Epoch {
-    changes: Vec<Change>,
+pub(crate) struct StagedEpoch {
+    changes: Vec<PageChange>,
     bytes: usize,
 }
 
-enum Change {
+enum PageChange {
     Write(u64, Vec<u8>),
-    Amend(u64, Vec<u8>),
+    Delta(u64, Vec<u8>),
     Zero(Range<u64>),
 }
 
-impl Epoch {
+impl StagedEpoch {
     /// Size of its pages, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-impl Staging {
-    pub(crate) fn new(memory: Arc<dyn Memory>) -> Self {
-        Self { memory, staged: Mutex::new(None), is_shut: RwLock::new(false) }
+impl StagedMemory {
+    pub(crate) fn new(memory: Arc<dyn PagedMemory>) -> Self {
+        Self { memory, staged: Mutex::new(None), is_closed: RwLock::new(false) }
     }
 
-    fn staged(&self) -> MutexGuard<'_, Option<Epoch>> {
+    fn staged(&self) -> MutexGuard<'_, Option<StagedEpoch>> {
         self.staged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,32 +61,32 @@ impl Staging {
     }
 
     /// Takes the staged pages; later ones belong to the next epoch.
-    pub(crate) fn take(&self) -> Epoch {
+    pub(crate) fn take(&self) -> StagedEpoch {
         self.staged().as_mut().map(mem::take).unwrap_or_default()
     }
 
     /// Applies an epoch to the memory.
-    pub(crate) fn apply(&self, epoch: Epoch) -> Result<(), GuestError> {
+    pub(crate) fn apply(&self, epoch: StagedEpoch) -> Result<(), GuestError> {
         epoch.changes.into_iter().try_for_each(|change| {
-            self.unless_shut(|memory| match change {
-                Change::Write(page, content) => memory.write(page, &content),
-                Change::Amend(page, difference) => memory.amend(page, &difference),
-                Change::Zero(pages) => memory.zero(pages),
+            self.unless_closed(|memory| match change {
+                PageChange::Write(page, content) => memory.write(page, &content),
+                PageChange::Delta(page, delta) => memory.apply_delta(page, &delta),
+                PageChange::Zero(pages) => memory.zero(pages),
             })
         })
     }
 
     /// When this returns, nothing is written to the memory any more.
-    pub(crate) fn shut(&self) {
-        *self.is_shut.write().unwrap_or_else(PoisonError::into_inner) = true;
+    pub(crate) fn close(&self) {
+        *self.is_closed.write().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    fn unless_shut(&self, write: impl FnOnce(&dyn Memory) -> Result<(), GuestError>) -> Result<(), GuestError> {
-        let is_shut = self.is_shut.read().unwrap_or_else(PoisonError::into_inner);
-        if *is_shut { Err(GuestError("the session has ended".into())) } else { write(&*self.memory) }
+    fn unless_closed(&self, write: impl FnOnce(&dyn PagedMemory) -> Result<(), GuestError>) -> Result<(), GuestError> {
+        let is_closed = self.is_closed.read().unwrap_or_else(PoisonError::into_inner);
+        if *is_closed { Err(GuestError("the session has ended".into())) } else { write(&*self.memory) }
     }
 
-    fn change(&self, bytes: usize, change: impl FnOnce() -> Change) -> Result<bool, GuestError> {
+    fn stage(&self, bytes: usize, change: impl FnOnce() -> PageChange) -> Result<bool, GuestError> {
         let mut staged = self.staged();
         let Some(epoch) = staged.as_mut() else { return Ok(false) };
         epoch.bytes += bytes;
@@ -98,7 +98,7 @@ impl Staging {
     }
 }
 
-impl Memory for Staging {
+impl PagedMemory for StagedMemory {
     fn pages(&self) -> u64 {
         self.memory.pages()
     }
@@ -112,18 +112,18 @@ impl Memory for Staging {
     }
 
     fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestError> {
-        let staged = self.change(content.len(), || Change::Write(page, content.to_vec()))?;
-        if staged { Ok(()) } else { self.unless_shut(|memory| memory.write(page, content)) }
+        let staged = self.stage(content.len(), || PageChange::Write(page, content.to_vec()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.write(page, content)) }
     }
 
-    fn amend(&self, page: u64, difference: &[u8]) -> Result<(), GuestError> {
-        let staged = self.change(difference.len(), || Change::Amend(page, difference.to_vec()))?;
-        if staged { Ok(()) } else { self.unless_shut(|memory| memory.amend(page, difference)) }
+    fn apply_delta(&self, page: u64, delta: &[u8]) -> Result<(), GuestError> {
+        let staged = self.stage(delta.len(), || PageChange::Delta(page, delta.to_vec()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.apply_delta(page, delta)) }
     }
 
     fn zero(&self, pages: Range<u64>) -> Result<(), GuestError> {
-        let staged = self.change(0, || Change::Zero(pages.clone()))?;
-        if staged { Ok(()) } else { self.unless_shut(|memory| memory.zero(pages)) }
+        let staged = self.stage(0, || PageChange::Zero(pages.clone()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.zero(pages)) }
     }
 }
 
@@ -133,9 +133,9 @@ mod tests {
 
     /// Eight pages of one value each.
     #[derive(Default)]
-    struct Few(Mutex<[u8; 8]>);
+    struct FakeMemory(Mutex<[u8; 8]>);
 
-    impl Memory for Few {
+    impl PagedMemory for FakeMemory {
         fn pages(&self) -> u64 {
             8
         }
@@ -158,28 +158,28 @@ mod tests {
     }
 
     #[test]
-    fn memory_changes_by_whole_epochs() {
-        let few = Arc::new(Few::default());
-        let staging = Staging::new(few.clone());
-        let now = || *few.0.lock().unwrap();
+    fn memory_changes_only_by_complete_epochs() {
+        let fake = Arc::new(FakeMemory::default());
+        let staging = StagedMemory::new(fake.clone());
+        let now = || *fake.0.lock().unwrap();
         staging.write(0, &[1; 2 * PAGE_BYTES]).unwrap();
-        assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0], "the first copy goes where it belongs");
+        assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0], "the initial copy is written directly");
 
         staging.begin_epochs();
         staging.write(1, &[2; PAGE_BYTES]).unwrap();
         staging.write(5, &[2; PAGE_BYTES]).unwrap();
         staging.zero(5..6).unwrap();
         let first = staging.take();
-        staging.amend(0, &[2; PAGE_BYTES]).unwrap();
+        staging.apply_delta(0, &[2; PAGE_BYTES]).unwrap();
         assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0]);
 
         staging.apply(first).unwrap();
         assert_eq!(now(), [1, 2, 0, 0, 0, 0, 0, 0], "in order, and nothing of the next");
         staging.apply(staging.take()).unwrap();
-        assert_eq!(now(), [3, 2, 0, 0, 0, 0, 0, 0], "by the difference to what was there");
+        assert_eq!(now(), [3, 2, 0, 0, 0, 0, 0, 0], "applied as a delta");
 
         staging.write(7, &[4; PAGE_BYTES]).unwrap();
-        staging.shut();
+        staging.close();
         assert!(staging.apply(staging.take()).is_err());
         assert_eq!(now()[7], 0, "the next session may have the memory");
     }

@@ -1,10 +1,10 @@
-//! Keys as people name them.
+//! Parses key names and combinations.
 
 use std::str::FromStr;
 
 const SHIFT: u32 = 0xffe1;
 const F1: u32 = 0xffbe;
-/// Names, with the numbers that X11 has for these keys.
+/// Key names and their X11 keysyms.
 const NAMED: &[(&str, u32)] = &[
     ("ctrl", 0xffe3),
     ("alt", 0xffe9),
@@ -32,41 +32,41 @@ const SHIFTED: &str = "~!@#$%^&*()_+{}|:\"<>?";
 
 /// Keys that are pressed together, such as `ctrl-alt-del`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chord(pub(crate) Vec<u32>);
+pub struct KeyChord(pub(crate) Vec<u32>);
 
 /// A key that no keyboard has.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// By its name.
-    #[error("no key is called {0:?}; give a letter, a digit, f1 to f12, or one of: {names}", names = names())]
-    Name(String),
+    #[error("unknown key {0:?}; use a letter, a digit, f1 to f12, or one of: {names}", names = names())]
+    UnknownName(String),
     /// By its letter.
     #[error("a US keyboard has no key for {0:?}")]
-    Letter(char),
+    Untypable(char),
 }
 
 fn names() -> String {
     NAMED.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
 }
 
-impl Chord {
+impl KeyChord {
     /// The keys that type a text on a US keyboard.
     ///
     /// # Errors
     /// That has no key for one of its letters.
-    pub fn of_text(text: &str) -> Result<Vec<Self>, KeyError> {
+    pub fn from_text(text: &str) -> Result<Vec<Self>, KeyError> {
         let keys = |letter: char| match letter {
             '\n' => "enter".parse(),
             '\t' => "tab".parse(),
             _ if letter.is_ascii_uppercase() || SHIFTED.contains(letter) => Ok(Self(vec![SHIFT, letter.into()])),
             ' '..='~' => Ok(Self(vec![letter.into()])),
-            _ => Err(KeyError::Letter(letter)),
+            _ => Err(KeyError::Untypable(letter)),
         };
         text.chars().map(keys).collect()
     }
 }
 
-impl FromStr for Chord {
+impl FromStr for KeyChord {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
@@ -83,7 +83,7 @@ impl FromStr for Chord {
                 [letter] if letter.is_ascii_alphanumeric() => Some((*letter).into()),
                 _ => NAMED.iter().find(|(known, _)| *known == lower).map(|(_, key)| *key),
             };
-            found.or_else(|| Some(F1 + function()? - 1)).ok_or_else(|| KeyError::Name(name.to_owned()))
+            found.or_else(|| Some(F1 + function()? - 1)).ok_or_else(|| KeyError::UnknownName(name.to_owned()))
         };
         text.split(['-', '+']).map(key).collect::<Result<_, _>>().map(Self)
     }
@@ -94,17 +94,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_understood_as_people_write_them() {
+    fn common_key_spellings_are_parsed() {
         for written in ["ctrl-alt-del", "Ctrl+Alt+Delete", "CTRL + ALT + DEL"] {
-            assert_eq!(written.parse(), Ok(Chord(vec![0xffe3, 0xffe9, 0xffff])), "{written}");
+            assert_eq!(written.parse(), Ok(KeyChord(vec![0xffe3, 0xffe9, 0xffff])), "{written}");
         }
-        assert_eq!("alt-F2".parse(), Ok(Chord(vec![0xffe9, 0xffbf])));
-        assert_eq!("Alt+SysRq+s".parse(), Ok(Chord(vec![0xffe9, 0xff15, 0x73])));
-        assert_eq!("f".parse(), Ok(Chord(vec![0x66])));
+        assert_eq!("alt-F2".parse(), Ok(KeyChord(vec![0xffe9, 0xffbf])));
+        assert_eq!("Alt+SysRq+s".parse(), Ok(KeyChord(vec![0xffe9, 0xff15, 0x73])));
+        assert_eq!("f".parse(), Ok(KeyChord(vec![0x66])));
         for wrong in ["", "ctrl-", "f13", "f0", "any"] {
-            assert!(wrong.parse::<Chord>().is_err(), "{wrong}");
+            assert!(wrong.parse::<KeyChord>().is_err(), "{wrong}");
         }
-        assert_eq!(Chord::of_text("a:\n"), Ok(vec![Chord(vec![0x61]), Chord(vec![SHIFT, 0x3a]), Chord(vec![0xff0d])]));
-        assert_eq!(Chord::of_text("größer"), Err(KeyError::Letter('ö')));
+        assert_eq!(
+            KeyChord::from_text("a:\n"),
+            Ok(vec![KeyChord(vec![0x61]), KeyChord(vec![SHIFT, 0x3a]), KeyChord(vec![0xff0d])])
+        );
+        assert_eq!(KeyChord::from_text("größer"), Err(KeyError::Untypable('ö')));
     }
 }

@@ -9,15 +9,15 @@ use des::{
 use rand::{Rng as _, distributions::Alphanumeric};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::wire::{NO_SECURITY, VERSION};
+use crate::rfb::{NO_SECURITY, VERSION};
 
 const VNC_AUTHENTICATION: u8 = 2;
 
 /// Eight letters and digits: VNC uses no more.
 #[derive(Clone, Copy)]
-pub struct Password([u8; 8]);
+pub struct VncPassword([u8; 8]);
 
-impl Password {
+impl VncPassword {
     /// A new one.
     #[must_use]
     pub fn random() -> Self {
@@ -59,13 +59,13 @@ impl Password {
     }
 }
 
-impl fmt::Display for Password {
+impl fmt::Display for VncPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.escape_ascii().fmt(f)
     }
 }
 
-/// Brings a new connection to a [`Relay`](crate::Relay) as far as [`Password::check`] brings the viewer.
+/// Brings a new connection to a [`VncRelay`](crate::VncRelay) as far as [`VncPassword::check`] brings the viewer.
 ///
 /// # Errors
 /// The connection ends.
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn the_response_is_des_with_a_mirrored_key() {
         // The example of FIPS 81, appendix B.
-        let password = Password(0x0123_4567_89ab_cdef_u64.to_be_bytes().map(u8::reverse_bits));
+        let password = VncPassword(0x0123_4567_89ab_cdef_u64.to_be_bytes().map(u8::reverse_bits));
         assert_eq!(
             password.response(*b"Now is the time "),
             0x3fa4_0e8a_984d_4815_6a27_1787_ab88_83f9_u128.to_be_bytes()
@@ -92,16 +92,16 @@ mod tests {
 
     #[tokio::test]
     async fn old_and_new_viewers_get_in_with_the_password_only() {
-        let right = Password::random();
+        let right = VncPassword::random();
         for (hello, greeting) in [(&b"RFB 003.003\n"[..], 16), (b"RFB 003.008\n\x02", 14)] {
-            for (typed, result) in [(right, 0), (Password(*b"--------"), 1)] {
-                let (mut viewer, mut door) = tokio::io::duplex(64);
+            for (typed, result) in [(right, 0), (VncPassword(*b"--------"), 1)] {
+                let (mut viewer, mut server) = tokio::io::duplex(64);
                 let mut checks = tokio::task::JoinSet::new();
-                checks.spawn(async move { right.check(&mut door).await });
-                let mut heard = vec![0; greeting + 16];
+                checks.spawn(async move { right.check(&mut server).await });
+                let mut received = vec![0; greeting + 16];
                 viewer.write_all(hello).await.unwrap();
-                viewer.read_exact(&mut heard).await.unwrap();
-                viewer.write_all(&typed.response(*heard.last_chunk().unwrap())).await.unwrap();
+                viewer.read_exact(&mut received).await.unwrap();
+                viewer.write_all(&typed.response(*received.last_chunk().unwrap())).await.unwrap();
                 assert_eq!(
                     (viewer.read_u32().await.unwrap(), checks.join_all().await[0].is_ok()),
                     (result, result == 0)

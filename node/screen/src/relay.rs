@@ -1,38 +1,39 @@
-//! One viewer, and the machines of one VM in turn.
+//! Relays one viewer to the successive machines of one VM.
 //!
-//! The viewer gets whole messages only, so a machine may end between any two bytes. Each new machine is told what the viewer has asked for, and
-//! sends its whole screen. Of the encodings only Raw and Tight are offered: the others with compression cannot begin anew.
+//! The viewer gets only complete messages, so a machine may stop at any byte. Each new machine receives the viewer's
+//! settings and sends its full screen. Only the Raw and Tight encodings are offered: the other compressed ones cannot
+//! reset their streams.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::{
-    input::Input,
-    requests::Request,
-    updates::{self, Updates},
-    wire::{
-        self, Broken, Format, HELLO, NAME, NO_SECURITY, RAW, RRE, Reader, SCANCODES, SIZE, Size, TIGHT, Unread,
-        VERSION, broken,
+    input::InputQueue,
+    requests::ViewerMessage,
+    rfb::{
+        self, HELLO, NAME, NO_SECURITY, ParseError, PixelFormat, RAW, RRE, RfbError, RfbReader, SCANCODES, SIZE,
+        ScreenSize, TIGHT, VERSION, invalid,
     },
+    updates::{self, UpdateParser},
 };
 
 /// The size of a screen that no machine has shown yet: that of a BIOS.
-const FIRST_SIZE: Size = Size(720, 400);
+const INITIAL_SIZE: ScreenSize = ScreenSize(720, 400);
 /// Largest screen, in pixels.
 const PIXELS_MAX: usize = 4096 * 2048;
-/// Most messages that wait for the viewer, and their bytes: several of the largest pictures.
+/// Limits on the messages and bytes queued for the viewer: several of the largest updates.
 const UNREAD_MAX: usize = 4096;
 const UNREAD_BYTES_MAX: usize = 64 << 20;
 /// Encodings that choose how hard Tight compresses.
-const LEVELS: std::ops::RangeInclusive<i32> = -256..=-247;
+const COMPRESSION_LEVELS: std::ops::RangeInclusive<i32> = -256..=-247;
 
 /// A message for the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToMachine {
-    /// It is about pictures, and goes to QEMU at once.
+    /// Concerns screen updates, and goes to QEMU immediately.
     Control(Vec<u8>),
-    /// It is of the pointer, and needs a guest that runs. [`Relay::taken`] follows.
+    /// Pointer input, which needs a running guest. Confirm it with [`VncRelay::ack_input`].
     Pointer(Vec<u8>),
     /// The same for the keyboard.
     Key(Vec<u8>),
@@ -40,73 +41,73 @@ pub enum ToMachine {
 
 /// The progress of the viewer's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum HandshakeStage {
     Version,
-    /// Only the last version expects to hear that no password was right.
+    /// Only RFB 3.8 expects a security result when there is no password.
     Security {
-        is_answered: bool,
+        expects_result: bool,
     },
-    Sharing,
+    ClientInit,
     /// It waits for the size of the screen.
-    Greeted,
+    ServerInit,
     /// It may choose its pixels and encodings.
-    Told,
-    /// It has asked for a picture.
+    Configuring,
+    /// It has requested an update.
     Watching,
 }
 
 /// The connection to a machine.
 #[derive(Debug, Default)]
-struct Machine {
-    updates: Updates,
+struct MachineConnection {
+    updates: UpdateParser,
     /// The size of its screen, from the end of its handshake on.
-    size: Option<Size>,
+    size: Option<ScreenSize>,
     /// The viewer knows that its zlib streams are new.
-    has_begun: bool,
+    streams_reset: bool,
 }
 
-/// See the module's text.
+/// Keeps one VNC viewer connected while the VM changes machines.
 #[derive(Debug)]
-pub struct Relay {
-    stage: Stage,
-    heard: BytesMut,
-    format: Format,
+pub struct VncRelay {
+    stage: HandshakeStage,
+    viewer_buffer: BytesMut,
+    format: PixelFormat,
     encodings: Vec<i32>,
     /// The screen as the viewer knows it.
-    size: Size,
+    size: ScreenSize,
     title: String,
     /// The viewer was told that there is no machine.
-    is_dark: bool,
-    /// It waits for pixels; and the next ones have to be all of the screen.
-    waits: bool,
-    lacks_all: bool,
-    machine: Option<Machine>,
-    input: Input,
+    is_blank: bool,
+    /// Whether the viewer awaits an update, and whether that must cover the full screen.
+    wants_update: bool,
+    needs_full_update: bool,
+    machine: Option<MachineConnection>,
+    input: InputQueue,
     for_viewer: VecDeque<Bytes>,
     for_machine: VecDeque<Vec<u8>>,
 }
 
-impl Default for Relay {
+impl Default for VncRelay {
     fn default() -> Self {
         Self {
-            stage: Stage::Version,
-            heard: BytesMut::new(),
-            format: Format::USUAL,
+            stage: HandshakeStage::Version,
+            viewer_buffer: BytesMut::new(),
+            format: PixelFormat::BGRX,
             encodings: Vec::new(),
-            size: FIRST_SIZE,
+            size: INITIAL_SIZE,
             title: String::new(),
-            is_dark: false,
-            waits: false,
-            lacks_all: true,
+            is_blank: false,
+            wants_update: false,
+            needs_full_update: true,
             machine: None,
-            input: Input::default(),
+            input: InputQueue::default(),
             for_viewer: [Bytes::from_static(VERSION)].into(),
             for_machine: VecDeque::new(),
         }
     }
 }
 
-impl Relay {
+impl VncRelay {
     /// The next bytes for the viewer.
     pub fn for_viewer(&mut self) -> Option<Bytes> {
         self.for_viewer.pop_front()
@@ -121,104 +122,104 @@ impl Relay {
         self.input.next().map(|(bytes, is_key)| if is_key { ToMachine::Key(bytes) } else { ToMachine::Pointer(bytes) })
     }
 
-    /// False while so much input waits that the viewer has to.
+    /// False while the input queue is full.
     #[must_use]
-    pub fn hears_viewer(&self) -> bool {
+    pub fn accepts_input(&self) -> bool {
         !self.input.is_full()
     }
 
-    /// Refuses a viewer that asks for pictures faster than it takes them.
-    fn keeps_up(&self) -> Result<(), Broken> {
+    /// Rejects a viewer that requests updates faster than it reads them.
+    fn check_backlog(&self) -> Result<(), RfbError> {
         let bytes: usize = self.for_viewer.iter().map(Bytes::len).sum();
-        let does = self.for_viewer.len() <= UNREAD_MAX && bytes <= UNREAD_BYTES_MAX;
-        does.then_some(()).ok_or(Broken("the viewer does not take its pictures"))
+        let within_limit = self.for_viewer.len() <= UNREAD_MAX && bytes <= UNREAD_BYTES_MAX;
+        within_limit.then_some(()).ok_or(RfbError("the viewer is not reading its screen updates"))
     }
 
     /// True if the guest has all input.
     #[must_use]
     pub fn has_delivered(&self) -> bool {
-        self.is_dark || self.input.is_empty()
+        self.is_blank || self.input.is_empty()
     }
 
-    /// True if the machine has yet to say that it has [taken](Self::taken) some input.
+    /// True if some input is not yet [acknowledged](Self::ack_input) by the machine.
     #[must_use]
     pub fn awaits_machine(&self) -> bool {
-        self.input.is_under_way()
+        self.input.is_in_flight()
     }
 
-    /// Takes bytes of the viewer.
+    /// Processes bytes from the viewer.
     ///
     /// # Errors
-    /// The viewer has to go.
-    pub fn heard_viewer(&mut self, bytes: &[u8]) -> Result<(), Broken> {
-        let mut heard = std::mem::take(&mut self.heard);
-        heard.put_slice(bytes);
+    /// The viewer must be disconnected.
+    pub fn on_viewer_data(&mut self, bytes: &[u8]) -> Result<(), RfbError> {
+        let mut buffer = std::mem::take(&mut self.viewer_buffer);
+        buffer.put_slice(bytes);
         loop {
-            let mut reader = Reader::new(&heard);
-            if wire::whole(self.hear_one(&mut reader))?.is_none() {
-                self.heard = heard;
+            let mut reader = RfbReader::new(&buffer);
+            if rfb::if_complete(self.read_message(&mut reader))?.is_none() {
+                self.viewer_buffer = buffer;
                 return Ok(());
             }
-            heard.advance(reader.at);
-            self.keeps_up()?;
+            buffer.advance(reader.at);
+            self.check_backlog()?;
         }
     }
 
     /// There is a connection to a machine, whose screen is to have this title.
     pub fn connected(&mut self, title: &str) {
-        (self.machine, self.is_dark) = (Some(Machine::default()), false);
+        (self.machine, self.is_blank) = (Some(MachineConnection::default()), false);
         self.for_machine.push_back(HELLO.to_vec());
-        self.entitle(title);
+        self.set_title(title);
     }
 
-    /// Takes bytes of the machine.
+    /// Processes bytes from the machine.
     ///
     /// # Errors
-    /// The connection to the machine has to end.
-    pub fn heard_machine(&mut self, bytes: &[u8]) -> Result<(), Broken> {
+    /// The machine must be disconnected.
+    pub fn on_machine_data(&mut self, bytes: &[u8]) -> Result<(), RfbError> {
         let Some(machine) = &mut self.machine else { return Ok(()) };
         machine.updates.bytes.put_slice(bytes);
         if machine.size.is_none() {
-            let mut reader = Reader::new(&machine.updates.bytes);
-            let Some(size) = wire::whole(wire::welcome(&mut reader))? else { return Ok(()) };
+            let mut reader = RfbReader::new(&machine.updates.bytes);
+            let Some(size) = rfb::if_complete(rfb::read_handshake(&mut reader))? else { return Ok(()) };
             machine.updates.bytes.advance(reader.at);
-            machine.size = Some(possible(size)?);
-            self.introduce();
+            machine.size = Some(check_size(size)?);
+            self.sync_machine();
         }
         while let Some(machine) = &mut self.machine
             && let Some(mut message) = machine.updates.next(self.format)?
         {
-            machine.has_begun = machine.has_begun || message.begin_streams();
+            machine.streams_reset = machine.streams_reset || message.reset_streams();
             if let Some(resized) = message.rectangles.iter().rfind(|rectangle| rectangle.encoding == SIZE) {
-                self.size = possible(resized.size)?;
+                self.size = check_size(resized.size)?;
                 machine.size = Some(self.size);
             }
-            self.waits &= !message.rectangles.iter().any(|rectangle| [RAW, TIGHT].contains(&rectangle.encoding));
+            self.wants_update &= !message.rectangles.iter().any(|rectangle| [RAW, TIGHT].contains(&rectangle.encoding));
             self.for_viewer.push_back(message.bytes.freeze());
-            self.keeps_up()?;
+            self.check_backlog()?;
         }
         Ok(())
     }
 
     /// The guest has the last input.
-    pub fn taken(&mut self) {
-        self.input.taken();
+    pub fn ack_input(&mut self) {
+        self.input.acknowledge();
     }
 
     /// The connection to the machine is over. A key that it has not confirmed goes to the next one, unless it `may_have_arrived`.
     pub fn disconnected(&mut self, may_have_arrived: bool) {
         self.machine = None;
         self.for_machine.clear();
-        self.input.begin_again(may_have_arrived);
+        self.input.replay_held(may_have_arrived);
     }
 
     /// There is no machine for now: the viewer gets a black screen with this title, and nothing that it types waits for a later guest.
-    pub fn darken(&mut self, title: &str) {
-        self.lacks_all |= !std::mem::replace(&mut self.is_dark, true);
-        self.input.forget();
-        self.entitle(title);
-        self.tell_size();
-        self.renew();
+    pub fn blank(&mut self, title: &str) {
+        self.needs_full_update |= !std::mem::replace(&mut self.is_blank, true);
+        self.input.discard();
+        self.set_title(title);
+        self.send_server_init();
+        self.refresh();
     }
 
     /// The viewer has gone: no key and no button stays down.
@@ -226,139 +227,145 @@ impl Relay {
         self.input.release_all();
     }
 
-    fn machine_size(&self) -> Option<Size> {
+    fn machine_size(&self) -> Option<ScreenSize> {
         self.machine.as_ref()?.size
     }
 
-    fn hear_one(&mut self, reader: &mut Reader<'_>) -> Result<(), Unread> {
-        let (answer, next): (&'static [u8], _) = match self.stage {
-            Stage::Version => match &reader.array()? {
-                VERSION => (&[1, NO_SECURITY], Stage::Security { is_answered: true }),
-                b"RFB 003.007\n" => (&[1, NO_SECURITY], Stage::Security { is_answered: false }),
-                version if version.starts_with(b"RFB 003.") => (&[0, 0, 0, NO_SECURITY], Stage::Sharing),
-                _ => return broken("this is no VNC viewer"),
+    fn read_message(&mut self, reader: &mut RfbReader<'_>) -> Result<(), ParseError> {
+        let (reply, next): (&'static [u8], _) = match self.stage {
+            HandshakeStage::Version => match &reader.array()? {
+                VERSION => (&[1, NO_SECURITY], HandshakeStage::Security { expects_result: true }),
+                b"RFB 003.007\n" => (&[1, NO_SECURITY], HandshakeStage::Security { expects_result: false }),
+                version if version.starts_with(b"RFB 003.") => (&[0, 0, 0, NO_SECURITY], HandshakeStage::ClientInit),
+                _ => return invalid("the client is not a VNC viewer"),
             },
-            Stage::Security { .. } if reader.u8()? != NO_SECURITY => return broken("the viewer insists on a password"),
-            Stage::Security { is_answered } => (if is_answered { &[0; 4] } else { &[] }, Stage::Sharing),
-            Stage::Sharing => reader.u8().map(|_| (&[][..], Stage::Greeted))?,
-            Stage::Greeted => return reader.u8().and_then(|_| broken("the viewer does not wait for the screen")),
-            Stage::Told | Stage::Watching => return self.serve(Request::read(reader)?),
+            HandshakeStage::Security { .. } if reader.u8()? != NO_SECURITY => {
+                return invalid("the viewer insists on a password");
+            }
+            HandshakeStage::Security { expects_result } => {
+                (if expects_result { &[0; 4] } else { &[] }, HandshakeStage::ClientInit)
+            }
+            HandshakeStage::ClientInit => reader.u8().map(|_| (&[][..], HandshakeStage::ServerInit))?,
+            HandshakeStage::ServerInit => {
+                return reader.u8().and_then(|_| invalid("the viewer sent data before the handshake finished"));
+            }
+            HandshakeStage::Configuring | HandshakeStage::Watching => return self.serve(ViewerMessage::read(reader)?),
         };
-        self.for_viewer.extend(Some(Bytes::from_static(answer)).filter(|answer| !answer.is_empty()));
+        self.for_viewer.extend(Some(Bytes::from_static(reply)).filter(|reply| !reply.is_empty()));
         self.stage = next;
-        self.tell_size();
+        self.send_server_init();
         Ok(())
     }
 
-    fn serve(&mut self, request: Request) -> Result<(), Unread> {
+    fn serve(&mut self, request: ViewerMessage) -> Result<(), ParseError> {
         match request {
-            Request::Format(format) => {
+            ViewerMessage::Format(format) => {
                 self.format = format;
-                self.ask(&request);
+                self.forward(&request);
             }
-            Request::Encodings(encodings) => {
+            ViewerMessage::Encodings(encodings) => {
                 self.encodings = encodings;
-                self.ask(&self.offer());
+                self.forward(&self.supported_encodings());
             }
-            Request::Update([changes, ..]) if self.stage == Stage::Watching => {
-                (self.waits, self.lacks_all) = (true, self.lacks_all || changes == 0);
-                if self.lacks_all { self.renew() } else { self.ask(&request) }
+            ViewerMessage::Update([incremental, ..]) if self.stage == HandshakeStage::Watching => {
+                (self.wants_update, self.needs_full_update) = (true, self.needs_full_update || incremental == 0);
+                if self.needs_full_update { self.refresh() } else { self.forward(&request) }
             }
-            Request::Update(_) if !self.encodings.contains(&SIZE) => {
-                return broken("the viewer cannot follow a screen that changes its size");
+            ViewerMessage::Update(_) if !self.encodings.contains(&SIZE) => {
+                return invalid("the viewer does not support screen resizing");
             }
-            Request::Update(_) => {
-                (self.stage, self.waits) = (Stage::Watching, true);
-                self.tell_title();
-                self.introduce();
-                self.renew();
+            ViewerMessage::Update(_) => {
+                (self.stage, self.wants_update) = (HandshakeStage::Watching, true);
+                self.send_title();
+                self.sync_machine();
+                self.refresh();
             }
-            Request::Key { key, down } if !self.is_dark => self.input.key(key, down),
-            Request::Pointer(pointer) if !self.is_dark => self.input.pointer(pointer),
-            Request::Key { .. } | Request::Pointer(_) | Request::Clipboard => {}
+            ViewerMessage::Key { key, down } if !self.is_blank => self.input.key(key, down),
+            ViewerMessage::Pointer(pointer) if !self.is_blank => self.input.pointer(pointer),
+            ViewerMessage::Key { .. } | ViewerMessage::Pointer(_) | ViewerMessage::Clipboard => {}
         }
         Ok(())
     }
 
-    /// Passes a request on, if the machine has heard the earlier ones.
-    fn ask(&mut self, request: &Request) {
-        if self.stage == Stage::Watching && self.machine_size().is_some() {
+    /// Forwards a request, if the machine has received the earlier ones.
+    fn forward(&mut self, request: &ViewerMessage) {
+        if self.stage == HandshakeStage::Watching && self.machine_size().is_some() {
             let mut message = Vec::new();
-            request.put(&mut message);
+            request.encode(&mut message);
             self.for_machine.push_back(message);
         }
     }
 
     /// Those encodings of the viewer whose messages can be cut apart here. Not the keyboard LEDs: without `lock-key-sync` QEMU
     /// reports them as off, and viewers would press Num Lock and Caps Lock to match their own.
-    fn offer(&self) -> Request {
+    fn supported_encodings(&self) -> ViewerMessage {
         let known = [TIGHT, RAW, SCANCODES].into_iter().filter(|it| self.encodings.contains(it));
-        let level = self.encodings.iter().copied().find(|it| LEVELS.contains(it));
-        Request::Encodings(known.chain(level).chain([SIZE]).collect())
+        let level = self.encodings.iter().copied().find(|it| COMPRESSION_LEVELS.contains(it));
+        ViewerMessage::Encodings(known.chain(level).chain([SIZE]).collect())
     }
 
-    /// Tells the viewer and a machine of each other, as far as both are ready.
-    fn introduce(&mut self) {
-        self.tell_size();
-        let Some(size) = self.machine_size().filter(|_| self.stage == Stage::Watching) else { return };
+    /// Synchronizes screen size and settings between viewer and machine, as far as both are ready.
+    fn sync_machine(&mut self) {
+        self.send_server_init();
+        let Some(size) = self.machine_size().filter(|_| self.stage == HandshakeStage::Watching) else { return };
         if std::mem::replace(&mut self.size, size) != size {
-            self.for_viewer.push_back(updates::one(size, SIZE).into());
+            self.for_viewer.push_back(updates::update_header(size, SIZE).into());
         }
-        self.ask(&Request::Format(self.format));
-        self.ask(&self.offer());
-        self.lacks_all = true;
-        self.renew();
+        self.forward(&ViewerMessage::Format(self.format));
+        self.forward(&self.supported_encodings());
+        self.needs_full_update = true;
+        self.refresh();
     }
 
-    /// Gets a viewer that waits the whole screen, if it lacks that: from the machine, or a black one.
-    fn renew(&mut self) {
-        if !(self.waits && self.lacks_all) {
+    /// Gets a waiting viewer the full screen if it needs it: from the machine, or a black one.
+    fn refresh(&mut self) {
+        if !(self.wants_update && self.needs_full_update) {
             return;
         }
         if let Some(size) = self.machine_size() {
-            self.lacks_all = false;
-            self.ask(&Request::whole(size));
-        } else if self.is_dark {
+            self.needs_full_update = false;
+            self.forward(&ViewerMessage::full_update(size));
+        } else if self.is_blank {
             // A colour with no rectangles on it, or else every pixel.
             let (encoding, bytes) = match self.encodings.contains(&RRE) {
                 true => (RRE, 4 + self.format.bytes()),
                 false => (RAW, self.size.pixels() * self.format.bytes()),
             };
-            let mut message = updates::one(self.size, encoding);
+            let mut message = updates::update_header(self.size, encoding);
             message.put_bytes(0, bytes);
             self.for_viewer.push_back(message.into());
-            (self.waits, self.lacks_all) = (false, false);
+            (self.wants_update, self.needs_full_update) = (false, false);
         }
     }
 
     /// Ends the viewer's handshake, once the size of the screen is known.
-    fn tell_size(&mut self) {
-        let size = self.machine_size().or(self.is_dark.then_some(self.size));
-        let Some(size) = size.filter(|_| self.stage == Stage::Greeted) else { return };
-        (self.size, self.stage) = (size, Stage::Told);
+    fn send_server_init(&mut self) {
+        let size = self.machine_size().or(self.is_blank.then_some(self.size));
+        let Some(size) = size.filter(|_| self.stage == HandshakeStage::ServerInit) else { return };
+        (self.size, self.stage) = (size, HandshakeStage::Configuring);
         let mut message = [&size.0.to_be_bytes()[..], &size.1.to_be_bytes(), &self.format.0].concat();
-        wire::put_text(&mut message, &self.title);
+        rfb::put_text(&mut message, &self.title);
         self.for_viewer.push_back(message.into());
     }
 
-    fn entitle(&mut self, title: &str) {
+    fn set_title(&mut self, title: &str) {
         if self.title != title {
             title.clone_into(&mut self.title);
-            self.tell_title();
+            self.send_title();
         }
     }
 
-    fn tell_title(&mut self) {
-        if self.stage == Stage::Watching && self.encodings.contains(&NAME) {
-            let mut message = updates::one(Size(0, 0), NAME);
-            wire::put_text(&mut message, &self.title);
+    fn send_title(&mut self) {
+        if self.stage == HandshakeStage::Watching && self.encodings.contains(&NAME) {
+            let mut message = updates::update_header(ScreenSize(0, 0), NAME);
+            rfb::put_text(&mut message, &self.title);
             self.for_viewer.push_back(message.into());
         }
     }
 }
 
-fn possible(size: Size) -> Result<Size, Broken> {
-    if size.pixels() > PIXELS_MAX { Err(Broken("the screen is too large")) } else { Ok(size) }
+fn check_size(size: ScreenSize) -> Result<ScreenSize, RfbError> {
+    if size.pixels() > PIXELS_MAX { Err(RfbError("the screen is too large")) } else { Ok(size) }
 }
 
 #[cfg(test)]

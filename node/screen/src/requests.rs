@@ -1,8 +1,8 @@
-//! The messages of a viewer.
+//! RFB messages from a viewer.
 
 use bytes::BufMut;
 
-use crate::wire::{Format, Reader, Size, Unread, broken};
+use crate::rfb::{ParseError, PixelFormat, RfbReader, ScreenSize, invalid};
 
 const SET_FORMAT: u8 = 0;
 const SET_ENCODINGS: u8 = 2;
@@ -14,8 +14,8 @@ const QEMU: u8 = 255;
 
 /// A message of a viewer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Request {
-    Format(Format),
+pub(crate) enum ViewerMessage {
+    Format(PixelFormat),
     Encodings(Vec<i32>),
     /// It wants the changes of a rectangle, or all of it: the message after its first byte.
     Update([u8; 9]),
@@ -28,7 +28,7 @@ pub(crate) enum Request {
     Clipboard,
 }
 
-/// A key: its meaning as X11 numbers it, and its place on a PC's keyboard if the viewer knows that.
+/// A key: its X11 keysym, and its PC scancode if the viewer knows that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key {
     pub(crate) symbol: u32,
@@ -39,24 +39,24 @@ pub(crate) struct Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pointer {
     pub(crate) buttons: u8,
-    pub(crate) at: (u16, u16),
+    pub(crate) position: (u16, u16),
 }
 
-impl Request {
+impl ViewerMessage {
     /// Asks for all of a screen.
-    pub(crate) fn whole(Size(width, height): Size) -> Self {
+    pub(crate) fn full_update(ScreenSize(width, height): ScreenSize) -> Self {
         let ([w0, w1], [h0, h1]) = (width.to_be_bytes(), height.to_be_bytes());
         Self::Update([0, 0, 0, 0, 0, w0, w1, h0, h1])
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Unread> {
+    pub(crate) fn read(reader: &mut RfbReader<'_>) -> Result<Self, ParseError> {
         Ok(match reader.u8()? {
             SET_FORMAT => {
                 let [_, _, _, format @ ..] = reader.array::<19>()?;
                 if ![8, 16, 32].contains(&format[0]) {
-                    return broken("a pixel has 8, 16 or 32 bits");
+                    return invalid("a pixel must have 8, 16 or 32 bits");
                 }
-                Self::Format(Format(format))
+                Self::Format(PixelFormat(format))
             }
             SET_ENCODINGS => {
                 let (_, count) = (reader.u8()?, reader.u16()?);
@@ -68,19 +68,19 @@ impl Request {
                 let ([down, _, _], symbol) = (reader.array()?, reader.u32()?);
                 Self::Key { key: Key { symbol, scancode: None }, down: down != 0 }
             }
-            POINTER => Self::Pointer(Pointer { buttons: reader.u8()?, at: (reader.u16()?, reader.u16()?) }),
+            POINTER => Self::Pointer(Pointer { buttons: reader.u8()?, position: (reader.u16()?, reader.u16()?) }),
             CLIPBOARD => reader.take(3).and_then(|_| reader.text()).map(|_| Self::Clipboard)?,
             QEMU if reader.u8()? == 0 => {
                 let (down, symbol, scancode) = (reader.u16()?, reader.u32()?, reader.u32()?);
                 Self::Key { key: Key { symbol, scancode: Some(scancode) }, down: down != 0 }
             }
-            _ => return broken("the viewer sent a message that was not agreed on"),
+            _ => return invalid("the viewer sent an unsupported message"),
         })
     }
 
-    pub(crate) fn put(&self, into: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         match self {
-            Self::Format(Format(format)) => into.extend([SET_FORMAT, 0, 0, 0].iter().chain(format)),
+            Self::Format(PixelFormat(format)) => into.extend([SET_FORMAT, 0, 0, 0].iter().chain(format)),
             Self::Encodings(all) => {
                 into.put_slice(&[SET_ENCODINGS, 0]);
                 into.put_u16(u16::try_from(all.len()).unwrap_or(u16::MAX));
@@ -94,7 +94,7 @@ impl Request {
                 });
                 [symbol].into_iter().chain(scancode).for_each(|number| into.put_u32(*number));
             }
-            Self::Pointer(Pointer { buttons, at: (x, y) }) => {
+            Self::Pointer(Pointer { buttons, position: (x, y) }) => {
                 into.put_slice(&[POINTER, *buttons]);
                 into.put_u16(*x);
                 into.put_u16(*y);

@@ -1,8 +1,11 @@
-//! Cuts what a server sends into whole messages, without decoding pictures.
+//! Splits a server's stream into complete messages, without decoding pixels.
 
 use bytes::{BufMut, BytesMut};
 
-use crate::wire::{self, Broken, Format, LIGHTS, NAME, RAW, Reader, SCANCODES, SIZE, Size, TIGHT, Unread, broken};
+use crate::rfb::{
+    self, LED_STATE, NAME, ParseError, PixelFormat, RAW, RfbError, RfbReader, SCANCODES, SIZE, ScreenSize, TIGHT,
+    invalid,
+};
 
 const UPDATE: u8 = 0;
 const COLOURS: u8 = 1;
@@ -11,14 +14,14 @@ const CLIPBOARD: u8 = 3;
 
 /// Largest message, in bytes: more than the largest screen that QEMU shows has as raw pixels.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// The bits in the first byte of a Tight rectangle by which a viewer begins its four zlib streams anew.
-const NEW_STREAMS: u8 = 0x0f;
+/// The bits in a Tight rectangle's first byte that reset the viewer's four zlib streams.
+const RESET_STREAMS: u8 = 0x0f;
 
 /// A rectangle in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rectangle {
     pub(crate) at: (u16, u16),
-    pub(crate) size: Size,
+    pub(crate) size: ScreenSize,
     pub(crate) encoding: i32,
     /// The offset of its content in the message.
     pub(crate) content: usize,
@@ -26,45 +29,49 @@ pub(crate) struct Rectangle {
 
 /// A whole message, with the rectangles in it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Message {
+pub(crate) struct ServerMessage {
     pub(crate) bytes: BytesMut,
     pub(crate) rectangles: Vec<Rectangle>,
 }
 
-impl Message {
-    /// Tells the viewer that the zlib streams of this message continue none that it has seen. `false`: it has no place for that.
-    pub(crate) fn begin_streams(&mut self) -> bool {
+impl ServerMessage {
+    /// Makes this message reset the viewer's zlib streams. `false` if it has no Tight rectangle.
+    pub(crate) fn reset_streams(&mut self) -> bool {
         let first = self.rectangles.iter().find(|rectangle| rectangle.encoding == TIGHT);
-        first.map(|rectangle| self.bytes[rectangle.content] |= NEW_STREAMS).is_some()
+        first.map(|rectangle| self.bytes[rectangle.content] |= RESET_STREAMS).is_some()
     }
 }
 
-/// The bytes of one connection that are no whole message yet.
+/// Buffers one connection's bytes until a message is complete.
 #[derive(Debug, Default)]
-pub(crate) struct Updates {
+pub(crate) struct UpdateParser {
     pub(crate) bytes: BytesMut,
     /// The whole rectangles at their beginning, and the offset behind those.
     rectangles: Vec<Rectangle>,
     read: usize,
 }
 
-impl Updates {
-    pub(crate) fn next(&mut self, format: Format) -> Result<Option<Message>, Broken> {
-        let Some(length) = wire::whole(self.length(format))? else {
-            return if self.bytes.len() > MESSAGE_BYTES_MAX { Err(Broken("a picture is too large")) } else { Ok(None) };
+impl UpdateParser {
+    pub(crate) fn next(&mut self, format: PixelFormat) -> Result<Option<ServerMessage>, RfbError> {
+        let Some(length) = rfb::if_complete(self.length(format))? else {
+            return if self.bytes.len() > MESSAGE_BYTES_MAX {
+                Err(RfbError("a screen update is too large"))
+            } else {
+                Ok(None)
+            };
         };
         self.read = 0;
-        Ok(Some(Message { bytes: self.bytes.split_to(length), rectangles: std::mem::take(&mut self.rectangles) }))
+        Ok(Some(ServerMessage { bytes: self.bytes.split_to(length), rectangles: std::mem::take(&mut self.rectangles) }))
     }
 
-    fn length(&mut self, format: Format) -> Result<usize, Unread> {
-        let mut reader = Reader::new(&self.bytes);
+    fn length(&mut self, format: PixelFormat) -> Result<usize, ParseError> {
+        let mut reader = RfbReader::new(&self.bytes);
         match reader.u8()? {
             UPDATE => {
                 let (_, count) = (reader.u8()?, reader.u16()?);
                 reader.at = reader.at.max(self.read);
                 while self.rectangles.len() < count.into() {
-                    self.rectangles.push(rectangle(&mut reader, format)?);
+                    self.rectangles.push(read_rectangle(&mut reader, format)?);
                     self.read = reader.at;
                 }
             }
@@ -74,29 +81,29 @@ impl Updates {
             }
             BELL => {}
             CLIPBOARD => drop(reader.take(3).and_then(|_| reader.text())?),
-            _ => return broken("the screen sent a message that was not agreed on"),
+            _ => return invalid("the VNC server sent an unsupported message"),
         }
         Ok(reader.at)
     }
 }
 
-fn rectangle(reader: &mut Reader<'_>, format: Format) -> Result<Rectangle, Unread> {
-    let (at, size) = ((reader.u16()?, reader.u16()?), Size(reader.u16()?, reader.u16()?));
+fn read_rectangle(reader: &mut RfbReader<'_>, format: PixelFormat) -> Result<Rectangle, ParseError> {
+    let (at, size) = ((reader.u16()?, reader.u16()?), ScreenSize(reader.u16()?, reader.u16()?));
     let (encoding, content) = (reader.u32()?.cast_signed(), reader.at);
     let rest = match encoding {
         RAW => size.pixels() * format.bytes(),
-        TIGHT => tight(reader, size, format.tight_bytes())?,
+        TIGHT => tight_length(reader, size, format.tight_bytes())?,
         SIZE | SCANCODES => 0,
-        LIGHTS => 1,
+        LED_STATE => 1,
         NAME => reader.text().map(|_| 0)?,
-        _ => return broken("the screen used an encoding that was not agreed on"),
+        _ => return invalid("the VNC server used an encoding that was not negotiated"),
     };
     reader.take(rest)?;
     Ok(Rectangle { at, size, encoding, content })
 }
 
 /// Reads the head of a Tight rectangle whose pixels have so many bytes, and returns the length of its rest.
-fn tight(reader: &mut Reader<'_>, size: Size, pixel: usize) -> Result<usize, Unread> {
+fn tight_length(reader: &mut RfbReader<'_>, size: ScreenSize, pixel: usize) -> Result<usize, ParseError> {
     const FILL: u8 = 8;
     const FILTERED: u8 = 4;
     const PALETTE: u8 = 1;
@@ -111,7 +118,7 @@ fn tight(reader: &mut Reader<'_>, size: Size, pixel: usize) -> Result<usize, Unr
             if colours == 2 { usize::from(size.0).div_ceil(8) * usize::from(size.1) } else { size.pixels() }
         }
         ..FILL => size.pixels() * pixel,
-        _ => return broken("the screen sent a lossy picture, which was not agreed on"),
+        _ => return invalid("the VNC server used lossy compression, which was not negotiated"),
     };
     if data < COMPRESSED_FROM {
         return Ok(data);
@@ -129,9 +136,9 @@ fn tight(reader: &mut Reader<'_>, size: Size, pixel: usize) -> Result<usize, Unr
 }
 
 /// The head of a message with one rectangle of this size in the top left corner; its content follows.
-pub(crate) fn one(size: Size, encoding: i32) -> Vec<u8> {
+pub(crate) fn update_header(size: ScreenSize, encoding: i32) -> Vec<u8> {
     let mut message = vec![UPDATE, 0, 0, 1];
-    size.put_all(&mut message);
+    size.put_rectangle(&mut message);
     message.put_i32(encoding);
     message
 }

@@ -1,4 +1,4 @@
-//! A viewer without a window.
+//! A headless VNC viewer.
 
 use std::io;
 
@@ -6,40 +6,40 @@ use bytes::Buf;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    keys::Chord,
-    picture::Picture,
-    requests::{Key, Pointer, Request},
-    updates::Updates,
-    wire::{self, Format, HELLO, RAW, Reader, SIZE},
+    keys::KeyChord,
+    requests::{Key, Pointer, ViewerMessage},
+    rfb::{self, HELLO, PixelFormat, RAW, RfbReader, SIZE},
+    screenshot::Screenshot,
+    updates::UpdateParser,
 };
 
 /// A connection to a screen. It has no time limits of its own.
 #[derive(Debug)]
-pub struct Viewer<S> {
+pub struct HeadlessViewer<S> {
     stream: S,
-    updates: Updates,
-    picture: Picture,
+    updates: UpdateParser,
+    screenshot: Screenshot,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Viewer<S> {
-    /// Greets the screen.
+impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
+    /// Performs the handshake.
     ///
     /// # Errors
-    /// The connection ends, or is none to a screen.
+    /// The connection ends, or the peer is not a VNC server.
     pub async fn new(mut stream: S) -> io::Result<Self> {
         stream.write_all(HELLO).await?;
         stream.flush().await?;
-        let mut updates = Updates::default();
+        let mut updates = UpdateParser::default();
         let size = loop {
-            let mut reader = Reader::new(&updates.bytes);
-            if let Some(size) = wire::whole(wire::welcome(&mut reader)).map_err(io::Error::other)? {
+            let mut reader = RfbReader::new(&updates.bytes);
+            if let Some(size) = rfb::if_complete(rfb::read_handshake(&mut reader)).map_err(io::Error::other)? {
                 updates.bytes.advance(reader.at);
                 break size;
             }
-            hear(&mut stream, &mut updates).await?;
+            receive(&mut stream, &mut updates).await?;
         };
-        let mut viewer = Self { stream, updates, picture: Picture::black(size) };
-        viewer.say([Request::Format(Format::USUAL), Request::Encodings(vec![RAW, SIZE])]).await?;
+        let mut viewer = Self { stream, updates, screenshot: Screenshot::black(size) };
+        viewer.send([ViewerMessage::Format(PixelFormat::BGRX), ViewerMessage::Encodings(vec![RAW, SIZE])]).await?;
         Ok(viewer)
     }
 
@@ -47,48 +47,48 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Viewer<S> {
     ///
     /// # Errors
     /// The connection ends.
-    pub async fn picture(&mut self) -> io::Result<&Picture> {
+    pub async fn screenshot(&mut self) -> io::Result<&Screenshot> {
         let mut drawn = 0;
-        self.say([Request::whole(self.picture.size)]).await?;
-        while drawn < self.picture.size.pixels() {
-            let Some(message) = self.updates.next(Format::USUAL).map_err(io::Error::other)? else {
-                hear(&mut self.stream, &mut self.updates).await?;
+        self.send([ViewerMessage::full_update(self.screenshot.size)]).await?;
+        while drawn < self.screenshot.size.pixels() {
+            let Some(message) = self.updates.next(PixelFormat::BGRX).map_err(io::Error::other)? else {
+                receive(&mut self.stream, &mut self.updates).await?;
                 continue;
             };
             for rectangle in message.rectangles {
                 if rectangle.encoding == SIZE {
-                    (self.picture, drawn) = (Picture::black(rectangle.size), 0);
+                    (self.screenshot, drawn) = (Screenshot::black(rectangle.size), 0);
                 } else if rectangle.encoding == RAW {
-                    self.picture.draw(rectangle, &message.bytes[rectangle.content..]);
+                    self.screenshot.draw(rectangle, &message.bytes[rectangle.content..]);
                     drawn += rectangle.size.pixels();
                 }
             }
-            if drawn < self.picture.size.pixels() {
-                self.say([Request::whole(self.picture.size)]).await?;
+            if drawn < self.screenshot.size.pixels() {
+                self.send([ViewerMessage::full_update(self.screenshot.size)]).await?;
             }
         }
-        Ok(&self.picture)
+        Ok(&self.screenshot)
     }
 
-    /// Presses keys together, and lets go of them.
+    /// Presses and releases a key combination.
     ///
     /// # Errors
     /// The connection ends.
-    pub async fn press(&mut self, Chord(keys): &Chord) -> io::Result<()> {
-        let key = |down| move |symbol: &u32| Request::Key { key: Key { symbol: *symbol, scancode: None }, down };
+    pub async fn press(&mut self, KeyChord(keys): &KeyChord) -> io::Result<()> {
+        let key = |down| move |symbol: &u32| ViewerMessage::Key { key: Key { symbol: *symbol, scancode: None }, down };
         let all: Vec<_> = keys.iter().map(key(true)).chain(keys.iter().rev().map(key(false))).collect();
-        self.say(all).await
+        self.send(all).await
     }
 
     /// Clicks with the left button.
     ///
     /// # Errors
     /// The connection ends.
-    pub async fn click(&mut self, at: (u16, u16)) -> io::Result<()> {
-        self.say([0, 1, 0].map(|buttons| Request::Pointer(Pointer { buttons, at }))).await
+    pub async fn click(&mut self, position: (u16, u16)) -> io::Result<()> {
+        self.send([0, 1, 0].map(|buttons| ViewerMessage::Pointer(Pointer { buttons, position }))).await
     }
 
-    /// Waits until a [`Relay`](crate::Relay) has delivered all input, and closed the connection.
+    /// Waits until a [`VncRelay`](crate::VncRelay) has delivered all input, and closed the connection.
     ///
     /// # Errors
     /// The connection breaks.
@@ -97,15 +97,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Viewer<S> {
         tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await.map(drop)
     }
 
-    async fn say(&mut self, requests: impl IntoIterator<Item = Request>) -> io::Result<()> {
+    async fn send(&mut self, requests: impl IntoIterator<Item = ViewerMessage>) -> io::Result<()> {
         let mut bytes = Vec::new();
-        requests.into_iter().for_each(|request| request.put(&mut bytes));
+        requests.into_iter().for_each(|request| request.encode(&mut bytes));
         self.stream.write_all(&bytes).await?;
         self.stream.flush().await
     }
 }
 
-async fn hear(stream: &mut (impl AsyncRead + Unpin), updates: &mut Updates) -> io::Result<()> {
+async fn receive(stream: &mut (impl AsyncRead + Unpin), updates: &mut UpdateParser) -> io::Result<()> {
     updates.bytes.reserve(64 << 10);
     match stream.read_buf(&mut updates.bytes).await? {
         0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the daemon has closed the connection")),

@@ -1,10 +1,10 @@
-//! The disk by which a guest's cloud-init learns who its machine is and what to do there.
+//! The cloud-init seed disk, which gives a guest its identity and configuration.
 //!
-//! **In:** a user's instructions, or the disk of an original that is cloned, which its guest may have written to. **Out:**
-//! the disk of a new VM, byte for byte.
+//! **In:** user data, or the seed disk of a VM being cloned, which its guest may have modified. **Out:** the disk image
+//! for a new VM.
 //!
-//! It only changes bytes, and must never depend on a daemon, a volume or a file: the command line makes such a disk of what
-//! a user wrote, the daemon makes a clone's of its original's.
+//! It only transforms bytes, and must never depend on a daemon, a volume or a file: the CLI builds a seed disk from
+//! user input, and the daemon builds a clone's from the original's.
 
 pub mod cidata;
 pub mod network_config;

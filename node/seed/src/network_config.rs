@@ -1,8 +1,8 @@
-//! The network configuration that cloud-init applies in the guest of a clone (its version 2, which is netplan's).
+//! The cloud-init network configuration of a clone (version 2, as in netplan).
 //!
-//! It finds network cards by their addresses, and those of a clone are others. A fixed IP address belongs to the original, so the clone gets one by DHCP.
-//! systemd-networkd derives the client id of its requests from `/etc/machine-id`, by which a clone would get the address of its original: it is told to
-//! ask by the address of its card. IPv6 needs no word: guests take what routers advertise unless a configuration says otherwise.
+//! NICs are matched by MAC address, which differs in a clone. A static IP address belongs to the original, so the clone
+//! uses DHCP. systemd-networkd derives its client ID from `/etc/machine-id`, which would give the clone the original's
+//! lease, so it is set to use the MAC. IPv6 needs no setting: guests accept router advertisements by default.
 
 use pollux_wire::id::MacAddr;
 use serde_json::{Value, json};
@@ -11,24 +11,25 @@ use crate::user_data;
 
 /// Groups of devices that can have addresses.
 const KINDS: [&str; 4] = ["ethernets", "bonds", "bridges", "vlans"];
-/// Fields of a device with fixed addresses that do not fit a clone. `accept-ra` often stands beside them, so that they stay the only ones.
-const FIXED: [&str; 4] = ["addresses", "gateway4", "gateway6", "accept-ra"];
+/// Static address fields, which a clone must not inherit. `accept-ra` often accompanies them to exclude other
+/// addresses.
+const STATIC_FIELDS: [&str; 4] = ["addresses", "gateway4", "gateway6", "accept-ra"];
 
-/// The configuration for a clone. `original`: that of its original, if it has one. `cards`: the addresses of the original's cards, each with that of the
-/// clone's card in its place. `first`: the clone's card that gets an address where nothing else is configured.
+/// The configuration for a clone. `original` is the original's, if any. `macs` maps each original MAC to the clone's.
+/// `first` is the NIC that gets an address if nothing else is configured.
 #[must_use]
-pub fn for_clone(original: Option<&str>, cards: &[(MacAddr, MacAddr)], first: MacAddr) -> String {
-    let adapted = original.and_then(|text| adapted(text, cards));
-    let usual = || {
-        let card = json!({ "match": { "macaddress": first.to_string() }, "dhcp4": true, "dhcp-identifier": "mac" });
-        json!({ "version": 2, "ethernets": { "nic0": card } })
+pub fn for_clone(original: Option<&str>, macs: &[(MacAddr, MacAddr)], first: MacAddr) -> String {
+    let adapted = original.and_then(|text| adapt(text, macs));
+    let fallback = || {
+        let nic = json!({ "match": { "macaddress": first.to_string() }, "dhcp4": true, "dhcp-identifier": "mac" });
+        json!({ "version": 2, "ethernets": { "nic0": nic } })
     };
-    adapted.unwrap_or_else(usual).to_string()
+    adapted.unwrap_or_else(fallback).to_string()
 }
 
-/// `None`: it is of another version, or about cards that the original does not have any more.
-fn adapted(text: &str, cards: &[(MacAddr, MacAddr)]) -> Option<Value> {
-    let mut config = user_data::read(text).ok()?;
+/// `None` if it has another version, or refers to NICs that the original no longer has.
+fn adapt(text: &str, macs: &[(MacAddr, MacAddr)]) -> Option<Value> {
+    let mut config = user_data::parse_yaml(text).ok()?;
     if let Some(inner) = config.get_mut("network").map(Value::take) {
         config = inner;
     }
@@ -38,14 +39,14 @@ fn adapted(text: &str, cards: &[(MacAddr, MacAddr)]) -> Option<Value> {
     for kind in KINDS {
         let Some(devices) = config.get_mut(kind).and_then(Value::as_object_mut) else { continue };
         for device in devices.values_mut().filter_map(Value::as_object_mut) {
-            if let Some(card) = device.get_mut("match").and_then(|it| it.get_mut("macaddress")) {
-                let before: MacAddr = card.as_str()?.parse().ok()?;
-                *card = json!(cards.iter().find(|(original, _)| *original == before)?.1.to_string());
+            if let Some(nic) = device.get_mut("match").and_then(|it| it.get_mut("macaddress")) {
+                let before: MacAddr = nic.as_str()?.parse().ok()?;
+                *nic = json!(macs.iter().find(|(original, _)| *original == before)?.1.to_string());
             }
-            // One that the guest itself gives the device.
+            // A MAC override set by the guest.
             device.remove("macaddress");
             if device.contains_key("addresses") {
-                FIXED.iter().for_each(|field| drop(device.remove(*field)));
+                STATIC_FIELDS.iter().for_each(|field| drop(device.remove(*field)));
                 device.insert("dhcp4".into(), json!(true));
             }
             if device.get("dhcp4").and_then(Value::as_bool) == Some(true) {
@@ -64,27 +65,27 @@ mod tests {
     const NEW: [MacAddr; 2] = [MacAddr([0x52, 0x54, 0, 0, 0, 0x0a]), MacAddr([0x52, 0x54, 0, 0, 0, 0x0b])];
 
     fn clone_of(original: Option<&str>) -> Value {
-        let cards: Vec<(MacAddr, MacAddr)> = OLD.into_iter().zip(NEW).collect();
-        serde_json::from_str(&for_clone(original, &cards, NEW[0])).unwrap()
+        let macs: Vec<(MacAddr, MacAddr)> = OLD.into_iter().zip(NEW).collect();
+        serde_json::from_str(&for_clone(original, &macs, NEW[0])).unwrap()
     }
 
-    fn usual() -> Value {
-        let card = json!({ "match": { "macaddress": "52:54:00:00:00:0a" }, "dhcp4": true, "dhcp-identifier": "mac" });
-        json!({ "version": 2, "ethernets": { "nic0": card } })
+    fn default_config() -> Value {
+        let nic = json!({ "match": { "macaddress": "52:54:00:00:00:0a" }, "dhcp4": true, "dhcp-identifier": "mac" });
+        json!({ "version": 2, "ethernets": { "nic0": nic } })
     }
 
     #[test]
-    fn a_clone_asks_for_an_address_of_its_own_and_takes_what_routers_advertise() {
-        let told = clone_of(None);
-        assert_eq!(told, usual());
+    fn clone_uses_dhcp_and_router_advertisements() {
+        let config = clone_of(None);
+        assert_eq!(config, default_config());
         // Each of these would keep it from an IPv6 address, or have it wait for a DHCPv6 server.
         for field in ["accept-ra", "link-local", "dhcp6"] {
-            assert_eq!(told["ethernets"]["nic0"].get(field), None, "{field}");
+            assert_eq!(config["ethernets"]["nic0"].get(field), None, "{field}");
         }
     }
 
     #[test]
-    fn the_originals_configuration_finds_the_clones_cards() {
+    fn original_config_maps_to_clone_nics() {
         let text = "network:
   version: 2
   ethernets:
@@ -113,12 +114,12 @@ mod tests {
             clone_of(Some(text)),
             json!({ "version": 2, "ethernets": { "lan": lan, "shop": shop, "idle": idle } })
         );
-        let again = clone_of(Some(&usual().to_string().replace("0a", "01")));
-        assert_eq!(again, usual(), "a clone of a clone");
+        let again = clone_of(Some(&default_config().to_string().replace("0a", "01")));
+        assert_eq!(again, default_config(), "a clone of a clone");
     }
 
     #[test]
-    fn a_configuration_that_fits_no_card_gives_way_to_the_usual_one() {
+    fn unusable_config_falls_back_to_default() {
         for other in [
             "",
             "[",
@@ -126,7 +127,7 @@ mod tests {
             "{version: 2, ethernets: {a: {match: {macaddress: '52:54:00:00:00:99'}, dhcp4: true}}}",
             "{version: 2, ethernets: {a: {match: {macaddress: 7}}}}",
         ] {
-            assert_eq!(clone_of(Some(other)), usual(), "{other}");
+            assert_eq!(clone_of(Some(other)), default_config(), "{other}");
         }
     }
 }

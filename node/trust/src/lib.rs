@@ -1,21 +1,21 @@
-//! The means by which users from afar and the nodes know each other (docs/adr/0040).
+//! Mutual authentication of remote users and nodes (docs/adr/0040).
 //!
 //! ```text
-//!   the cluster's CA key --derives--> Authority (P-256) --signs for a year--> a node's Credential --TLS--> a browser that has imported the authority
-//!                                         '--its fingerprint is part of--> a user's Key ----------------> the command line, with nothing to import
+//!   cluster CA key --derives--> HTTPS CA (P-256) --signs for a year--> node certificate --TLS--> a browser that has imported the CA
+//!                                   '--its fingerprint is part of--> a user's key --------------> the CLI, with nothing to import
 //! ```
-//! **In:** secrets, and the time. **Out:** keys, certificates, and settings for TLS.
+//! **In:** secrets and the time. **Out:** keys, certificates and TLS configurations.
 //!
-//! It must never depend on who the users are, nor on HTTP.
+//! It must never depend on the user list or on HTTP.
 
-mod authority;
+mod api_key;
+mod ca;
 mod credential;
-mod key;
 mod revocations;
 mod tls;
 
-pub use authority::{Authority, Request, TrustError, fingerprint, pem};
-pub use credential::Credential;
-pub use key::{BadKey, Key, Secret};
+pub use api_key::{ApiKey, InvalidApiKey, Secret};
+pub use ca::{HttpsCa, HttpsSigningRequest, TrustError, fingerprint, pem};
+pub use credential::HttpsCredential;
 pub use revocations::Revocations;
-pub use tls::{client_config, server_config, server_config_of_pem};
+pub use tls::{client_config, server_config, server_config_from_pem};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use crate::{Credential, Key, authority::BACKDATED};
+use crate::{ApiKey, HttpsCredential, ca::BACKDATED};
 
 /// Names of removed nodes, each with the time of its last removal in seconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,20 +20,20 @@ impl Revocations {
         *last = at.max(*last);
     }
 
-    /// Adds those of another list. Nothing is ever taken back.
+    /// Merges another list. Revocations are never undone.
     pub fn merge(&mut self, other: Self) {
         other.0.into_iter().for_each(|(node, at)| self.add(node, at));
     }
 
     /// True if a server with this verified chain is a removed node of the key's cluster.
     #[must_use]
-    pub fn refuse(&self, key: &Key, chain: &[CertificateDer<'_>]) -> bool {
-        chain.iter().any(|certificate| key.names(certificate)) && chain.first().is_some_and(|own| self.covers(own))
+    pub fn rejects(&self, key: &ApiKey, chain: &[CertificateDer<'_>]) -> bool {
+        chain.iter().any(|certificate| key.pins(certificate)) && chain.first().is_some_and(|own| self.covers(own))
     }
 
     /// True if clients would refuse this credential.
     #[must_use]
-    pub fn include(&self, credential: &Credential) -> bool {
+    pub fn contains(&self, credential: &HttpsCredential) -> bool {
         self.covers(&credential.certificate)
     }
 

@@ -1,4 +1,4 @@
-//! Settings for TLS 1.3, of a node's port and of the command line.
+//! TLS 1.3 configurations for the HTTPS API and the CLI.
 
 use std::sync::Arc;
 
@@ -13,59 +13,63 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use crate::{Credential, Key, TrustError};
+use crate::{ApiKey, HttpsCredential, TrustError};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(crypto::aws_lc_rs::default_provider())
 }
 
-fn serving(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<Arc<ServerConfig>, TrustError> {
+fn build_server_config(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, TrustError> {
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// For a port with the cluster's own certificate.
+/// A server configuration with a cluster-issued certificate.
 ///
 /// # Errors
-/// The key is not that of the certificate.
-pub fn server_config(credential: &Credential) -> Result<Arc<ServerConfig>, TrustError> {
+/// The key does not match the certificate.
+pub fn server_config(credential: &HttpsCredential) -> Result<Arc<ServerConfig>, TrustError> {
     let chain = [&credential.certificate, &credential.authority].map(|der| der.clone().into());
-    serving(chain.into(), PrivatePkcs8KeyDer::from(credential.key.clone()).into())
+    build_server_config(chain.into(), PrivatePkcs8KeyDer::from(credential.key.clone()).into())
 }
 
-/// For a port with a company's certificate: the files of its chain and of its key.
+/// A server configuration with a custom PEM chain and key.
 ///
 /// # Errors
-/// They are something else, or do not belong together.
-pub fn server_config_of_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, TrustError> {
+/// They are malformed, or do not match.
+pub fn server_config_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, TrustError> {
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok().filter(|it| !it.is_empty());
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| TrustError::Pem("the file of the key"));
-    serving(chain.ok_or(TrustError::Pem("the file of the certificate"))?, key?)
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| TrustError::Pem("the key file"));
+    build_server_config(chain.ok_or(TrustError::Pem("the certificate file"))?, key?)
 }
 
 /// For a user with this key.
 ///
 /// # Errors
 /// This program's TLS is broken.
-pub fn client_config(key: Key) -> Result<Arc<ClientConfig>, TrustError> {
-    let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
+pub fn client_config(key: ApiKey) -> Result<Arc<ClientConfig>, TrustError> {
+    let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
 }
 
-/// Trusts the authority that a key names, for any address: it signs nodes of its cluster only. Otherwise it trusts what the system does.
+/// Trusts the CA that the key pins, for any address, since it signs only its cluster's nodes. Otherwise uses the system
+/// roots.
 #[derive(Debug)]
-struct Verifier {
-    key: Key,
+struct PinnedCaVerifier {
+    key: ApiKey,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
+impl PinnedCaVerifier {
     fn verify_chain(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         trusted: Vec<CertificateDer<'_>>,
         now: UnixTime,
@@ -73,7 +77,7 @@ impl Verifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted);
         verify_server_cert_signed_by_trust_anchor(
-            &ParsedCertificate::try_from(own)?,
+            &ParsedCertificate::try_from(leaf)?,
             &roots,
             chain,
             now,
@@ -84,17 +88,17 @@ impl Verifier {
     /// Verifies a certificate that the cluster did not issue.
     fn verify_foreign(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         trusted: Vec<CertificateDer<'_>>,
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        match x509_parser::parse_x509_certificate(own) {
+        match x509_parser::parse_x509_certificate(leaf) {
             // `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA as a server. Like curl, accept
             // it if exactly this certificate is trusted.
             Ok((_, parsed)) if parsed.is_ca() => {
-                if !trusted.contains(own) {
+                if !trusted.contains(leaf) {
                     return Err(CertificateError::UnknownIssuer.into());
                 }
                 let (validity, now) = (parsed.validity(), now.as_secs().cast_signed());
@@ -105,24 +109,24 @@ impl Verifier {
                     return Err(CertificateError::Expired.into());
                 }
             }
-            Ok(_) | Err(_) => self.verify_chain(own, chain, trusted, now)?,
+            Ok(_) | Err(_) => self.verify_chain(leaf, chain, trusted, now)?,
         }
-        verify_server_name(&ParsedCertificate::try_from(own)?, name)
+        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match chain.iter().find(|certificate| self.key.names(certificate)) {
-            Some(authority) => self.verify_chain(own, chain, vec![authority.clone()], now)?,
-            None => self.verify_foreign(own, chain, rustls_native_certs::load_native_certs().certs, name, now)?,
+        match chain.iter().find(|certificate| self.key.pins(certificate)) {
+            Some(authority) => self.verify_chain(leaf, chain, vec![authority.clone()], now)?,
+            None => self.verify_foreign(leaf, chain, rustls_native_certs::load_native_certs().certs, name, now)?,
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -159,15 +163,15 @@ mod tests {
     };
 
     use super::*;
-    use crate::{Authority, Secret};
+    use crate::{HttpsCa, Secret};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// A node's credential, signed by whoever has this secret, beside the certificate of `authority`.
-    fn credential(secret: u8, authority: &[u8]) -> Credential {
-        let sign = async |request| Ok(Authority::of("c", [secret; 32]).unwrap().sign(&request, NOW).unwrap());
-        let made = Credential::new(vec!["n1".into(), "192.0.2.1".into()], authority.to_vec(), NOW, sign);
+    fn credential(secret: u8, authority: &[u8]) -> HttpsCredential {
+        let sign = async |request| Ok(HttpsCa::derive("c", [secret; 32]).unwrap().sign(&request, NOW).unwrap());
+        let made = HttpsCredential::new(vec!["n1".into(), "192.0.2.1".into()], authority.to_vec(), NOW, sign);
         let Poll::Ready(made) = pin!(made).poll(&mut Context::from_waker(Waker::noop())) else {
             panic!("nothing waits")
         };
@@ -181,7 +185,7 @@ mod tests {
             let mut list = crate::Revocations::default();
             list.add(node.to_owned(), at.as_secs());
             list.add(node.to_owned(), 0);
-            list.include(&credential)
+            list.contains(&credential)
         };
         assert!(is_revoked("n1", NOW) && !is_revoked("n2", NOW));
         assert!(!is_revoked("n1", NOW - Duration::from_secs(1)), "a new node has the old name");
@@ -189,41 +193,41 @@ mod tests {
 
     #[test]
     fn a_self_signed_ca_certificate_serves_if_it_is_trusted_valid_and_has_the_name() {
-        let [own, other] = [(); 2].map(|()| {
+        let [leaf, other] = [(); 2].map(|()| {
             let mut params = rcgen::CertificateParams::new(["n1".to_owned()]).unwrap();
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         });
-        let key = Key::new(Secret::random().unwrap(), b"");
-        let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
+        let key = ApiKey::new(Secret::random().unwrap(), b"");
+        let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
         let verify = |trusted: &CertificateDer<'_>, name: &str, now| {
             verifier.verify_foreign(
-                &own,
+                &leaf,
                 &[],
                 vec![trusted.clone()],
                 &name.try_into().unwrap(),
                 UnixTime::since_unix_epoch(now),
             )
         };
-        assert_eq!(verify(&own, "n1", NOW), Ok(()));
+        assert_eq!(verify(&leaf, "n1", NOW), Ok(()));
         assert_eq!(verify(&other, "n1", NOW), Err(CertificateError::UnknownIssuer.into()));
-        assert_eq!(verify(&own, "n1", NOW * 2), Err(CertificateError::Expired.into()));
-        assert_eq!(verify(&own, "n1", DAY), Err(CertificateError::NotValidYet.into()));
-        assert!(verify(&own, "n2", NOW).is_err());
+        assert_eq!(verify(&leaf, "n1", NOW * 2), Err(CertificateError::Expired.into()));
+        assert_eq!(verify(&leaf, "n1", DAY), Err(CertificateError::NotValidYet.into()));
+        assert!(verify(&leaf, "n2", NOW).is_err());
     }
 
     #[test]
     fn a_key_trusts_the_nodes_of_its_cluster_for_a_year_and_no_others() {
-        let certificate = |secret| Authority::of("c", [secret; 32]).unwrap().certificate().unwrap();
+        let certificate = |secret| HttpsCa::derive("c", [secret; 32]).unwrap().certificate().unwrap();
         let (ours, theirs) = (certificate(0xff), certificate(2));
-        let key = Key::new(Secret::random().unwrap(), &ours);
-        let verifier = Verifier { key, algorithms: provider().signature_verification_algorithms };
-        let trusts = |node: &Credential, now| {
+        let key = ApiKey::new(Secret::random().unwrap(), &ours);
+        let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
+        let trusts = |node: &HttpsCredential, now| {
             server_config(node).unwrap();
-            let (own, chain) = (node.certificate.clone().into(), [node.authority.clone().into()]);
+            let (leaf, chain) = (node.certificate.clone().into(), [node.authority.clone().into()]);
             let name = ServerName::try_from("forwarded.example").unwrap();
-            verifier.verify_server_cert(&own, &chain, &name, &[], UnixTime::since_unix_epoch(now)).is_ok()
+            verifier.verify_server_cert(&leaf, &chain, &name, &[], UnixTime::since_unix_epoch(now)).is_ok()
         };
         let node = credential(0xff, &ours);
         assert!(trusts(&node, NOW) && trusts(&node, NOW + 364 * DAY) && !trusts(&node, NOW + 366 * DAY));
@@ -231,11 +235,13 @@ mod tests {
         assert!(!trusts(&credential(2, &ours), NOW), "anybody can show the right authority");
 
         let names = ["n1".to_owned(), "192.0.2.1".to_owned()];
-        assert!(!node.is_due(&names, &ours, NOW + 180 * DAY) && node.is_due(&names, &ours, NOW + 183 * DAY));
         assert!(
-            node.is_due(&names[..1], &ours, NOW)
-                && node.is_due(&names, &theirs, NOW)
-                && node.is_due(&names, &ours, NOW - DAY)
+            !node.needs_renewal(&names, &ours, NOW + 180 * DAY) && node.needs_renewal(&names, &ours, NOW + 183 * DAY)
+        );
+        assert!(
+            node.needs_renewal(&names[..1], &ours, NOW)
+                && node.needs_renewal(&names, &theirs, NOW)
+                && node.needs_renewal(&names, &ours, NOW - DAY)
         );
     }
 }

@@ -1,30 +1,30 @@
-//! The activity of a node for a VM: one word for each state of its role, the same in the log, the API and the simulator.
+//! What a node is doing for a VM: one name per role state, shared by logs, the API and the simulator.
 
 use core::fmt;
 
 /// The current activity of a node for a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Activity {
-    /// Nothing of the VM is here.
+pub enum VmActivity {
+    /// The VM has no resources on this node.
     #[default]
     Idle,
-    /// Its machine is being made.
+    /// Its machine is being created.
     Starting,
     /// The guest runs.
     Running,
-    /// The guest runs, and the kernel drops its frames until the log has answered again.
+    /// The guest is running, but the kernel drops its frames until ownership is confirmed again.
     Fenced,
     /// The guest is about to run.
     Resuming,
     /// The guest is paused until the log confirms that it still belongs to this node (safety rule 6).
     WaitingForLease,
-    /// The guest is paused while it moves away.
+    /// The guest is paused during an outgoing migration.
     Suspended,
-    /// The guest is paused, and the last of it is being sent to the target of its move.
+    /// The guest is paused while its final state is sent to the migration target.
     HandingOver,
     /// The target has everything; the log decides which of the two copies runs.
     HandedOver,
-    /// The guest has lost its secondary, and is silent until the log lets it go on alone.
+    /// The guest has lost its secondary. Its output is held until the end of the pair is committed.
     OutputHeld,
     /// A copy is being received.
     Receiving,
@@ -36,17 +36,17 @@ pub enum Activity {
     Preparing,
     /// A copy is kept up to date for lockstep.
     Secondary,
-    /// The owner of the guest is silent, and the copy here is about to continue with it.
+    /// The primary is unresponsive, and the local copy is about to take over.
     TakingOver,
     /// The guest is paused for the next incarnation of this daemon, or until its secondary, which has taken it over, runs it.
     WaitingForDaemon,
-    /// The guest has ended, and the log is about to record that.
+    /// The guest has stopped; the release is about to be committed.
     Stopping,
-    /// The machine is being ended.
+    /// The machine is being destroyed.
     Ending,
 }
 
-impl Activity {
+impl VmActivity {
     /// Its name in logs, where programs search for it in quotes.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -74,7 +74,7 @@ impl Activity {
     }
 }
 
-impl fmt::Display for Activity {
+impl fmt::Display for VmActivity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

@@ -1,12 +1,11 @@
-//! Decides when to switch over, and when a move cannot succeed.
+//! Pre-copy convergence: decides when to switch over, and when a migration cannot succeed.
 //!
-//! The rule is that of every pre-copy (Clark et al., NSDI 2005): stop when the rest fits the budget; give up, or slow
-//! the guest down, when rounds stop shrinking. The budget is a limit, not a goal: as long as a further round shrinks
-//! the rest considerably it is worth its time, and the switchover comes at the minimum that follows. The time to save
-//! and load device state is added as a constant.
+//! The standard rule applies (Clark et al., NSDI 2005): stop when the dirty set fits the downtime budget; give up or
+//! throttle the guest when it stops shrinking. The budget is a limit, not a goal: rounds continue while they shrink the
+//! dirty set considerably. The time to save and load device state is added as a constant.
 //!
-//! [`plan`] simulates the same rule for a guest of which only rates are known, so that `--dry-run` shows the result of
-//! the code that will decide.
+//! [`estimate_migration`] simulates the same rule from sampled rates, so that `--dry-run` uses the code that steers a
+//! real migration.
 
 use alloc::{format, string::String};
 
@@ -16,69 +15,73 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::RoundReport;
 
-/// Number of consecutive rounds that may fail to shrink the rest to [`SHRINK_PERCENT`] before the move counts as
-/// stalled, if the guest cannot be slowed down: it may become less busy by itself.
+/// Consecutive rounds that may fail to shrink the dirty set to [`SHRINK_PERCENT`] before the migration counts as
+/// stalled, if the guest cannot be throttled: its load may drop by itself.
 pub const STALLED_ROUNDS_MAX: u32 = 6;
-/// The same if the guest can be slowed down: every further round prolongs the brownout without a benefit. QEMU's
-/// auto-converge also waits for two.
+/// The same if the guest can be throttled: more rounds only prolong the brownout. QEMU's auto-converge also waits for
+/// two.
 pub const STALLED_ROUNDS_BEFORE_THROTTLE: u32 = 2;
-/// A round has not helped if it leaves more than this percentage of the previous rest.
+/// A round has not helped if it leaves more than this percentage of the previous dirty set.
 pub const SHRINK_PERCENT: u64 = 90;
-/// Maximum number of rounds between two steps of the throttle; no move needs more.
+/// Maximum number of rounds between two throttle steps; no migration needs more.
 pub const ROUNDS_MAX: u32 = 60;
 /// Time for a switchover besides the last pages, in milliseconds, as measured on two cores: stop 1, save 7, load 8 to
 /// 22, continue 4. The time for the commit is measured each time and added.
 pub const FIXED_MS: u64 = 30;
-/// A rest that fits the budget is copied once more if it takes longer than this, in milliseconds: less is insignificant
+/// A dirty set within the budget gets another round if it takes longer than this many milliseconds: less is negligible
 /// beside [`FIXED_MS`].
 pub const GOOD_ENOUGH_MS: u64 = 3;
-/// Once the rest fits the budget, another round follows only if the last one left less than this percentage of the
-/// previous rest.
+/// Within the budget, another round follows only if the last one left less than this percentage of the previous dirty
+/// set.
 pub const WORTHWHILE_PERCENT: u64 = 70;
 /// Maximum number of rounds after the first that fitted: the guest may become busier at any moment.
 pub const FITTING_ROUNDS_MAX: u32 = 8;
-/// The steps by which a guest is slowed down, in percent. QEMU's auto-converge also begins with 20 and ends with 99.
+/// Throttle steps, in percent. QEMU's auto-converge also goes from 20 to 99.
 pub const THROTTLE_PERCENTS: [u8; 6] = [20, 40, 60, 80, 90, THROTTLE_PERCENT_MAX];
 /// The last step, in percent.
 pub const THROTTLE_PERCENT_MAX: u8 = 99;
 
 /// The next step of the throttle, if there is one.
 #[must_use]
-pub fn slower(percent: u8) -> Option<u8> {
+pub fn next_throttle_step(percent: u8) -> Option<u8> {
     THROTTLE_PERCENTS.into_iter().find(|step| *step > percent)
 }
 
 /// The number of rounds without progress to tolerate.
 #[must_use]
-pub fn patience(may_throttle: bool, percent: u8) -> u32 {
-    if may_throttle && slower(percent).is_some() { STALLED_ROUNDS_BEFORE_THROTTLE } else { STALLED_ROUNDS_MAX }
+pub fn stall_limit(may_throttle: bool, percent: u8) -> u32 {
+    if may_throttle && next_throttle_step(percent).is_some() {
+        STALLED_ROUNDS_BEFORE_THROTTLE
+    } else {
+        STALLED_ROUNDS_MAX
+    }
 }
 
 /// The decision after a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Switch over: the rest fits the budget, and a further round would not help.
+pub enum RoundVerdict {
+    /// The dirty set fits the budget, and another round would not help.
     SwitchOver,
     /// Send another round.
-    Again,
-    /// The move does not converge, for this reason, with numbers. Another round may follow with a slower guest.
+    AnotherRound,
+    /// The migration does not converge; holds the reason, with numbers. A throttled round may follow.
     Stalled(String),
 }
 
-/// Estimates the speeds of link and guest from the rounds.
+/// Estimates link bandwidth and dirty rate from the rounds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Forecast {
+pub struct ConvergenceTracker {
     bytes_per_s: u64,
     dirty_pages_per_s: u64,
     last_pending: Option<u64>,
     stalled: u32,
     /// Rounds since the last step of the throttle.
     rounds: u32,
-    /// Consecutive rounds after which the rest fitted the budget.
+    /// Consecutive rounds after which the dirty set fitted the budget.
     fitting: u32,
 }
 
-impl Forecast {
+impl ConvergenceTracker {
     /// Speed of the link in the last significant round, in bytes of memory per second.
     #[must_use]
     pub fn bytes_per_s(&self) -> u64 {
@@ -113,7 +116,7 @@ impl Forecast {
         commit_ms: u64,
         budget_ms: u64,
         stalled_max: u32,
-    ) -> Verdict {
+    ) -> RoundVerdict {
         let took_ms = report.took_ms.max(1);
         // Zero pages cost almost nothing, so only the others show the speed of the link; very small rounds show
         // nothing.
@@ -133,22 +136,23 @@ impl Forecast {
             self.fitting += 1;
             let copy_ms = predicted - FIXED_MS - commit_ms;
             let enough = copy_ms <= GOOD_ENOUGH_MS || !worthwhile || self.fitting > FITTING_ROUNDS_MAX;
-            return if enough { Verdict::SwitchOver } else { Verdict::Again };
+            return if enough { RoundVerdict::SwitchOver } else { RoundVerdict::AnotherRound };
         }
         self.fitting = 0;
         self.stalled = if helped { 0 } else { self.stalled + 1 };
         if self.stalled >= stalled_max || self.rounds >= ROUNDS_MAX {
             (self.stalled, self.rounds) = (0, 0);
-            return Verdict::Stalled(self.report(round, predicted, budget_ms));
+            return RoundVerdict::Stalled(self.stall_reason(round, predicted, budget_ms));
         }
-        Verdict::Again
+        RoundVerdict::AnotherRound
     }
 
-    fn report(&self, round: u32, predicted: u64, budget_ms: u64) -> String {
+    fn stall_reason(&self, round: u32, predicted: u64, budget_ms: u64) -> String {
         let mib = |bytes: u64| bytes >> 20;
         format!(
-            "the guest writes memory {TOO_FAST} carries it: after {round} rounds {} MiB are left, which it writes anew \
-             each time, and the link carries {} MiB/s, so a switchover would take {predicted} ms where {budget_ms} ms are allowed",
+            "the guest writes memory {TOO_FAST} carries it: after {round} rounds {} MiB are left, which it dirties \
+             again in every round, and the link carries {} MiB/s, so a switchover would take {predicted} ms, over the \
+             limit of {budget_ms} ms",
             mib(self.last_pending.unwrap_or_default().saturating_mul(PAGE_BYTES as u64)),
             mib(self.bytes_per_s),
         )
@@ -157,7 +161,7 @@ impl Forecast {
 
 /// The properties of a guest and a link, from a short sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sample {
+pub struct MigrationSample {
     /// Pages of memory that were ever written.
     pub pages: u64,
     /// The part of these that is zero, in thousandths.
@@ -174,9 +178,9 @@ pub struct Sample {
     pub commit_ms: u64,
 }
 
-/// The expected cost of a move.
+/// The expected cost of a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct MigrationEstimate {
     /// Passes over memory, the last one (paused) included.
     pub rounds: u32,
     /// Total duration, in milliseconds.
@@ -188,20 +192,27 @@ pub struct Plan {
     /// Throttling of the guest, in percent.
     pub throttle_percent: u8,
     /// The reason why it will not converge, if so.
-    pub stalls: Option<String>,
+    pub stall_reason: Option<String>,
 }
 
-/// Simulates a move of that guest by the rule of [`Forecast::after_round`].
+/// Simulates a migration of the sampled guest with [`ConvergenceTracker::after_round`].
 #[must_use]
-pub fn plan(sample: &Sample, budget_ms: u64, may_throttle: bool) -> Plan {
-    let mut forecast = Forecast::default();
-    let real = |pages: u64| pages.saturating_mul(1000 - sample.zero_permille.min(1000)) / 1000;
+pub fn estimate_migration(sample: &MigrationSample, budget_ms: u64, may_throttle: bool) -> MigrationEstimate {
+    let mut tracker = ConvergenceTracker::default();
+    let nonzero = |pages: u64| pages.saturating_mul(1000 - sample.zero_permille.min(1000)) / 1000;
     let page = PAGE_BYTES as u64;
     let wire = |pages: u64| pages.saturating_mul(page).saturating_mul(sample.wire_permille) / 1000;
     let copy_ms = |pages: u64| pages.saturating_mul(page).saturating_mul(1000).div_ceil(sample.bytes_per_s.max(1));
-    let mut plan = Plan { rounds: 0, total_ms: 0, wire_bytes: 0, blackout_ms: 0, throttle_percent: 0, stalls: None };
+    let mut plan = MigrationEstimate {
+        rounds: 0,
+        total_ms: 0,
+        wire_bytes: 0,
+        blackout_ms: 0,
+        throttle_percent: 0,
+        stall_reason: None,
+    };
     // Only the first round includes the zero pages; later ones have recently written pages.
-    let (mut pages, mut sent) = (sample.pages, real(sample.pages));
+    let (mut pages, mut sent) = (sample.pages, nonzero(sample.pages));
     loop {
         plan.rounds += 1;
         let took_ms = copy_ms(sent).max(1);
@@ -211,16 +222,16 @@ pub fn plan(sample: &Sample, budget_ms: u64, may_throttle: bool) -> Plan {
         let written = sample.dirty_pages_per_s.saturating_mul(speed) / 100;
         let pending = (written.saturating_mul(took_ms) / 1000).min(sample.dirty_pages_max);
         let report = RoundReport { pages, zero_pages: pages - sent, wire_bytes: wire(sent), took_ms };
-        let patience = patience(may_throttle, plan.throttle_percent);
-        let verdict = forecast.after_round(plan.rounds, report, pending, sample.commit_ms, budget_ms, patience);
+        let limit = stall_limit(may_throttle, plan.throttle_percent);
+        let verdict = tracker.after_round(plan.rounds, report, pending, sample.commit_ms, budget_ms, limit);
         (pages, sent) = (pending, pending);
         match verdict {
-            Verdict::Again => {}
-            Verdict::SwitchOver => break,
-            Verdict::Stalled(why) => match slower(plan.throttle_percent).filter(|_| may_throttle) {
+            RoundVerdict::AnotherRound => {}
+            RoundVerdict::SwitchOver => break,
+            RoundVerdict::Stalled(reason) => match next_throttle_step(plan.throttle_percent).filter(|_| may_throttle) {
                 Some(percent) => plan.throttle_percent = percent,
                 None => {
-                    plan.stalls = Some(why);
+                    plan.stall_reason = Some(reason);
                     break;
                 }
             },
@@ -242,94 +253,109 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_guest_is_switched_after_one_round() {
-        let mut forecast = Forecast::default();
+    fn idle_guest_switches_over_after_one_round() {
+        let mut tracker = ConvergenceTracker::default();
         // 100,000 pages in 1 s are 390 MiB/s; 210 pages more take 2 ms.
-        assert_eq!(forecast.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX), Verdict::SwitchOver);
-        assert_eq!(forecast.blackout_ms(210, 5), 2 + FIXED_MS + 5);
+        assert_eq!(
+            tracker.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::SwitchOver
+        );
+        assert_eq!(tracker.blackout_ms(210, 5), 2 + FIXED_MS + 5);
     }
 
     #[test]
-    fn shrinking_rounds_go_on_until_the_rest_fits_and_does_not_shrink_any_more() {
-        let mut forecast = Forecast::default();
-        assert_eq!(forecast.after_round(1, round(100_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX), Verdict::Again);
+    fn rounds_continue_until_dirty_set_fits_and_stops_shrinking() {
+        let mut tracker = ConvergenceTracker::default();
+        assert_eq!(
+            tracker.after_round(1, round(100_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::AnotherRound
+        );
         // 250 ms: it would fit, and another round will make it half as much.
-        assert_eq!(forecast.after_round(2, round(50_000, 500), 25_000, 5, 300, STALLED_ROUNDS_MAX), Verdict::Again);
-        assert_eq!(forecast.after_round(3, round(25_000, 250), 12_500, 5, 300, STALLED_ROUNDS_MAX), Verdict::Again);
+        assert_eq!(
+            tracker.after_round(2, round(50_000, 500), 25_000, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::AnotherRound
+        );
+        assert_eq!(
+            tracker.after_round(3, round(25_000, 250), 12_500, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::AnotherRound
+        );
         // The working set: it will not become less.
         assert_eq!(
-            forecast.after_round(4, round(12_500, 125), 11_000, 5, 300, STALLED_ROUNDS_MAX),
-            Verdict::SwitchOver
+            tracker.after_round(4, round(12_500, 125), 11_000, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::SwitchOver
         );
     }
 
     #[test]
-    fn what_costs_next_to_nothing_is_not_copied_again() {
-        let mut forecast = Forecast::default();
-        assert_eq!(forecast.after_round(1, round(100_000, 1000), 5_000, 5, 300, STALLED_ROUNDS_MAX), Verdict::Again);
-        assert_eq!(forecast.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX), Verdict::SwitchOver);
+    fn negligible_dirty_set_gets_no_extra_round() {
+        let mut tracker = ConvergenceTracker::default();
+        assert_eq!(
+            tracker.after_round(1, round(100_000, 1000), 5_000, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::AnotherRound
+        );
+        assert_eq!(tracker.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX), RoundVerdict::SwitchOver);
     }
 
     #[test]
-    fn rounds_that_fit_come_to_an_end_although_each_helps() {
-        let mut forecast = Forecast::default();
+    fn rounds_within_budget_are_capped() {
+        let mut tracker = ConvergenceTracker::default();
         let mut pending = 25_000_000;
         let rounds = (1..).find(|number| {
             pending = pending * 60 / 100;
-            forecast.after_round(*number, round(100_000, 1000), pending, 5, 60_000_000, STALLED_ROUNDS_MAX)
-                == Verdict::SwitchOver
+            tracker.after_round(*number, round(100_000, 1000), pending, 5, 60_000_000, STALLED_ROUNDS_MAX)
+                == RoundVerdict::SwitchOver
         });
         assert_eq!(rounds, Some(FITTING_ROUNDS_MAX + 1));
     }
 
     #[test]
-    fn a_guest_faster_than_the_link_stalls_with_what_is_left_and_the_speed_named() {
-        let mut forecast = Forecast::default();
+    fn stall_reports_remaining_memory_and_link_speed() {
+        let mut tracker = ConvergenceTracker::default();
         let mut rounds = 0;
         let report = loop {
             rounds += 1;
-            match forecast.after_round(rounds, round(50_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX) {
-                Verdict::Again => {}
-                Verdict::Stalled(report) => break report,
-                Verdict::SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
+            match tracker.after_round(rounds, round(50_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX) {
+                RoundVerdict::AnotherRound => {}
+                RoundVerdict::Stalled(report) => break report,
+                RoundVerdict::SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
             }
         };
         assert_eq!(rounds, STALLED_ROUNDS_MAX + 1);
         assert!(report.contains("195 MiB are left") && report.contains("carries 195 MiB/s"), "{report}");
-        // With a slower guest it goes on from there.
+        // It continues once the guest is throttled.
         assert_eq!(
-            forecast.after_round(rounds + 1, round(50_000, 1000), 40_000, 5, 300, STALLED_ROUNDS_MAX),
-            Verdict::Again
+            tracker.after_round(rounds + 1, round(50_000, 1000), 40_000, 5, 300, STALLED_ROUNDS_MAX),
+            RoundVerdict::AnotherRound
         );
     }
 
     #[test]
-    fn slow_progress_ends_too() {
-        let mut forecast = Forecast::default();
+    fn slow_progress_hits_the_round_limit() {
+        let mut tracker = ConvergenceTracker::default();
         let mut pending = 1 << 40;
         let rounds = (1..).find(|round_number| {
             pending = pending * 85 / 100;
             matches!(
-                forecast.after_round(*round_number, round(50_000, 1000), pending, 5, 300, STALLED_ROUNDS_MAX),
-                Verdict::Stalled(_)
+                tracker.after_round(*round_number, round(50_000, 1000), pending, 5, 300, STALLED_ROUNDS_MAX),
+                RoundVerdict::Stalled(_)
             )
         });
         assert_eq!(rounds, Some(ROUNDS_MAX));
     }
 
     #[test]
-    fn the_throttle_has_an_end() {
+    fn throttle_steps_are_finite() {
         let mut steps = 0;
         let mut percent = 0;
-        while let Some(next) = slower(percent) {
+        while let Some(next) = next_throttle_step(percent) {
             assert!(next > percent && next <= THROTTLE_PERCENT_MAX);
             (percent, steps) = (next, steps + 1);
         }
         assert_eq!((percent, steps), (THROTTLE_PERCENT_MAX, THROTTLE_PERCENTS.len()));
     }
 
-    /// A quarter of a GiB, half of it zero, packed to a third, over 100 MiB/s.
-    const IDLE: Sample = Sample {
+    /// 256 MiB, half of it zero, compressible to a third, over a 100 MiB/s link.
+    const IDLE: MigrationSample = MigrationSample {
         pages: 65_536,
         zero_permille: 500,
         wire_permille: 333,
@@ -340,28 +366,28 @@ mod tests {
     };
 
     #[test]
-    fn a_plan_tells_what_a_quiet_guest_will_cost() {
-        let plan = plan(&IDLE, 300, false);
+    fn estimate_predicts_cost_of_idle_guest() {
+        let plan = estimate_migration(&IDLE, 300, false);
         // 128 MiB take 1.28 s and leave 1,280 pages; these take 50 ms and leave 50.
-        assert_eq!((plan.rounds, plan.stalls.clone(), plan.throttle_percent), (3, None, 0), "{plan:?}");
+        assert_eq!((plan.rounds, plan.stall_reason.clone(), plan.throttle_percent), (3, None, 0), "{plan:?}");
         assert_eq!(plan.blackout_ms, FIXED_MS + 5 + 2);
         assert_eq!(plan.total_ms, 1_280 + 50 + plan.blackout_ms);
         assert!((44 << 20..46 << 20).contains(&plan.wire_bytes), "{plan:?}");
     }
 
     #[test]
-    fn a_plan_tells_that_a_busy_guest_will_not_converge_and_that_a_slower_one_would() {
-        let busy = Sample { dirty_pages_per_s: 40_000, ..IDLE };
-        let stalls = plan(&busy, 300, false).stalls.expect("40,000 pages are more than 25,600");
+    fn estimate_converges_for_busy_guest_only_with_throttle() {
+        let busy = MigrationSample { dirty_pages_per_s: 40_000, ..IDLE };
+        let stalls = estimate_migration(&busy, 300, false).stall_reason.expect("40,000 pages are more than 25,600");
         assert!(stalls.contains("carries 100 MiB/s"), "{stalls}");
-        let slowed = plan(&busy, 300, true);
-        assert_eq!((slowed.stalls.clone(), slowed.throttle_percent), (None, 60), "{slowed:?}");
+        let slowed = estimate_migration(&busy, 300, true);
+        assert_eq!((slowed.stall_reason.clone(), slowed.throttle_percent), (None, 60), "{slowed:?}");
     }
 
     #[test]
     fn a_small_working_set_converges_however_often_it_is_written() {
-        let hot = Sample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
-        let plan = plan(&hot, 300, false);
-        assert_eq!((plan.stalls.clone(), plan.blackout_ms), (None, FIXED_MS + 5 + 79), "{plan:?}");
+        let hot = MigrationSample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
+        let plan = estimate_migration(&hot, 300, false);
+        assert_eq!((plan.stall_reason.clone(), plan.blackout_ms), (None, FIXED_MS + 5 + 79), "{plan:?}");
     }
 }

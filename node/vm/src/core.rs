@@ -1,40 +1,40 @@
-//! The core: its state, the handling of events, and the invariants after every step.
+//! The VM state machine: its state, event handling, and the invariants checked after every step.
 
 use alloc::{string::String, vec, vec::Vec};
 use core::mem;
 
 use pollux_state::{
     Command, Outcome, VmCommand,
-    detector::DOWN_AFTER_MS,
+    failure_detector::DOWN_AFTER_MS,
     id::{Generation, OpId, Owner, VmId},
     limits::{LOST_AFTER_MS, PAIR_FENCE_MS},
-    text::plain,
-    vm::{Desired, Phase, StopCause, Taken},
+    text::sanitize,
+    vm::{DesiredState, PendingTakeover, Phase, StopCause},
 };
 
 use crate::{
-    Activity, Millis,
-    event::{Effect, Effects, Event, Ticket},
-    role::{Discarding, Idle, Role, Turn},
-    view::{Seen, View},
+    Millis, VmActivity,
+    event::{Effects, RequestTicket, VmEffect, VmEvent},
+    role::{Discarding, IdleRole, RoleTransition, VmRole},
+    view::{VmRecord, VmView},
 };
 
 /// Minimum time between a refused proposal and the next one, in milliseconds; the view must have caught up, too. Every
 /// proposal is an entry in everybody's log.
-const REFUSED_PAUSE_MS: u64 = 500;
+const REFUSAL_BACKOFF_MS: u64 = 500;
 /// Maximum number of role changes for one event; more would be a defect.
-const TURNS_MAX: usize = 8;
+const TRANSITIONS_MAX: usize = 8;
 
-/// Time limits for waiting on others. They only decide when others count as lost; none of them lets a guest run.
+/// Timeouts for waiting on other nodes. They only decide when those count as lost; none lets a guest run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct VmTimeouts {
     /// For the target to be ready, and for the source to connect, in milliseconds.
     pub connect_ms: u64,
-    /// Time for which an answer of the log counts as current, in milliseconds, from the question. Longer than one
-    /// attempt at a read may take (1 s), and shorter than the time after which this node could be declared lost.
-    pub sure_ms: u64,
+    /// How long a confirmation stays valid, in milliseconds from the request. Longer than one read attempt (1 s), and
+    /// shorter than it takes to declare this node lost.
+    pub confirmation_ttl_ms: u64,
     /// Time from handing over until the source proposes to abort, in milliseconds.
-    pub decide_ms: u64,
+    pub switchover_ms: u64,
     /// Delay after the first failed start, in milliseconds; doubled after each further one.
     pub restart_ms: u64,
     /// Maximum of that delay, in milliseconds.
@@ -43,65 +43,65 @@ pub struct Limits {
     /// then the owner's kernel may let frames pass (safety rule 11).
     pub pair_fence_ms: u64,
     /// Time for the owner of a new pair to connect to its secondary, in milliseconds; after that the secondary takes over.
-    pub pair_on_ms: u64,
-    /// Time for which a guest left by the previous incarnation waits for its resources, such as its disks, in
-    /// milliseconds; after that it is started anew.
-    pub left_ms: u64,
-    /// Time for a secondary to take over a guest that is lost here, in milliseconds, before it is started anew.
+    pub pair_connect_ms: u64,
+    /// How long a kept guest waits for resources such as its disks, in milliseconds, before it is rebooted.
+    pub kept_guest_ms: u64,
+    /// How long a secondary has to take over a guest lost here, in milliseconds, before it is rebooted.
     pub take_over_ms: u64,
     /// Maximum time for which a VM lets others of higher priority start before it, in milliseconds.
-    pub give_way_ms: u64,
-    /// Time for which a guest must have run freely before its watchdog's word counts, in milliseconds: longer than the period of most watchdogs.
-    pub free_ms: u64,
+    pub priority_wait_ms: u64,
+    /// How long a guest must have run unstalled before a watchdog expiry counts, in milliseconds: longer than most
+    /// watchdog periods.
+    pub watchdog_grace_ms: u64,
 }
 
-impl Limits {
+impl VmTimeouts {
     /// The limits for real hosts.
-    pub const USUAL: Self = Self {
+    pub const DEFAULT: Self = Self {
         connect_ms: 60_000,
-        sure_ms: 1_100,
-        decide_ms: 5_000,
+        confirmation_ttl_ms: 1_100,
+        switchover_ms: 5_000,
         restart_ms: 1_000,
         restart_ms_max: 60_000,
         pair_fence_ms: 2 * PAIR_FENCE_MS,
-        pair_on_ms: 1_000,
-        left_ms: 600_000,
+        pair_connect_ms: 1_000,
+        kept_guest_ms: 600_000,
         take_over_ms: 10_000,
-        give_way_ms: 10_000,
-        free_ms: 60_000,
+        priority_wait_ms: 10_000,
+        watchdog_grace_ms: 60_000,
     };
 }
 
-// A secondary says that its copy is lost only when the owner's kernel has long shut the guest off.
-const _: () = assert!(Limits::USUAL.pair_fence_ms < Limits::USUAL.take_over_ms);
-// No answer is trusted for so long that its node could be declared lost meanwhile.
-const _: () = assert!(Limits::USUAL.sure_ms < DOWN_AFTER_MS && DOWN_AFTER_MS < LOST_AFTER_MS);
+// A secondary reports its copy lost only long after the primary's kernel has fenced the guest.
+const _: () = assert!(VmTimeouts::DEFAULT.pair_fence_ms < VmTimeouts::DEFAULT.take_over_ms);
+// A confirmation expires before its node could be declared lost.
+const _: () = assert!(VmTimeouts::DEFAULT.confirmation_ttl_ms < DOWN_AFTER_MS && DOWN_AFTER_MS < LOST_AFTER_MS);
 
-impl Default for Limits {
+impl Default for VmTimeouts {
     fn default() -> Self {
-        Self::USUAL
+        Self::DEFAULT
     }
 }
 
 /// State that an earlier incarnation of the daemon certainly left behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Remains {
-    /// The move to this node whose standby never ran.
-    pub untouched: Option<OpId>,
-    /// The generation at which it left the guest paused: see [`Effect::Keep`].
-    pub guest: Option<Generation>,
-    /// The takeover by this node after which the guest never ran here: see [`Effect::CommitToTakeOver`].
-    pub in_vain: Option<OpId>,
+pub struct InheritedState {
+    /// The incoming migration whose standby never ran.
+    pub unused_standby: Option<OpId>,
+    /// The generation at which it kept the paused guest: see [`VmEffect::Keep`].
+    pub kept_guest: Option<Generation>,
+    /// The takeover by this node after which the guest never ran here: see [`VmEffect::CommitToTakeOver`].
+    pub failed_takeover: Option<OpId>,
 }
 
-/// The progress of leaving a guest to the next incarnation of its daemon.
+/// The progress of keeping a guest for the daemon's next incarnation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Leave {
+pub enum KeepStatus {
     /// Not requested, or there is no guest.
     #[default]
-    No,
+    NotRequested,
     /// In progress.
-    Wanted,
+    InProgress,
     /// The next incarnation will find everything that it needs.
     Done,
     /// Impossible; the guest runs for as long as this daemon does.
@@ -110,112 +110,112 @@ pub enum Leave {
 
 /// A proposal without an answer: its outcome is unknown (safety rule 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Ask {
-    ticket: Ticket,
+struct PendingProposal {
+    ticket: RequestTicket,
     command: Command,
     since: Millis,
 }
 
-/// An answer of the log, which holds for the time of the question, `since`, or later.
+/// A quorum confirmation of the view, valid as of the request time `since` or later.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Sure {
+struct ViewConfirmation {
     generation: Generation,
     phase: Phase,
     since: Millis,
-    /// The ticket of the question.
-    ticket: Ticket,
+    /// The ticket of the request.
+    ticket: RequestTicket,
 }
 
-/// One node's part in one VM. Made when the VM first concerns the node, dropped when nothing of it is left there.
+/// One node's state machine for one VM. Created when the VM first involves the node, dropped when nothing of it is left
+/// there.
 #[derive(Debug)]
 pub struct VmCore {
     pub(crate) me: Owner,
     pub(crate) vm: VmId,
-    pub(crate) limits: Limits,
+    pub(crate) limits: VmTimeouts,
     pub(crate) now: Millis,
-    pub(crate) view: View,
-    pub(crate) role: Role,
+    pub(crate) view: VmView,
+    pub(crate) role: VmRole,
     /// The generation for which the gate is open, according to the effects so far.
     gate: Option<Generation>,
     /// True if the kernel's fence has expired while the gate was open.
     fenced: bool,
-    asks: Vec<Ask>,
-    last_ticket: Ticket,
+    proposals: Vec<PendingProposal>,
+    last_ticket: RequestTicket,
     /// No proposal before this time, because one was refused.
-    hold_until: Millis,
+    backoff_until: Millis,
     /// The read in progress that will confirm the view.
-    confirm: Option<Ticket>,
-    /// Proof that the view is current, from a read or another answer of the log (safety rule 3). It expires: after the
-    /// process was suspended, or if the answer was repeated, it may refer to a time long ago.
-    sure: Option<Sure>,
+    pending_read: Option<RequestTicket>,
+    /// Proof that the view is current, from a read or a proposal's result (safety rule 3). It expires, because after a
+    /// process stall or a retried proposal it may be old.
+    confirmed: Option<ViewConfirmation>,
     /// Duration of the last read, which estimates that of a commit, in milliseconds.
     pub(crate) quorum_ms: u32,
     /// Throttling of the guest in percent, according to the effects so far.
     throttle: u8,
-    /// A move whose target on this node failed before its guest could act, with the reason.
-    pub(crate) spoiled: Option<(OpId, String)>,
-    /// The move to this node whose guest an earlier incarnation certainly never resumed.
-    pub(crate) untouched: Option<OpId>,
+    /// A migration that failed on this node, its target, before the guest could run, with the reason.
+    pub(crate) failed_op: Option<(OpId, String)>,
+    /// The incoming migration whose guest an earlier incarnation definitely never resumed.
+    pub(crate) unused_standby: Option<OpId>,
     /// The time at which a leader was last lost or found. Before that, others may have had nobody to send their
     /// proposals to.
-    pub(crate) led_since: Millis,
+    pub(crate) leader_changed_at: Millis,
     /// The takeover by this node after which the guest certainly never ran here.
-    pub(crate) in_vain: Option<OpId>,
-    /// The generation at which the guest was left paused here: by the previous incarnation, or by this one after a
-    /// takeover in vain.
-    pub(crate) left: Option<Generation>,
-    /// True while this daemon ends and leaves its guests to the next incarnation.
+    pub(crate) failed_takeover: Option<OpId>,
+    /// The generation of the kept guest: from the previous incarnation, or from this one after a failed takeover.
+    pub(crate) kept_guest: Option<Generation>,
+    /// True while this daemon is exiting and keeps its guests for the next incarnation.
     pub(crate) keeping: bool,
-    /// True if its guest could not be left.
-    pub(crate) not_left: bool,
-    /// Number of attempts to continue with the guest that the previous incarnation left.
-    pub(crate) take_ups: u32,
+    /// True if the guest could not be kept.
+    pub(crate) keep_failed: bool,
+    /// Number of attempts to restore the kept guest.
+    pub(crate) restore_attempts: u32,
     /// True if the guest hangs, until its machine is gone.
     pub(crate) hung: bool,
-    /// The last time at which this guest was held up: slowed down, halted, or without its disks.
-    held_up: Option<Millis>,
-    /// True if this daemon ends once its guests have.
-    pub(crate) closing: bool,
-    /// True if this daemon is about to end.
-    pub(crate) leaving: bool,
+    /// When the guest was last stalled: throttled, paused, or waiting for its disks.
+    stalled_at: Option<Millis>,
+    /// True if this daemon exits once its guests have stopped.
+    pub(crate) powering_off: bool,
+    /// True if this daemon is about to exit.
+    pub(crate) exiting: bool,
     /// True if no secondary has taken the guest over since then.
-    pub(crate) stranded: bool,
+    pub(crate) handoff_timed_out: bool,
 }
 
 impl VmCore {
     /// A core for `vm` in the incarnation `me`, with the state that earlier ones left behind.
     #[must_use]
-    pub fn new(me: Owner, vm: VmId, limits: Limits, remains: Remains) -> Self {
-        let Remains { untouched, guest, in_vain } = remains;
+    pub fn new(me: Owner, vm: VmId, limits: VmTimeouts, inherited: InheritedState) -> Self {
+        let InheritedState { unused_standby, kept_guest, failed_takeover } = inherited;
         Self {
             me,
             vm,
             limits,
             now: 0,
-            view: View::NOTHING,
-            role: Role::Idle(Idle::new(0)),
+            view: VmView::EMPTY,
+            role: VmRole::Idle(IdleRole::new(0)),
             gate: None,
             fenced: false,
-            asks: vec![],
-            last_ticket: Ticket(0),
-            hold_until: 0,
-            confirm: None,
-            sure: None,
+            proposals: vec![],
+            last_ticket: RequestTicket(0),
+            backoff_until: 0,
+            pending_read: None,
+            confirmed: None,
             quorum_ms: 0,
             throttle: 0,
-            spoiled: None,
-            untouched,
-            led_since: 0,
-            in_vain,
-            left: guest,
+            failed_op: None,
+            unused_standby,
+            leader_changed_at: 0,
+            failed_takeover,
+            kept_guest,
             keeping: false,
-            not_left: false,
-            take_ups: 0,
+            keep_failed: false,
+            restore_attempts: 0,
             hung: false,
-            held_up: None,
-            closing: false,
-            leaving: false,
-            stranded: false,
+            stalled_at: None,
+            powering_off: false,
+            exiting: false,
+            handoff_timed_out: false,
         }
     }
 
@@ -224,64 +224,66 @@ impl VmCore {
     /// # Panics
     /// If a safety rule is about to be broken: that is a defect, and stopping is safe while continuing is not.
     #[must_use]
-    pub fn on(&mut self, now: Millis, event: Event) -> Effects {
+    pub fn on(&mut self, now: Millis, event: VmEvent) -> Effects {
         let mut fx = Effects::new();
         self.now = self.now.max(now);
-        if self.holds_up() {
-            self.held_up = Some(self.now);
+        if self.is_stalling_guest() {
+            self.stalled_at = Some(self.now);
         }
-        self.take_in(event);
-        self.settle(&mut fx);
-        self.tell_of_hang(&mut fx);
-        self.check();
+        self.handle(event);
+        self.reconcile(&mut fx);
+        self.report_hang(&mut fx);
+        self.check_invariants();
         fx
     }
 
-    /// The time at which [`Event::Tick`] is due, if no event comes earlier.
+    /// The time at which [`VmEvent::Tick`] is due, if no event comes earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Millis> {
         let role = self.role.deadline(self);
         // A refused proposal is repeated only after a delay, and nothing else would wake the core then.
-        let hold = (self.hold_until > self.now).then_some(self.hold_until);
+        let hold = (self.backoff_until > self.now).then_some(self.backoff_until);
         [role, hold].into_iter().flatten().filter(|at| *at > self.now).min()
     }
 
     /// True if nothing of the VM is on this node and nothing is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        matches!(self.role, Role::Idle(_)) && self.asks.is_empty()
+        matches!(self.role, VmRole::Idle(_)) && self.proposals.is_empty()
     }
 
-    /// True if the log has to decide something before this incarnation may end: a move to this node whose guest has not
-    /// been resumed, or a takeover in vain, which only this incarnation can confirm; or a guest here whose secondary is to
-    /// continue with it, and does not run it yet.
+    /// True if this incarnation must wait for a commit before it exits: for an incoming migration whose guest has not
+    /// resumed or a failed takeover, which only it can confirm; or for a secondary that is to take over the local guest
+    /// and does not run it yet.
     #[must_use]
-    pub fn owes_an_answer(&self) -> bool {
-        let in_vain = |seen: &Seen| {
-            let took = seen.taken.filter(|taken| !taken.in_vain).map(|taken| taken.op);
-            seen.owned_by(self.me) && took.is_some() && took == self.in_vain
+    pub fn blocks_exit(&self) -> bool {
+        let failed_takeover = |record: &VmRecord| {
+            let took = record.takeover.filter(|taken| !taken.in_vain).map(|taken| taken.op);
+            record.owned_by(self.me) && took.is_some() && took == self.failed_takeover
         };
-        let waits = self.is_taken() && self.leave() != Leave::Done;
-        if self.is_protected() || waits || self.view.vm.as_ref().is_some_and(in_vain) {
+        let waits = self.is_taken_over() && self.keep_status() != KeepStatus::Done;
+        if self.is_protected() || waits || self.view.vm.as_ref().is_some_and(failed_takeover) {
             return true;
         }
-        let phase = self.view.vm.as_ref().map(|seen| &seen.phase);
-        let comes_here = matches!(phase, Some(Phase::Moving { to, .. } | Phase::Arriving { to, .. }) if *to == self.me);
-        comes_here && matches!(self.role, Role::Sink(_) | Role::Discarding(_) | Role::Idle(_))
+        let phase = self.view.vm.as_ref().map(|record| &record.phase);
+        let incoming = matches!(phase, Some(Phase::Moving { to, .. } | Phase::Arriving { to, .. }) if *to == self.me);
+        incoming && matches!(self.role, VmRole::Sink(_) | VmRole::Discarding(_) | VmRole::Idle(_))
     }
 
     /// True if the guest runs here and a secondary has everything up to its last output. The secondary's
     /// acknowledgements then release its frames, not the log.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        let protects = |seen: &Seen| seen.owned_by(self.me) && seen.pair.as_ref().is_some_and(|pair| pair.protects);
-        matches!(self.role, Role::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
+        let protects =
+            |record: &VmRecord| record.owned_by(self.me) && record.pair.as_ref().is_some_and(|pair| pair.protects);
+        matches!(self.role, VmRole::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
     }
 
     /// True if the guest is here, paused, and its secondary has taken it over and may not run it yet.
-    fn is_taken(&self) -> bool {
-        let taken = |seen: &Seen| seen.taken.is_some_and(|taken| taken.from == self.me) && !seen.owned_by(self.me);
-        matches!(self.role, Role::Keeping(_)) && self.view.vm.as_ref().is_some_and(taken)
+    fn is_taken_over(&self) -> bool {
+        let taken =
+            |record: &VmRecord| record.takeover.is_some_and(|taken| taken.from == self.me) && !record.owned_by(self.me);
+        matches!(self.role, VmRole::Keeping(_)) && self.view.vm.as_ref().is_some_and(taken)
     }
 
     /// True if the guest runs here and may be started elsewhere once the leader has not answered for a while (safety
@@ -289,35 +291,35 @@ impl VmCore {
     #[must_use]
     pub fn needs_lease(&self) -> bool {
         // A `Leased` in flight may count for a protection that this node has not seen yet.
-        let said = self.has_asked(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })));
-        let needs = |seen: &Seen| seen.owned_by(self.me) && (said || seen.needs_lease());
-        let runs = matches!(self.role, Role::Running(_) | Role::Source(_) | Role::Keeping(_));
+        let proposed = self.has_pending(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })));
+        let needs = |record: &VmRecord| record.owned_by(self.me) && (proposed || record.needs_lease());
+        let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_) | VmRole::Keeping(_));
         runs && self.view.vm.as_ref().is_some_and(needs)
     }
 
-    /// The progress of leaving its guest to the next incarnation of this daemon.
+    /// The progress of keeping the guest for the daemon's next incarnation.
     #[must_use]
-    pub fn leave(&self) -> Leave {
-        let own = self.is_taken() || self.view.vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
+    pub fn keep_status(&self) -> KeepStatus {
+        let own = self.is_taken_over() || self.view.vm.as_ref().is_some_and(|record| record.owned_by(self.me));
         match &self.role {
-            Role::Keeping(keeping) if keeping.is_done() => Leave::Done,
-            Role::Idle(_) | Role::Sink(_) | Role::Secondary(_) | Role::Successor(_) => Leave::No,
-            Role::Starting(_)
-            | Role::Running(_)
-            | Role::Source(_)
-            | Role::Keeping(_)
-            | Role::Releasing(_)
-            | Role::Discarding(_) => match own && !self.is_protected() {
-                _ if self.not_left => Leave::Refused,
-                true if self.keeping => Leave::Wanted,
-                true | false => Leave::No,
+            VmRole::Keeping(keeping) if keeping.is_done() => KeepStatus::Done,
+            VmRole::Idle(_) | VmRole::Sink(_) | VmRole::Secondary(_) | VmRole::Successor(_) => KeepStatus::NotRequested,
+            VmRole::Starting(_)
+            | VmRole::Running(_)
+            | VmRole::Source(_)
+            | VmRole::Keeping(_)
+            | VmRole::Releasing(_)
+            | VmRole::Discarding(_) => match own && !self.is_protected() {
+                _ if self.keep_failed => KeepStatus::Refused,
+                true if self.keeping => KeepStatus::InProgress,
+                true | false => KeepStatus::NotRequested,
             },
         }
     }
 
     /// Its current activity.
     #[must_use]
-    pub fn doing(&self) -> Activity {
+    pub fn activity(&self) -> VmActivity {
         self.role.activity()
     }
 
@@ -327,97 +329,99 @@ impl VmCore {
         self.gate
     }
 
-    /// True if the kernel drops all frames until the log has answered again, although the gate is open.
+    /// True if the gate is open but the kernel drops all frames until the view is confirmed again.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.fenced
     }
 
-    /// The question whose answer confirmed the view. It unlocks the kernel's fence.
+    /// The request that confirmed the view. It unlocks the kernel fence.
     #[must_use]
-    pub fn proof(&self) -> Option<Ticket> {
-        self.sure.as_ref().map(|sure| sure.ticket)
+    pub fn confirming_ticket(&self) -> Option<RequestTicket> {
+        self.confirmed.as_ref().map(|confirmation| confirmation.ticket)
     }
 
     /// The newest known state.
     #[must_use]
-    pub fn view(&self) -> &View {
+    pub fn view(&self) -> &VmView {
         &self.view
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all the others are the role's")]
-    fn take_in(&mut self, event: Event) {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the role handles all other events")]
+    fn handle(&mut self, event: VmEvent) {
         match event {
-            Event::Decided(view) => {
+            VmEvent::ViewUpdated(view) => {
                 // An answer may have been ahead of the local copy of the log; the view never goes back.
                 if view.index >= self.view.index {
-                    self.learn(view);
+                    self.update_view(view);
                 }
             }
-            Event::Answered { ticket, index, outcome } => self.answered(ticket, index, &outcome),
-            Event::Confirmed { ticket, began, took_ms } => {
-                if self.confirm.take_if(|asked| *asked == ticket).is_some() {
+            VmEvent::ProposalApplied { ticket, index, outcome } => self.handle_outcome(ticket, index, &outcome),
+            VmEvent::Confirmed { ticket, began, took_ms } => {
+                if self.pending_read.take_if(|requested| *requested == ticket).is_some() {
                     self.quorum_ms = took_ms;
-                    self.be_sure(began, ticket);
-                    self.role.confirmed(took_ms);
+                    self.mark_confirmed(began, ticket);
+                    self.role.on_confirmed(took_ms);
                 }
             }
             // A read that began before proves nothing about the time afterwards.
-            Event::LeaderLost => {
-                (self.sure, self.confirm) = (None, None);
-                self.led_since = self.now;
+            VmEvent::LeaderLost => {
+                (self.confirmed, self.pending_read) = (None, None);
+                self.leader_changed_at = self.now;
             }
-            Event::Keep => self.keeping = true,
-            Event::Closing => self.closing = true,
-            Event::Leaving => self.leaving = true,
-            Event::Stranded => self.stranded = true,
-            // Nor does an answer from before the process slept.
-            Event::FenceExpired => {
-                (self.sure, self.confirm) = (None, None);
+            VmEvent::Keep => self.keeping = true,
+            VmEvent::PowerOffGuests => self.powering_off = true,
+            VmEvent::DaemonExiting => self.exiting = true,
+            VmEvent::HandOffTimedOut => self.handoff_timed_out = true,
+            // Nor does a reply from before the process stalled.
+            VmEvent::FenceExpired => {
+                (self.confirmed, self.pending_read) = (None, None);
                 self.fenced = self.gate.is_some();
             }
-            Event::Tick => {}
-            Event::GuestStarved => self.held_up = Some(self.now),
-            // A healthy guest may have had no time to drive its watchdog.
-            Event::GuestHung => {
-                let free = |at: Millis| self.now.saturating_sub(at) >= self.limits.free_ms;
-                self.hung |= self.held_up.is_none_or(free);
+            VmEvent::Tick => {}
+            VmEvent::DiskStalled => self.stalled_at = Some(self.now),
+            // A healthy guest may have had no time to reset its watchdog.
+            VmEvent::GuestHung => {
+                let free = |at: Millis| self.now.saturating_sub(at) >= self.limits.watchdog_grace_ms;
+                self.hung |= self.stalled_at.is_none_or(free);
             }
             other => {
-                if other == Event::Gone {
-                    (self.hung, self.held_up) = (false, None);
+                if other == VmEvent::Discarded {
+                    (self.hung, self.stalled_at) = (false, None);
                 }
-                self.role.take_in(self.now, other);
+                self.role.handle(self.now, other);
             }
         }
     }
 
-    fn learn(&mut self, view: View) {
+    fn update_view(&mut self, view: VmView) {
         self.view = view;
-        self.sure.take_if(|sure| !self.view.vm.as_ref().is_some_and(|seen| sure.is_of(seen)));
+        self.confirmed
+            .take_if(|confirmation| !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record)));
     }
 
-    fn answered(&mut self, ticket: Ticket, index: u64, outcome: &Outcome) {
-        let Some(at) = self.asks.iter().position(|ask| ask.ticket == ticket) else { return };
-        let ask = self.asks.remove(at);
+    fn handle_outcome(&mut self, ticket: RequestTicket, index: u64, outcome: &Outcome) {
+        let Some(at) = self.proposals.iter().position(|proposal| proposal.ticket == ticket) else { return };
+        let proposal = self.proposals.remove(at);
         match outcome {
             Outcome::Owned(generation) => {
                 if index >= self.view.index
-                    && let Some(seen) = &mut self.view.vm
-                    && seen.decide(self.me, *generation, &ask.command)
+                    && let Some(record) = &mut self.view.vm
+                    && record.apply_committed(self.me, *generation, &proposal.command)
                 {
                     self.view.index = index;
                     // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
                     // from following this entry (safety rule 7).
-                    let is_new = ask.command.compares().is_some_and(|(_, expect)| expect != *generation);
+                    let is_new =
+                        proposal.command.expected_generation().is_some_and(|(_, expect)| expect != *generation);
                     if is_new || !self.needs_lease() {
                         // From the time of the first attempt: the answer to a repeated proposal describes the time at
                         // which that took effect.
-                        self.be_sure(ask.since, ticket);
+                        self.mark_confirmed(proposal.since, ticket);
                     }
                 }
             }
-            Outcome::Refused(_) => self.hold_until = self.now + REFUSED_PAUSE_MS,
+            Outcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
             Outcome::Done
             | Outcome::Joined(_)
             | Outcome::Incarnation(_)
@@ -431,283 +435,296 @@ impl VmCore {
     }
 
     /// Changes roles according to the view until none is left to change.
-    fn settle(&mut self, fx: &mut Effects) {
-        // First, because a pointless proposal would block its successor.
-        self.withdraw_moot(fx);
-        for _ in 0..TURNS_MAX {
-            let role = mem::replace(&mut self.role, Role::Discarding(Discarding));
+    fn reconcile(&mut self, fx: &mut Effects) {
+        // First, because an obsolete proposal would block the next one.
+        self.withdraw_obsolete(fx);
+        for _ in 0..TRANSITIONS_MAX {
+            let role = mem::replace(&mut self.role, VmRole::Discarding(Discarding));
             match role.step(self, fx) {
-                Turn::Stay(role) => {
+                RoleTransition::Stay(role) => {
                     self.role = role;
-                    // However a move ended, the guest gets its full speed back.
-                    if !matches!(self.role, Role::Source(_)) {
+                    // Lift the throttle however the migration ended.
+                    if !matches!(self.role, VmRole::Source(_)) {
                         self.throttle(fx, 0);
                     }
                     return self.unlock(fx);
                 }
-                Turn::Go(role) => self.role = role,
+                RoleTransition::Switch(role) => self.role = role,
             }
         }
-        panic!("{} changes its role for ever: {:?} with {:?}", self.vm, self.role, self.view);
+        panic!("{} is stuck in a loop of role changes: {:?} with {:?}", self.vm, self.role, self.view);
     }
 
     /// True while the guest runs here with less than its full speed, or does not run although it may.
-    fn holds_up(&self) -> bool {
-        self.throttle > 0 || matches!(&self.role, Role::Running(running) if running.is_held_up())
+    fn is_stalling_guest(&self) -> bool {
+        self.throttle > 0 || matches!(&self.role, VmRole::Running(running) if running.is_stalled())
     }
 
-    /// Has the log restart a guest that hangs. Everything else follows from that, as if a user had forced a restart: a
-    /// move is aborted, and a secondary does not continue with a guest that hangs there, too.
-    fn tell_of_hang(&mut self, fx: &mut Effects) {
-        let runs = matches!(self.role, Role::Running(_) | Role::Source(_));
-        let lasts = |seen: &&Seen| seen.owned_by(self.me) && seen.desired != (Desired::Stopped { force: true });
-        let Some(seen) = self.view.vm.as_ref().filter(lasts).filter(|_| self.hung && runs) else { return };
-        let (vm, expect, incarnation) = (self.vm, seen.generation, self.me.incarnation);
-        self.ask(fx, VmCommand::Hung { vm, expect, incarnation }.into());
+    /// Proposes to restart a hung guest. The rest works like a forced restart: a migration is aborted, and the
+    /// secondary does not take over a guest that hangs there, too.
+    fn report_hang(&mut self, fx: &mut Effects) {
+        let runs = matches!(self.role, VmRole::Running(_) | VmRole::Source(_));
+        let lasts =
+            |record: &&VmRecord| record.owned_by(self.me) && record.desired != (DesiredState::Stopped { force: true });
+        let Some(record) = self.view.vm.as_ref().filter(lasts).filter(|_| self.hung && runs) else { return };
+        let (vm, expect, incarnation) = (self.vm, record.generation, self.me.incarnation);
+        self.propose(fx, VmCommand::Hung { vm, expect, incarnation }.into());
     }
 
-    /// Withdraws proposals that compare an old generation, or belong to a finished move, takeover or succession: they can only be
-    /// refused.
-    fn withdraw_moot(&mut self, fx: &mut Effects) {
-        let seen = self.view.vm.as_ref();
-        let current = seen.map(|seen| seen.generation);
-        let moving = seen.and_then(|seen| seen.phase.moving()).map(|(op, _, _)| op);
-        let taken = seen.and_then(|seen| seen.taken).filter(|taken| !taken.in_vain).map(|taken| taken.op);
-        let succession = seen.and_then(|seen| seen.successor).map(|successor| successor.op);
-        self.asks.retain(|ask| {
-            let moot = ask.command.compares().is_some_and(|(_, expect)| Some(expect) != current)
-                || ask.command.move_of().is_some_and(|op| ![moving, taken, succession].contains(&Some(op)));
-            if moot {
-                fx.push(Effect::Withdraw { ticket: ask.ticket });
+    /// Withdraws proposals that expect an old generation, or belong to a finished migration, takeover or succession:
+    /// they can only be refused.
+    fn withdraw_obsolete(&mut self, fx: &mut Effects) {
+        let record = self.view.vm.as_ref();
+        let current = record.map(|record| record.generation);
+        let moving = record.and_then(|record| record.phase.migration()).map(|(op, _, _)| op);
+        let taken = record.and_then(|record| record.takeover).filter(|taken| !taken.in_vain).map(|taken| taken.op);
+        let succession = record.and_then(|record| record.successor).map(|successor| successor.op);
+        self.proposals.retain(|proposal| {
+            let obsolete = proposal.command.expected_generation().is_some_and(|(_, expect)| Some(expect) != current)
+                || proposal.command.migration_op().is_some_and(|op| ![moving, taken, succession].contains(&Some(op)));
+            if obsolete {
+                fx.push(VmEffect::Withdraw { ticket: proposal.ticket });
             }
-            !moot
+            !obsolete
         });
     }
 
     /// The invariants after every step, checked in release builds, too.
-    fn check(&self) {
+    fn check_invariants(&self) {
         assert!(
-            self.throttle == 0 || matches!(self.role, Role::Source(_)),
-            "{} is slowed down by {} % and does not move",
+            self.throttle == 0 || matches!(self.role, VmRole::Source(_)),
+            "{} is throttled by {} % but is not migrating",
             self.vm,
             self.throttle
         );
         if let Some(generation) = self.gate {
-            let seen = self.view.vm.as_ref();
+            let record = self.view.vm.as_ref();
             assert!(
-                seen.is_some_and(|seen| seen.owned_by(self.me) && seen.generation == generation),
-                "the gate of {} is open for {generation} on {}, but the log says {seen:?} (rule 1)",
+                record.is_some_and(|record| record.owned_by(self.me) && record.generation == generation),
+                "the gate of {} is open for {generation} on {}, but the committed state is {record:?} (rule 1)",
                 self.vm,
                 self.me,
             );
         }
     }
 
-    /// Records that the view is confirmed, by the answer to `ticket`, asked at `since`.
-    fn be_sure(&mut self, since: Millis, ticket: Ticket) {
-        let sure = |seen: &Seen| Sure { generation: seen.generation, phase: seen.phase.clone(), since, ticket };
-        self.sure = self.view.vm.as_ref().map(sure);
+    /// Records that the request `ticket`, sent at `since`, confirmed the view.
+    fn mark_confirmed(&mut self, since: Millis, ticket: RequestTicket) {
+        let confirmation = |record: &VmRecord| ViewConfirmation {
+            generation: record.generation,
+            phase: record.phase.clone(),
+            since,
+            ticket,
+        };
+        self.confirmed = self.view.vm.as_ref().map(confirmation);
     }
 
-    /// Unlocks a guest that the kernel shut off while this process slept, once the log has confirmed that it may run.
+    /// Unfences a guest that the kernel fenced during a process stall, once its ownership is confirmed.
     fn unlock(&mut self, fx: &mut Effects) {
         self.fenced &= self.gate.is_some();
-        if self.fenced && self.sure(fx) {
+        if self.fenced && self.confirmed(fx) {
             self.fenced = false;
-            fx.push(Effect::Unlock);
+            fx.push(VmEffect::Unlock);
         }
     }
 
-    fn is_sure(&self) -> bool {
-        let (Some(sure), Some(seen)) = (&self.sure, &self.view.vm) else { return false };
-        sure.is_of(seen) && self.now.saturating_sub(sure.since) <= self.limits.sure_ms
+    fn is_confirmed(&self) -> bool {
+        let (Some(confirmation), Some(record)) = (&self.confirmed, &self.view.vm) else { return false };
+        confirmation.matches(record) && self.now.saturating_sub(confirmation.since) <= self.limits.confirmation_ttl_ms
     }
 
     // The methods that roles use.
 
     /// Proposes `command`, unless the same proposal is open already or one was refused recently.
-    pub(crate) fn ask(&mut self, fx: &mut Effects, command: Command) {
-        let command = bounded(command);
-        let open = |ask: &Ask| ask.command.is_like(&command) && ask.command.move_of() == command.move_of();
-        if self.now < self.hold_until || self.asks.iter().any(open) {
+    pub(crate) fn propose(&mut self, fx: &mut Effects, command: Command) {
+        let command = truncate_reason(command);
+        let open = |proposal: &PendingProposal| {
+            proposal.command.is_same_kind(&command) && proposal.command.migration_op() == command.migration_op()
+        };
+        if self.now < self.backoff_until || self.proposals.iter().any(open) {
             return;
         }
         let ticket = self.ticket();
-        self.asks.push(Ask { ticket, command: command.clone(), since: self.now });
-        fx.push(Effect::Propose { ticket, command });
+        self.proposals.push(PendingProposal { ticket, command: command.clone(), since: self.now });
+        fx.push(VmEffect::Propose { ticket, command });
     }
 
-    /// Tells the log that this node runs the VM under a lease only, if the log does not know (safety rule 6).
-    pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, seen: &Seen, generation: Generation) {
-        if seen.lacks_lease() {
+    /// Proposes `Leased` unless the log already records that this node runs the VM only under a lease (safety rule 6).
+    pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecord, generation: Generation) {
+        if record.lacks_lease() {
             let (vm, expect, incarnation) = (self.vm, generation, self.me.incarnation);
-            self.ask(fx, VmCommand::Leased { vm, expect, incarnation }.into());
+            self.propose(fx, VmCommand::Leased { vm, expect, incarnation }.into());
         }
     }
 
     /// Proposes to end the pair `op`.
     pub(crate) fn end_pair(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: impl Into<String>) {
         let (vm, reason) = (self.vm, reason.into());
-        self.ask(fx, VmCommand::EndPair { vm, op, expect, reason }.into());
+        self.propose(fx, VmCommand::EndPair { vm, op, expect, reason }.into());
     }
 
     /// Proposes to end the succession `op`.
-    pub(crate) fn call_off(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: impl Into<String>) {
+    pub(crate) fn cancel_succession(
+        &mut self,
+        fx: &mut Effects,
+        op: OpId,
+        expect: Generation,
+        reason: impl Into<String>,
+    ) {
         let (vm, reason) = (self.vm, reason.into());
-        self.ask(fx, VmCommand::CallOff { vm, op, expect, reason }.into());
+        self.propose(fx, VmCommand::CallOff { vm, op, expect, reason }.into());
     }
 
-    /// The reason why this node's part in `op`, a move or a pair, failed before its guest could act; `None`: it did not.
-    pub(crate) fn why_spoiled(&self, op: OpId) -> Option<String> {
-        self.spoiled.as_ref().filter(|(spoiled, _)| *spoiled == op).map(|(_, reason)| reason.clone())
+    /// Why the migration or pair `op` failed on this node before its guest could run, if it did.
+    pub(crate) fn failure_reason(&self, op: OpId) -> Option<String> {
+        self.failed_op.as_ref().filter(|(failed, _)| *failed == op).map(|(_, reason)| reason.clone())
     }
 
     /// True if a proposal of this kind is waiting for its answer.
-    pub(crate) fn has_asked(&self, is_one: impl Fn(&Command) -> bool) -> bool {
-        self.asks.iter().any(|ask| is_one(&ask.command))
+    pub(crate) fn has_pending(&self, predicate: impl Fn(&Command) -> bool) -> bool {
+        self.proposals.iter().any(|proposal| predicate(&proposal.command))
     }
 
     /// Stops repeating proposals of this kind.
-    pub(crate) fn unask(&mut self, fx: &mut Effects, given_up: impl Fn(&Command) -> bool) {
-        for ask in self.asks.extract_if(.., |ask| given_up(&ask.command)) {
-            fx.push(Effect::Withdraw { ticket: ask.ticket });
+    pub(crate) fn withdraw(&mut self, fx: &mut Effects, predicate: impl Fn(&Command) -> bool) {
+        for proposal in self.proposals.extract_if(.., |proposal| predicate(&proposal.command)) {
+            fx.push(VmEffect::Withdraw { ticket: proposal.ticket });
         }
     }
 
     /// True if the view is certainly current. Otherwise begins a read that confirms it.
-    pub(crate) fn sure(&mut self, fx: &mut Effects) -> bool {
-        if !self.is_sure() {
-            self.read(fx);
+    pub(crate) fn confirmed(&mut self, fx: &mut Effects) -> bool {
+        if !self.is_confirmed() {
+            self.start_read(fx);
         }
-        self.is_sure()
+        self.is_confirmed()
     }
 
     /// Begins a read, unless one is in progress.
-    pub(crate) fn read(&mut self, fx: &mut Effects) {
-        if self.confirm.is_none() {
+    pub(crate) fn start_read(&mut self, fx: &mut Effects) {
+        if self.pending_read.is_none() {
             let ticket = self.ticket();
-            self.confirm = Some(ticket);
-            fx.push(Effect::Confirm { ticket });
+            self.pending_read = Some(ticket);
+            fx.push(VmEffect::Confirm { ticket });
         }
     }
 
-    /// Lets the guest act. The only place that opens the gate.
+    /// Resumes the guest. The only place that opens the gate.
     pub(crate) fn resume(&mut self, fx: &mut Effects, generation: Generation) {
-        assert!(self.is_sure(), "resuming {} on a stale view (rule 3)", self.vm);
+        assert!(self.is_confirmed(), "resuming {} on a stale view (rule 3)", self.vm);
         (self.gate, self.fenced) = (Some(generation), false);
-        fx.push(Effect::Resume { generation });
+        fx.push(VmEffect::Resume { generation });
     }
 
-    /// The right to run the guest continues under a new generation while it runs: only its pair has changed.
-    pub(crate) fn advance(&mut self, generation: Generation) {
+    /// Moves a running guest's gate to a new generation when only its pair has changed.
+    pub(crate) fn advance_generation(&mut self, generation: Generation) {
         if let Some(gate) = &mut self.gate {
             *gate = generation;
         }
     }
 
-    /// Slows the guest down, or gives back its full speed.
+    /// Sets or lifts the throttle.
     pub(crate) fn throttle(&mut self, fx: &mut Effects, percent: u8) {
         if self.throttle != percent {
             self.throttle = percent;
-            fx.push(Effect::Throttle { percent });
+            fx.push(VmEffect::Throttle { percent });
         }
     }
 
-    /// Call this after [`Effect::Pause`] is done.
-    pub(crate) fn gate_is_closed(&mut self) {
+    /// Call this after [`VmEffect::Pause`] is done.
+    pub(crate) fn mark_gate_closed(&mut self) {
         self.gate = None;
     }
 
-    /// Isolates the guest from its network at once.
+    /// Isolates the guest from its network immediately.
     pub(crate) fn close_gate(&mut self, fx: &mut Effects) {
         if self.gate.take().is_some() {
-            fx.push(Effect::CloseGate);
+            fx.push(VmEffect::CloseGate);
         }
     }
 
-    /// Ends the machine, whatever its state.
-    pub(crate) fn discard(&mut self, fx: &mut Effects) -> Turn {
+    /// Destroys the machine, whatever its state.
+    pub(crate) fn discard(&mut self, fx: &mut Effects) -> RoleTransition {
         self.close_gate(fx);
-        fx.push(Effect::Discard);
-        Turn::Go(Role::Discarding(Discarding))
+        fx.push(VmEffect::Discard);
+        RoleTransition::Switch(VmRole::Discarding(Discarding))
     }
 
     /// True if nothing new may begin here.
-    pub(crate) fn is_ending(&self) -> bool {
-        self.closing || self.leaving || self.keeping
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.powering_off || self.exiting || self.keeping
     }
 
-    /// True if this incarnation's right to run the VM directly follows the one under which the guest was left here.
-    pub(crate) fn goes_on(&self, seen: &Seen) -> bool {
-        self.left.is_some_and(|left| seen.follows(left))
+    /// True if this incarnation's ownership directly follows that under which the guest was kept.
+    pub(crate) fn can_restore(&self, record: &VmRecord) -> bool {
+        self.kept_guest.is_some_and(|kept| record.follows(kept))
     }
 
     /// The cause to record for a guest that has powered itself off.
-    pub(crate) fn why_off(&self, seen: &Seen) -> StopCause {
-        match seen.desired {
-            Desired::Stopped { .. } => StopCause::Operator,
-            // It was told to, and is wanted again afterwards.
-            Desired::Running if self.closing => StopCause::DaemonEnded,
-            Desired::Running => StopCause::GuestPowerOff,
+    pub(crate) fn power_off_cause(&self, record: &VmRecord) -> StopCause {
+        match record.desired {
+            DesiredState::Stopped { .. } => StopCause::Operator,
+            // The daemon shut it down, and it should run again afterwards.
+            DesiredState::Running if self.powering_off => StopCause::DaemonEnded,
+            DesiredState::Running => StopCause::GuestPowerOff,
         }
     }
 
     /// The VM's record, if this daemon owns it at `generation`.
-    pub(crate) fn owned(&self, generation: Generation) -> Option<&Seen> {
-        self.view.vm.as_ref().filter(|seen| seen.owned_by(self.me) && seen.generation == generation)
+    pub(crate) fn owned(&self, generation: Generation) -> Option<&VmRecord> {
+        self.view.vm.as_ref().filter(|record| record.owned_by(self.me) && record.generation == generation)
     }
 
-    fn ticket(&mut self) -> Ticket {
+    fn ticket(&mut self) -> RequestTicket {
         self.last_ticket.0 += 1;
         self.last_ticket
     }
 }
 
-impl Sure {
-    fn is_of(&self, seen: &Seen) -> bool {
-        (self.generation, &self.phase) == (seen.generation, &seen.phase)
+impl ViewConfirmation {
+    fn matches(&self, record: &VmRecord) -> bool {
+        (self.generation, &self.phase) == (record.generation, &record.phase)
     }
 }
 
-impl Seen {
-    /// Applies the decision that the answer to `command` of `me` implies, before the local copy of the log has it.
-    /// `false`: the local copy is newer than that (a repeated proposal gets its old answer, however late) and takes
-    /// precedence.
-    fn decide(&mut self, me: Owner, generation: Generation, command: &Command) -> bool {
+impl VmRecord {
+    /// Applies the effect of the committed `command` of `me` before the local log has it. Returns `false` if the local
+    /// log is newer and takes precedence: a retried proposal gets its original result, however late.
+    fn apply_committed(&mut self, me: Owner, generation: Generation, command: &Command) -> bool {
         let Command::Vm(entry) = command else { return false };
-        if command.compares().is_none_or(|(_, expect)| expect != self.generation) {
+        if command.expected_generation().is_none_or(|(_, expect)| expect != self.generation) {
             return false;
         }
-        // Under a new generation there is no takeover, but for these two.
+        // A new generation clears the takeover, except in two cases below.
         let mut taken = None;
         let phase = match (entry, &self.phase) {
             (VmCommand::Claim { .. }, _) => {
                 // It was granted, so the VM was wanted running and at home then, whatever this older copy of the log
                 // says.
-                (self.desired, self.home) = (Desired::Running, me.node);
+                (self.desired, self.home) = (DesiredState::Running, me.node);
                 Phase::Running { owner: me }
             }
             (VmCommand::Continue { .. }, _) => {
                 self.home = me.node;
-                taken = self.taken.filter(|taken| taken.in_vain && taken.from.node == me.node);
+                taken = self.takeover.filter(|taken| taken.in_vain && taken.from.node == me.node);
                 Phase::Running { owner: me }
             }
             (VmCommand::Release { cause, .. }, _) => Phase::Stopped { cause: cause.clone() },
-            (VmCommand::Switchover { op: asked, .. }, Phase::Moving { op, from, to }) if op == asked => {
-                // The source may have said so while the VM moved, after this older copy of the log. It binds this node.
+            (VmCommand::Switchover { op: requested, .. }, Phase::Moving { op, from, to }) if op == requested => {
+                // The source may have committed to a lease during the migration, after this view. That binds this node.
                 self.leased = true;
                 Phase::Arriving { op: *op, from: *from, to: *to }
             }
-            (VmCommand::Arrived { op: asked, .. }, Phase::Arriving { op, .. }) if op == asked => {
+            (VmCommand::Arrived { op: requested, .. }, Phase::Arriving { op, .. }) if op == requested => {
                 self.home = me.node;
                 Phase::Running { owner: me }
             }
             (VmCommand::Arrived { op, .. } | VmCommand::CallOff { op, .. }, Phase::Running { .. }) => {
                 return self.successor.take_if(|successor| successor.op == *op).is_some();
             }
-            (VmCommand::AbortMove { op: asked, .. }, Phase::Moving { op, from, .. })
-            | (VmCommand::GiveBack { op: asked, .. }, Phase::Arriving { op, from, .. })
-                if op == asked =>
+            (VmCommand::AbortMove { op: requested, .. }, Phase::Moving { op, from, .. })
+            | (VmCommand::GiveBack { op: requested, .. }, Phase::Arriving { op, from, .. })
+                if op == requested =>
             {
                 Phase::Running { owner: *from }
             }
@@ -719,16 +736,16 @@ impl Seen {
                 return true;
             }
             (VmCommand::Leased { .. }, _) => {
-                (self.leased, self.taken) = (true, None);
+                (self.leased, self.takeover) = (true, None);
                 return true;
             }
             (VmCommand::GiveBack { op, .. }, Phase::Running { .. }) => {
-                let Some(taken) = self.taken.as_mut().filter(|taken| taken.op == *op) else { return false };
+                let Some(taken) = self.takeover.as_mut().filter(|taken| taken.op == *op) else { return false };
                 taken.in_vain = true;
                 return true;
             }
             (VmCommand::Hung { .. }, _) => {
-                self.desired = Desired::Stopped { force: true };
+                self.desired = DesiredState::Stopped { force: true };
                 return true;
             }
             (VmCommand::EndPair { op, .. }, _) => {
@@ -746,14 +763,14 @@ impl Seen {
             (VmCommand::TakeOver { op, .. }, Phase::Running { owner }) => {
                 // The entry commits this node to a lease, whatever protection this older copy of the log knows.
                 (self.home, self.pair, self.leased) = (me.node, None, true);
-                // An older cluster records none, which the next view says.
-                taken = Some(Taken { op: *op, from: *owner, in_vain: false });
+                // An older cluster records no takeover; the next view corrects this.
+                taken = Some(PendingTakeover { op: *op, from: *owner, in_vain: false });
                 Phase::Running { owner: me }
             }
             _ => return false,
         };
         if generation != self.generation {
-            (self.pair, self.successor, self.taken) = (None, None, taken);
+            (self.pair, self.successor, self.takeover) = (None, None, taken);
         }
         self.generation = generation;
         self.phase = phase;
@@ -761,9 +778,9 @@ impl Seen {
     }
 }
 
-/// Cuts reasons to the length that the log keeps: the last words of QEMU or a peer could otherwise make a proposal too
-/// long to be accepted.
-fn bounded(mut command: Command) -> Command {
+/// Truncates reasons to the length that the log stores: error output from QEMU or a peer could otherwise make a
+/// proposal too large.
+fn truncate_reason(mut command: Command) -> Command {
     if let Command::Vm(VmCommand::AbortMove { reason, .. })
     | Command::Vm(VmCommand::GiveBack { reason, .. })
     | Command::Vm(VmCommand::CallOff { reason, .. })
@@ -772,7 +789,7 @@ fn bounded(mut command: Command) -> Command {
         ..
     }) = &mut command
     {
-        *reason = plain(reason);
+        *reason = sanitize(reason);
     }
     command
 }

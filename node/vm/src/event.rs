@@ -1,39 +1,39 @@
-//! The events that the core handles, and the effects that it asks for.
+//! The inputs (events) and outputs (effects) of the VM state machine.
 
 use alloc::{string::String, vec::Vec};
 
 use pollux_state::{
     Command, Outcome,
     id::{Generation, NodeId, OpId, Owner},
-    operation::MoveReport,
+    operation::MigrationReport,
 };
 
-use crate::{Millis, message::Refit, view::View};
+use crate::{Millis, message::StandbyDevices, view::VmView};
 
-/// Identifies a request of the core and its answer. Unique in the life of a core.
+/// Matches a request of the core with its result. Unique within one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct RequestTicket(pub u64);
 
 /// An event for the core.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum VmEvent {
     /// The local copy of the log has been applied this far.
-    Decided(View),
+    ViewUpdated(VmView),
     /// A proposal is in the log, with this outcome. The shell repeats a proposal until it has this, or until the
     /// proposal is withdrawn.
-    Answered {
-        /// The ticket from [`Effect::Propose`].
-        ticket: Ticket,
+    ProposalApplied {
+        /// The ticket from [`VmEffect::Propose`].
+        ticket: RequestTicket,
         /// Its position in the log.
         index: u64,
         /// The outcome.
         outcome: Outcome,
     },
-    /// A linearizable read that began after [`Effect::Confirm`] has ended, and every [`Event::Decided`] up to it was
+    /// A linearizable read that began after [`VmEffect::Confirm`] has ended, and every [`VmEvent::ViewUpdated`] up to it was
     /// delivered.
     Confirmed {
         /// The ticket from the effect.
-        ticket: Ticket,
+        ticket: RequestTicket,
         /// The time at which it began: its result was true then, or later.
         began: Millis,
         /// Duration of the read, in milliseconds: a quorum's round trip.
@@ -42,101 +42,99 @@ pub enum Event {
     /// No leader is known any more: earlier confirmations no longer count (safety rule 3).
     LeaderLost,
 
-    /// The kernel no longer lets this VM's frames pass: this process slept, and its view may be outdated (safety rule
-    /// 5).
+    /// The kernel has fenced this VM: this process stalled, and its view may be stale (safety rule 5).
     FenceExpired,
     /// The machine exists; its guest is paused.
     MachineReady,
-    /// The machine could not be made, for this reason.
+    /// The machine could not be created, for this reason.
     MachineFailed(String),
-    /// After [`Effect::TakeUp`]: the guest that was left can never be continued.
-    LeftInVain(String),
-    /// The machine ended without a request.
-    MachineEnded(String),
-    /// The guest has stopped for good although its machine exists and nobody paused it: its kernel panicked, or the
-    /// host cannot continue to execute it.
+    /// After [`VmEffect::RestoreKept`]: the kept guest can never be restored.
+    KeptGuestLost(String),
+    /// The machine exited unexpectedly.
+    MachineExited(String),
+    /// The guest has stopped permanently although its machine exists and was not paused: its kernel panicked, or the
+    /// host cannot execute it.
     GuestFailed(String),
-    /// The guest's watchdog has expired, and its machine runs on: it hangs, unless it was held up before.
+    /// The guest's watchdog has expired and its machine keeps running. It hangs, unless it was stalled earlier.
     GuestHung,
-    /// The guest waits for a volume that does not answer, or did so until now.
-    GuestStarved,
-    /// After [`Effect::Discard`]: no process, TAP, socket or memory of it is left.
-    Gone,
-    /// This daemon ends once its guests have: they have to power off, and none is started.
-    Closing,
-    /// This daemon is about to end, and its next incarnation continues with its guests: none is started, none moves,
-    /// and all are paused.
+    /// The guest is, or just was, waiting for an unresponsive volume.
+    DiskStalled,
+    /// After [`VmEffect::Discard`]: no process, TAP, socket or memory of it is left.
+    Discarded,
+    /// This daemon exits once its guests have stopped: they must power off, and none is started.
+    PowerOffGuests,
+    /// This daemon is about to exit and keeps its guests for the next incarnation: none starts or migrates, and all are
+    /// paused.
     Keep,
-    /// After [`Effect::Keep`]: the next incarnation will find everything that it needs.
+    /// After [`VmEffect::Keep`]: the next incarnation will find everything that it needs.
     Kept,
-    /// After [`Effect::Keep`]: the guest could not be left.
-    NotKept(String),
-    /// This daemon is about to end in an orderly way: it has to report now what only it knows.
-    Leaving,
-    /// After [`Event::Leaving`]: the log has not decided in time whether a secondary continues with the guest, or that has
-    /// not let it run yet. If the next incarnation of this daemon may continue with guests, this one waits for it, too, and
-    /// the log decides later.
-    Stranded,
+    /// After [`VmEffect::Keep`]: the guest could not be kept.
+    KeepFailed(String),
+    /// This daemon is about to exit gracefully, and must now report what only it knows.
+    DaemonExiting,
+    /// After [`VmEvent::DaemonExiting`]: the takeover was not decided in time, or the secondary has not resumed the
+    /// guest yet. If guests may be kept for the next incarnation, this one is kept too, and the log decides later.
+    HandOffTimedOut,
     /// The guest powered itself off. QEMU keeps it, paused.
     GuestOff,
-    /// After [`Effect::Settle`]: the guest's writes are on stable storage, or that took too long.
-    Settled,
-    /// After [`Effect::Pause`]: the vCPUs are paused, every earlier frame has left, and the gate is closed.
+    /// After [`VmEffect::FlushDisks`]: the guest's writes are on stable storage, or that took too long.
+    DisksFlushed,
+    /// After [`VmEffect::Pause`]: the vCPUs are paused, every earlier frame has left, and the gate is closed.
     Paused,
-    /// After [`Effect::Resume`]: the guest runs.
+    /// After [`VmEffect::Resume`]: the guest runs.
     Resumed,
-    /// After [`Effect::Resume`]: the guest does not run, and certainly has not executed anything. It can be tried again.
+    /// After [`VmEffect::Resume`]: the guest does not run, and certainly has not executed anything. It can be tried again.
     NotResumed(String),
-    /// After [`Effect::Resume`]: the machine has ended, and the guest certainly has not executed anything.
+    /// After [`VmEffect::Resume`]: the machine has exited, and the guest definitely executed nothing.
     NeverRan(String),
-    /// After [`Effect::Resume`]: the guest may have executed something, and the machine has ended.
+    /// After [`VmEffect::Resume`]: the guest may have executed something, and the machine has exited.
     ResumeUnknown(String),
 
-    /// After [`Effect::Throttle`]: the guest has, and keeps, its full speed.
+    /// After [`VmEffect::Throttle`]: throttling failed, and the guest stays at full speed.
     NotThrottled(String),
 
     /// The target is ready for pages.
     PeerReady,
     /// The target refuses to take part, or has given up.
     PeerRefused(String),
-    /// The connection to the other side of the move is lost.
+    /// The connection to the migration peer is lost.
     SessionLost(String),
-    /// After [`Effect::SendRound`], at intervals: the progress of the round, for people.
-    RoundUnderWay {
+    /// After [`VmEffect::SendRound`], periodically: the round's progress, for display.
+    RoundProgress {
         /// The part that has been sent.
         sent: RoundReport,
         /// Pages of the round still to be sent.
         left_pages: u64,
     },
-    /// After [`Effect::SendRound`]: the target has the whole round.
-    RoundLanded(RoundReport),
-    /// After [`Effect::Scan`]: pages were written and have to be sent again.
+    /// After [`VmEffect::SendRound`]: the target has the whole round.
+    RoundDelivered(RoundReport),
+    /// After [`VmEffect::Scan`]: pages were written and have to be sent again.
     Scanned {
         /// The number of pages.
         pending_pages: u64,
     },
-    /// After [`Effect::HandOver`]: the last pages, the device state and `Complete` have been sent.
+    /// After [`VmEffect::HandOver`]: the last pages, the device state and `Complete` have been sent.
     HandedOver,
-    /// After [`Effect::HandOver`]: it failed.
+    /// After [`VmEffect::HandOver`]: it failed.
     HandOverFailed(String),
 
     /// Secondary: the owner asks for a standby with other devices.
-    RefitWanted(Refit),
-    /// After [`Effect::GoAlone`]: held output has left, or waits for a later secondary.
-    Parted,
-    /// After [`Effect::Pair`]: the secondary has a complete epoch, and later output is held. After [`Effect::PairOn`]: output is
+    RebuildRequested(StandbyDevices),
+    /// After [`VmEffect::Unpair`]: held output was released, or waits for a later secondary.
+    Unpaired,
+    /// After [`VmEffect::Pair`]: the secondary has a complete epoch, and later output is held. After [`VmEffect::ContinuePair`]: output is
     /// held, and writes are tracked.
     PairCopied,
-    /// After [`Effect::Prepare`], at intervals: the progress of the copy, for people.
-    Preparing(Progress),
-    /// After [`Effect::Prepare`]: the successor lacks only the latest pages.
+    /// After [`VmEffect::Prepare`], periodically: the copy's progress, for display.
+    Preparing(MigrationProgress),
+    /// After [`VmEffect::Prepare`]: the successor lacks only the latest pages.
     Prepared {
         /// The succession.
         op: OpId,
     },
-    /// After [`Effect::Stand`]: the guest is halted and stays so, all of its output has left, and every node of the new pair can
-    /// go on with it as it is.
-    Standing {
+    /// After [`VmEffect::PauseAtEpoch`]: the guest stays paused, all its output was released, and both nodes of the new
+    /// pair can resume it as it is.
+    PausedAtEpoch {
         /// The succession.
         op: OpId,
     },
@@ -145,13 +143,13 @@ pub enum Event {
         /// The succession.
         op: OpId,
         /// The reason.
-        why: String,
+        reason: String,
     },
 
-    /// Secondary in lockstep: its owner is silent, or hands the guest over.
+    /// Secondary: the primary is unresponsive, or hands the guest over.
     OwnerLost {
         /// The reason why the owner counts as lost.
-        why: String,
+        reason: String,
         /// The time at which this node last acknowledged an epoch.
         last: Millis,
     },
@@ -161,17 +159,17 @@ pub enum Event {
     /// The target has every page and the device state.
     AllReceived {
         /// The measurements so far.
-        report: MoveReport,
+        report: MigrationReport,
         /// The time at which the last byte arrived.
         at: Millis,
     },
     /// The source has given up.
     PeerAbandoned(String),
-    /// After [`Effect::Load`]: the standby has the device state.
+    /// After [`VmEffect::Load`]: the standby has the device state.
     Loaded,
-    /// After [`Effect::Load`]: loading failed.
+    /// After [`VmEffect::Load`]: loading failed.
     LoadFailed(String),
-    /// After [`Effect::CommitToRun`] and [`Effect::CommitToTakeOver`]: after a restart the daemon must assume that the
+    /// After [`VmEffect::CommitToRun`] and [`VmEffect::CommitToTakeOver`]: after a restart the daemon must assume that the
     /// guest ran.
     CommittedToRun,
     /// After the same effects: this could not be recorded, so the guest must not run, or not before the log has recorded
@@ -198,68 +196,67 @@ pub struct RoundReport {
 
 /// An action for the shell. Actions are carried out in order; none blocks the core.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
-    /// Make the machine, paused, from nothing or as a standby. Answer: `MachineReady` or `MachineFailed`.
+pub enum VmEffect {
+    /// Create the machine, paused, for a fresh boot or as a standby. Reply: `MachineReady` or `MachineFailed`.
     Launch {
         /// True for a standby that will be loaded.
         standby: bool,
         /// The generation, for names and logs.
         generation: Generation,
     },
-    /// Make the machine from the state that the previous incarnation left by [`Effect::Keep`]. Its guest stays paused.
-    /// Answer: `MachineReady`, `MachineFailed` or `LeftInVain`.
-    TakeUp {
+    /// Create the machine from the state that the previous incarnation saved with [`VmEffect::Keep`]. Its guest stays
+    /// paused. Reply: `MachineReady`, `MachineFailed` or `KeptGuestLost`.
+    RestoreKept {
         /// The generation, for names and logs.
         generation: Generation,
     },
-    /// Leave the memory and all other state of the paused guest to the next incarnation of this daemon. Answer: `Kept`
-    /// or `NotKept`.
+    /// Keep the paused guest's memory and all other state for the daemon's next incarnation. Reply: `Kept` or
+    /// `KeepFailed`.
     Keep {
         /// The generation that the log must still have when the next incarnation continues.
         generation: Generation,
     },
-    /// End the machine with everything that belongs to it, at once. Answer: `Gone`.
+    /// Destroy the machine and all its resources immediately. Reply: `Discarded`.
     Discard,
     /// Press the guest's power button.
     PowerButton,
-    /// The guest is off: put its writes on stable storage, so that the next user of its disks has nothing to copy.
-    /// Answer: `Settled`, within a few seconds.
-    Settle,
-    /// Pause the guest, let its earlier frames leave, then close the gate. Answer: `Paused`.
+    /// The guest is off: flush its writes, so that the next user of its disks has nothing to resync. Reply:
+    /// `DisksFlushed`, within a few seconds.
+    FlushDisks,
+    /// Pause the guest, drain its earlier frames, then close the gate. Reply: `Paused`.
     Pause,
-    /// Open the gate for frames of this generation, then resume the guest. Answer: `Resumed`, `NotResumed`,
-    /// `NeverRan` or `ResumeUnknown`.
+    /// Open the gate for this generation, then resume the guest. Reply: `Resumed`, `NotResumed`, `NeverRan` or
+    /// `ResumeUnknown`.
     Resume {
         /// The generation under which the guest acts.
         generation: Generation,
     },
-    /// Let the kernel pass frames again, by the answer of [`crate::VmCore::proof`]: the guest runs, and may.
+    /// Unlock the kernel fence with [`crate::VmCore::confirming_ticket`]: the guest is running, and is allowed to.
     Unlock,
-    /// Close the gate at once: no frame of this VM may leave any more.
+    /// Close the gate immediately, blocking all of this VM's frames.
     CloseGate,
-    /// Announce the guest's network cards to the bridges at their new place.
+    /// Announce the guest's NICs to the bridges on their new host.
     Announce,
 
-    /// Propose a command to the log, and repeat it under the same id until it is answered or withdrawn. Answer:
-    /// `Answered`.
+    /// Propose a command, and retry with the same ID until it has a result or is withdrawn. Reply: `ProposalApplied`.
     Propose {
-        /// Identifies the answer.
-        ticket: Ticket,
+        /// Identifies the reply.
+        ticket: RequestTicket,
         /// The change.
         command: Command,
     },
-    /// Stop repeating that proposal. The log may still answer it.
+    /// Stop retrying that proposal. It may still be applied.
     Withdraw {
         /// The ticket.
-        ticket: Ticket,
+        ticket: RequestTicket,
     },
-    /// Confirm that the view is current. Answer: `Confirmed`; repeated until it succeeds.
+    /// Confirm that the view is current, retrying until that succeeds. Reply: `Confirmed`.
     Confirm {
-        /// Identifies the answer.
-        ticket: Ticket,
+        /// Identifies the reply.
+        ticket: RequestTicket,
     },
 
-    /// Source: connect to the target and start tracking. Answer: `PeerReady`, `PeerRefused` or `SessionLost`.
+    /// Source: connect to the target and start dirty tracking. Reply: `PeerReady`, `PeerRefused` or `SessionLost`.
     Connect {
         /// The operation.
         op: OpId,
@@ -270,25 +267,26 @@ pub enum Effect {
         /// Limit on the copying rate, in bytes per second.
         bandwidth: Option<u64>,
     },
-    /// Source: slow the guest down by this percentage; 0 gives back its full speed.
+    /// Source: throttle the guest by this percentage; 0 lifts the throttle.
     Throttle {
         /// In percent, 0 to [`crate::convergence::THROTTLE_PERCENT_MAX`].
         percent: u8,
     },
-    /// Source: send the pages from the last scan (everything, at first). Answer: `RoundLanded`, after any number of
-    /// `RoundUnderWay`.
+    /// Source: send the pages from the last scan (all, at first). Reply: `RoundDelivered`, after any number of
+    /// `RoundProgress`.
     SendRound {
         /// The number of the round, from 1.
         round: u32,
     },
-    /// Source: write-protect the memory and find the pages written since the last scan. Answer: `Scanned`.
+    /// Source: write-protect the memory and find the pages dirtied since the last scan. Reply: `Scanned`.
     Scan,
-    /// Source, guest paused: send the rest, the device state and `Complete`. Answer: `HandedOver` or `HandOverFailed`.
+    /// Source, guest paused: send the final pages, the device state and `Complete`. Reply: `HandedOver` or
+    /// `HandOverFailed`.
     HandOver {
         /// The measurements so far; the shell adds the last round and the pause.
-        report: MoveReport,
+        report: MigrationReport,
     },
-    /// Source or target: end the connection of the move, stop tracking, and forget pending pages.
+    /// Source or target: close the migration's connection, stop tracking, and drop pending pages.
     Disconnect {
         /// The reason, which the other side is told.
         reason: String,
@@ -303,17 +301,16 @@ pub enum Effect {
         /// The generation.
         generation: Generation,
     },
-    /// Target: load the device state into the standby. Answer: `Loaded` or `LoadFailed`.
+    /// Target: load the device state into the standby. Reply: `Loaded` or `LoadFailed`.
     Load,
-    /// Target: record that the guest may act from now on, before it does. Answer: `CommittedToRun` or
-    /// `CommitToRunFailed`.
+    /// Target: record that the guest may run, before it does. Reply: `CommittedToRun` or `CommitToRunFailed`.
     CommitToRun {
         /// The operation.
         op: OpId,
     },
 
-    /// Owner in lockstep: copy the guest to this node, then continue by epochs. Answer: `PairCopied`, and `SessionLost`
-    /// or `PeerRefused` when the secondary is lost.
+    /// Primary: copy the guest to the secondary, then send epochs. Reply: `PairCopied`, and `SessionLost` or
+    /// `PeerRefused` when the secondary is lost.
     Pair {
         /// The pair.
         op: OpId,
@@ -322,25 +319,24 @@ pub enum Effect {
         /// The generation at which the owner owns the VM.
         generation: Generation,
     },
-    /// Owner in lockstep: the log has recorded that the secondary protects the VM. Held output is released as the
-    /// secondary acknowledges it, under this generation.
+    /// Primary: the log records that the secondary protects the VM. Release held output as it is acknowledged, under
+    /// this generation.
     Protected {
         /// The generation that resulted from the entry.
         generation: Generation,
     },
-    /// Owner in lockstep: the log has recorded the end of the pair. All held output is released, under this generation.
-    /// Answer: `Parted`.
-    GoAlone {
+    /// Primary: the end of the pair is committed. Release all held output, under this generation. Reply: `Unpaired`.
+    Unpair {
         /// The generation after the entry.
         generation: Generation,
     },
-    /// Owner in lockstep: the guest does not continue here. Close the gate for good and tell the secondary, which takes
+    /// Primary: the guest will not continue here. Close the gate permanently and notify the secondary, which takes
     /// over.
     HandOff {
         /// The reason.
         reason: String,
     },
-    /// Owner in lockstep: copy the guest to a successor, beside the epochs. Answer: `Prepared` or `SuccessorLost`.
+    /// Primary: copy the guest to a successor alongside the epochs. Reply: `Prepared` or `SuccessorLost`.
     Prepare {
         /// The succession.
         op: OpId,
@@ -351,8 +347,8 @@ pub enum Effect {
         /// Limit on the copying rate, in bytes per second.
         bandwidth: Option<u64>,
     },
-    /// Owner in lockstep: keep the guest halted at the end of the next epoch. Answer: `Standing` or `SuccessorLost`.
-    Stand {
+    /// Primary: keep the guest paused at the end of the next epoch. Reply: `PausedAtEpoch` or `SuccessorLost`.
+    PauseAtEpoch {
         /// The succession.
         op: OpId,
         /// The owner of the new pair.
@@ -360,11 +356,11 @@ pub enum Effect {
         /// Its secondary.
         secondary: NodeId,
     },
-    /// Owner in lockstep: the log has no such successor any more, and the same pair. End its copy; a guest that stands goes on.
-    CallOff,
-    /// Owner of a new pair, whose guest stands: its secondary has the guest as it is. Continue by epochs, once it
-    /// is [`Self::Protected`]; a guest that was halted here goes on. Answer as for [`Self::Pair`].
-    PairOn {
+    /// Primary: the successor was removed and the pair is unchanged. Stop its copy, and resume the guest if paused.
+    CancelSuccession,
+    /// Primary of a new pair, guest paused: the secondary has an identical copy. Send epochs once [`Self::Protected`];
+    /// a guest that was paused here resumes. Reply as for [`Self::Pair`].
+    ContinuePair {
         /// The new pair.
         op: OpId,
         /// Its secondary.
@@ -372,9 +368,9 @@ pub enum Effect {
         /// The generation at which the owner owns the VM.
         generation: Generation,
     },
-    /// Former owner, whose guest stands: replace the machine by a standby with the same memory, and admit the new owner's
-    /// connection. Answer: `MachineReady` or `MachineFailed`.
-    StepDown {
+    /// Former primary, guest paused: replace the machine with a standby on the same memory, and admit the new primary's
+    /// connection. Reply: `MachineReady` or `MachineFailed`.
+    Demote {
         /// The new pair.
         op: OpId,
         /// Its owner.
@@ -382,12 +378,13 @@ pub enum Effect {
         /// The generation.
         generation: Generation,
     },
-    /// Secondary: replace the standby by one with the same memory and these devices. Answer: `MachineReady` or `MachineFailed`.
-    Refit(Refit),
-    /// Former owner, whose guest stands, and which has no place in the new pair: tell the other nodes that nothing has failed.
-    StepOut,
+    /// Secondary: replace the standby with one that has the same memory and these devices. Reply: `MachineReady` or
+    /// `MachineFailed`.
+    RebuildStandby(StandbyDevices),
+    /// Former primary outside the new pair, guest paused: notify the other nodes that nothing has failed.
+    LeavePair,
     /// Secondary of a new pair: keep the copy, and admit the owner's connection instead of the last one.
-    AdmitPairOn {
+    AdmitContinuedPair {
         /// The new pair.
         op: OpId,
         /// Its owner.
@@ -395,9 +392,9 @@ pub enum Effect {
         /// The generation.
         generation: Generation,
     },
-    /// Successor that has become the owner: accept nothing further. [`Self::Load`] takes the state that was handed over with the
-    /// volumes. Answer: `AllReceived`.
-    StepUp,
+    /// Successor that has become the primary: accept nothing further. [`Self::Load`] takes the state that was handed
+    /// over with the volumes. Reply: `AllReceived`.
+    Promote,
     /// Secondary: admit the owner's connection for this pair and generation, and no other.
     AdmitPair {
         /// The pair.
@@ -409,26 +406,26 @@ pub enum Effect {
     },
     /// Secondary: accept no further epoch. When this is done, none is acknowledged any more.
     CloseCopy,
-    /// Secondary that has taken the VM over: record on stable storage that the guest may act here from now on, before it
-    /// does and before its disks are opened. Without this record the takeover was in vain, also after the host has
-    /// rebooted. Answer, within two seconds: `CommittedToRun`, `CommitToRunFailed`, or `MachineEnded` if the standby is dead.
+    /// Secondary after a takeover: durably record that the guest may run here, before it does and before its disks are
+    /// opened. Without this record the takeover counts as failed, even after a host reboot. Reply, within two seconds:
+    /// `CommittedToRun`, `CommitToRunFailed`, or `MachineExited` if the standby is dead.
     CommitToTakeOver {
         /// The pair.
         op: OpId,
     },
 
-    /// The progress of the operation, for people.
-    Progress(Progress),
+    /// The operation's progress, for display.
+    MigrationProgress(MigrationProgress),
 }
 
 /// The effects of one event, in order.
-pub type Effects = Vec<Effect>;
+pub type Effects = Vec<VmEffect>;
 
-/// The progress of a move, for people.
+/// A migration's progress, for display.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct MigrationProgress {
     /// The phase.
-    pub phase: MovePhase,
+    pub phase: MigrationStage,
     /// The current round, from 1.
     pub round: u32,
     /// Bytes of guest memory processed so far.
@@ -447,9 +444,9 @@ pub struct Progress {
     pub throttle_percent: u8,
 }
 
-/// The phases of a move, as its source sees them. They follow each other in this order.
+/// The stages of a migration on its source, in order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MovePhase {
+pub enum MigrationStage {
     /// The target prepares its standby.
     #[default]
     Preparing,

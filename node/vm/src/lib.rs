@@ -1,16 +1,16 @@
-//! The VM protocol, pure: one node's part in one VM, as a function from events to effects.
+//! One node's pure state machine for one VM: a function from events to effects.
 //!
-//! It must never depend on a clock, I/O or tasks; `no_std` makes the compiler check it. The shell (`pollux_agent`) selects
-//! one event, applies it with [`VmCore::on`] and carries out the [`Effect`]s; the simulator does the same with a fake guest.
+//! It must never depend on a clock, I/O or tasks; `no_std` enforces that. The shell (`pollux_agent`) selects an event,
+//! applies it with [`VmCore::on`] and executes the [`VmEffect`]s; the simulator does the same with a fake guest.
 //!
-//! **Decisions come from the log alone.** The core holds the newest [`View`] of its VM and moves its role (`role.rs`) towards
-//! it. Until the log has decided something, the core does only what every outcome allows (safety rule 2). The answer to
-//! a proposal is also a decision of the log; using it saves the wait for the local copy of the log on the hot path.
+//! **Decisions come from the log alone.** The core holds the latest [`VmView`] of its VM and reconciles its role
+//! (`role.rs`) with it. Until an entry is committed, the core does only what every outcome allows (safety rule 2). A
+//! proposal's result is also a committed decision; using it avoids waiting for the local log on the hot path.
 //!
 //! ```text
-//!            Claim won               source said Ready ... handed over
+//!            Claim won               target sent Ready ... handed over
 //!   Idle ---------------> Starting -----> Running <------------------> Source
-//!    ^  \                    |              |  ^    aborted, given back   |
+//!    ^  \                    |              |  ^    aborted, handed back  |
 //!    |   \ Moving{to: me}    | failed       |  |                          | target runs
 //!    |    `--------------> Sink ------------|--' Switchover won           |
 //!    |                       |              v                             v
@@ -18,9 +18,9 @@
 //!    |                       `--- lost -------------------^   |
 //!    `--------------------------------------------------------' machine gone
 //! ```
-//! A daemon that ends may leave a guest to its next incarnation: the role changes from `Running` to `Keeping`, and in
-//! the next incarnation from `Idle` to `Starting`, with the guest that was left. A guest in lockstep that its secondary has
-//! taken over stays in `Keeping` until it runs there.
+//! An exiting daemon may keep a guest for its next incarnation: the role changes from `Running` to `Keeping`, and in
+//! the next incarnation from `Idle` to `Starting`, with the kept guest. After a lockstep takeover, the former primary
+//! stays in `Keeping` until the guest runs on the secondary.
 #![no_std]
 
 extern crate alloc;
@@ -35,10 +35,10 @@ pub mod message;
 mod role;
 pub mod view;
 
-pub use self::core::{Leave, Limits, Remains, VmCore};
-pub use activity::Activity;
-pub use event::{Effect, Effects, Event, Ticket};
-pub use view::View;
+pub use self::core::{InheritedState, KeepStatus, VmCore, VmTimeouts};
+pub use activity::VmActivity;
+pub use event::{Effects, RequestTicket, VmEffect, VmEvent};
+pub use view::VmView;
 
-/// Milliseconds of elapsed time, from an arbitrary moment in the life of this daemon.
+/// Milliseconds since an arbitrary point in this daemon's incarnation.
 pub type Millis = u64;

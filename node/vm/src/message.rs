@@ -1,19 +1,19 @@
-//! The messages between source and target of a move on the control stream. Pages have streams of their own
-//! (`pollux_wire::page`). Safety never depends on a message, only speed and the report do: the log decides.
+//! Control stream messages between a migration's source and target. Pages use separate streams (`pollux_wire::page`).
+//! Messages affect only speed and reporting, never safety: the log decides.
 
 use alloc::{string::String, vec::Vec};
 use core::ops::Range;
 
 use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
-    operation::MoveReport,
+    operation::MigrationReport,
     vm::Device,
 };
 use serde::{Deserialize, Serialize};
 
 /// The header with which the source opens the control stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Greeting {
+pub struct ControlStreamHeader {
     /// The VM.
     pub vm: VmId,
     /// The operation.
@@ -28,19 +28,20 @@ pub struct Greeting {
     pub pages: u64,
     /// Number of page streams that follow, 1 to 16.
     pub streams: u16,
-    /// Lockstep: the earlier pairs since which the source knows its guest's writes. `None`: it needs a memory that is empty.
+    /// Lockstep: the earlier pairs since which the source has tracked the guest's writes. `None`: the target's memory
+    /// must be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traces: Option<Vec<OpId>>,
 }
 
 /// The header of each page stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamGreeting {
+pub struct PageStreamHeader {
     /// The VM.
     pub vm: VmId,
     /// The operation.
     pub op: OpId,
-    /// As in [`Greeting`]: the streams may arrive in any order.
+    /// As in [`ControlStreamHeader`]: the streams may arrive in any order.
     pub index: u64,
     /// The number of this stream, from 0.
     pub stream: u16,
@@ -48,7 +49,7 @@ pub struct StreamGreeting {
 
 /// The header of a stream whose pages are only used for measuring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProbeGreeting {
+pub struct ProbeStreamHeader {
     /// Guest RAM in pages of 4 KiB.
     pub pages: u64,
 }
@@ -67,9 +68,9 @@ pub enum ToTarget {
         /// Length of the compressed block, in bytes.
         packed_bytes: u64,
         /// The measurements so far, with `pause_ms` up to now.
-        report: MoveReport,
+        report: MigrationReport,
     },
-    /// The source has proposed to abort the move; the log decides.
+    /// The source has proposed to abort the migration; the log decides.
     Abandon {
         /// The reason.
         reason: String,
@@ -104,9 +105,9 @@ pub enum ToTarget {
         difference: bool,
         /// Checksums of a part of the guest's memory as of this epoch. Answer: [`ToSource::Compared`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        slice: Option<Slice>,
+        slice: Option<PageChecksums>,
     },
-    /// Lockstep: a sign of life of the owner, sent at intervals while there is no other message.
+    /// Lockstep: the primary's heartbeat, sent periodically while there is no other message.
     Alive,
     /// Lockstep: the guest does not continue at its owner, which releases no more output.
     HandOff {
@@ -123,8 +124,8 @@ pub enum ToTarget {
         /// Length of the compressed block, in bytes.
         packed_bytes: u64,
     },
-    /// Lockstep, to a successor: the guest stands, and all of its pages have been sent. The device state with which the successor takes
-    /// its place follows, as after `Complete`. Answer: [`ToSource::HasLast`].
+    /// Lockstep, to a successor: the guest is paused and all its pages have been sent. The successor's device state
+    /// follows, as after `Complete`. Reply: [`ToSource::HasLast`].
     Last {
         /// The number by which the guest's volumes know its last epoch.
         epoch: u64,
@@ -134,8 +135,8 @@ pub enum ToTarget {
         state_bytes: u64,
         /// Length of the compressed block, in bytes.
         packed_bytes: u64,
-        /// For the next owner: the measurements of the move so far. `None`: for the next secondary.
-        report: Option<MoveReport>,
+        /// The migration's measurements so far for the next primary; `None` for the next secondary.
+        report: Option<MigrationReport>,
     },
     /// Lockstep: the log has a new pair. This session ends, and its owner is not lost.
     Regrouped,
@@ -146,22 +147,23 @@ pub enum ToTarget {
         /// XXH3 of each page, in 64 bits, seeded by the pair.
         digests: Vec<u64>,
     },
-    /// Lockstep: the secondary needs a standby with other devices. Epochs go on meanwhile. Answer: [`ToSource::Refitted`].
-    Refit(Refit),
+    /// Lockstep: the secondary needs a standby with different devices. Epochs continue meanwhile. Reply:
+    /// [`ToSource::Refitted`].
+    Refit(StandbyDevices),
 }
 
 /// The devices of a standby.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refit {
-    /// Those that the log has at this position,
+pub struct StandbyDevices {
+    /// The log index whose device list applies.
     pub index: u64,
-    /// except for one that the guest has let go of.
+    /// A device to omit because the guest has released it.
     pub without: Option<Device>,
 }
 
 /// Checksums of consecutive pages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slice {
+pub struct PageChecksums {
     /// The number of the first page.
     pub first: u64,
     /// CRC-32 of each page.
@@ -205,9 +207,9 @@ pub enum ToSource {
     },
     /// Lockstep: the successor can take its place.
     HasLast,
-    /// Lockstep, before `Ready`: the standby's memory is not empty, but a remnant of the guest. May be repeated with more pages.
+    /// Lockstep, before `Ready`: the standby starts with retained memory of the guest. May be repeated with more pages.
     Remnant {
-        /// One of [`Greeting::traces`], if the remnant is of that pair.
+        /// One of [`ControlStreamHeader::traces`], if the retained memory is from that pair.
         of: Option<OpId>,
         /// Then: the pages that were written on this node since the last epoch of that pair.
         written: Vec<Range<u64>>,

@@ -1,91 +1,91 @@
-//! The role of a node in a VM: one file per role, with only the data that the role needs.
+//! A node's role for a VM: one file per role, each with only the data it needs.
 //!
-//! A role handles the events that concern it, and then steps: it compares itself with the view, and stays or changes.
-//! Late events for an earlier role (such as `RoundLanded`) are dropped here.
+//! A role handles its events and then steps: it compares itself with the view, and stays or changes. Late events for an
+//! earlier role (such as `RoundLanded`) are dropped here.
 
 mod idle;
-mod keeping;
+mod kept_guest;
+mod migration_source;
+mod migration_target;
+mod pair_change;
 mod pairing;
 mod releasing;
 mod running;
 mod secondary;
-mod sink;
-mod source;
 mod starting;
-mod succession;
 mod successor;
 
-pub(crate) use idle::Idle;
-pub(crate) use keeping::Keeping;
-pub(crate) use releasing::Releasing;
-pub(crate) use running::Running;
-pub(crate) use secondary::Secondary;
-pub(crate) use sink::Sink;
-pub(crate) use source::Source;
-pub(crate) use starting::Starting;
-pub(crate) use successor::Successor;
+pub(crate) use idle::IdleRole;
+pub(crate) use kept_guest::KeepingRole;
+pub(crate) use migration_source::SourceRole;
+pub(crate) use migration_target::TargetRole;
+pub(crate) use releasing::ReleasingRole;
+pub(crate) use running::RunningRole;
+pub(crate) use secondary::SecondaryRole;
+pub(crate) use starting::StartingRole;
+pub(crate) use successor::SuccessorRole;
 
 use crate::{
-    Activity, Millis,
+    Millis, VmActivity,
     core::VmCore,
-    event::{Effects, Event},
+    event::{Effects, VmEvent},
 };
 
 /// The role of a node in a VM.
 #[derive(Debug)]
-pub(crate) enum Role {
-    /// Nothing of the VM is here.
-    Idle(Idle),
-    /// The VM was claimed; its machine is being made.
-    Starting(Starting),
+pub(crate) enum VmRole {
+    /// The VM has no resources on this node.
+    Idle(IdleRole),
+    /// The VM was claimed; its machine is being created.
+    Starting(StartingRole),
     /// The guest runs here.
-    Running(Running),
-    /// The guest runs here, or is paused, while it moves to another node.
-    Source(Source),
-    /// A copy is being made here for a move.
-    Sink(Sink),
+    Running(RunningRole),
+    /// The guest is migrating to another node, running or paused.
+    Source(SourceRole),
+    /// This node is the target of a migration.
+    Sink(TargetRole),
     /// A copy is kept here for lockstep.
-    Secondary(Secondary),
-    /// That copy has become the guest, by a move in lockstep; it is being loaded.
-    Successor(Successor),
+    Secondary(SecondaryRole),
+    /// A lockstep migration has made that copy the primary; it is being loaded.
+    Successor(SuccessorRole),
     /// The guest is paused: for the next incarnation of this daemon, or until its secondary runs it.
-    Keeping(Keeping),
-    /// The guest has ended; the log must record that before its machine goes.
-    Releasing(Releasing),
-    /// The machine is being ended.
+    Keeping(KeepingRole),
+    /// The guest has stopped; that must be committed before its machine is destroyed.
+    Releasing(ReleasingRole),
+    /// The machine is being destroyed.
     Discarding(Discarding),
 }
 
-/// The machine is being ended; nothing else happens until it is gone (safety rule 18).
+/// The machine is being destroyed; nothing else happens until it is gone (safety rule 18).
 #[derive(Debug)]
 pub(crate) struct Discarding;
 
 /// The result of a step.
 #[derive(Debug)]
-pub(crate) enum Turn {
+pub(crate) enum RoleTransition {
     /// The role stays.
-    Stay(Role),
-    /// Another role, which steps at once.
-    Go(Role),
+    Stay(VmRole),
+    /// Another role, which steps immediately.
+    Switch(VmRole),
 }
 
-impl Role {
-    pub(crate) fn activity(&self) -> Activity {
+impl VmRole {
+    pub(crate) fn activity(&self) -> VmActivity {
         match self {
-            Self::Idle(_) => Activity::Idle,
-            Self::Starting(_) => Activity::Starting,
+            Self::Idle(_) => VmActivity::Idle,
+            Self::Starting(_) => VmActivity::Starting,
             Self::Running(running) => running.activity(),
             Self::Source(source) => source.activity(),
             Self::Sink(sink) => sink.activity(),
             Self::Secondary(secondary) => secondary.activity(),
-            Self::Successor(_) => Activity::Resuming,
-            Self::Keeping(_) => Activity::WaitingForDaemon,
-            Self::Releasing(_) => Activity::Stopping,
-            Self::Discarding(_) => Activity::Ending,
+            Self::Successor(_) => VmActivity::Resuming,
+            Self::Keeping(_) => VmActivity::WaitingForDaemon,
+            Self::Releasing(_) => VmActivity::Stopping,
+            Self::Discarding(_) => VmActivity::Ending,
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> Turn {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         match self {
             Self::Idle(idle) => idle.step(core, fx),
             Self::Starting(starting) => starting.step(core, fx),
@@ -96,33 +96,33 @@ impl Role {
             Self::Successor(successor) => successor.step(core, fx),
             Self::Keeping(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
-            Self::Discarding(Discarding) => Turn::Stay(Self::Discarding(Discarding)),
+            Self::Discarding(Discarding) => RoleTransition::Stay(Self::Discarding(Discarding)),
         }
     }
 
-    pub(crate) fn take_in(&mut self, now: Millis, event: Event) {
+    pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match self {
-            Self::Starting(starting) => starting.take_in(event),
-            Self::Running(running) => running.take_in(event),
-            Self::Source(source) => source.take_in(now, event),
-            Self::Sink(sink) => sink.take_in(event),
-            Self::Secondary(secondary) => secondary.take_in(now, event),
+            Self::Starting(starting) => starting.handle(event),
+            Self::Running(running) => running.handle(event),
+            Self::Source(source) => source.handle(now, event),
+            Self::Sink(sink) => sink.handle(event),
+            Self::Secondary(secondary) => secondary.handle(now, event),
             Self::Discarding(Discarding) => {
-                if event == Event::Gone {
-                    *self = Self::Idle(Idle::new(now));
+                if event == VmEvent::Discarded {
+                    *self = Self::Idle(IdleRole::new(now));
                 }
             }
-            Self::Successor(successor) => successor.take_in(event),
-            Self::Keeping(keeping) => keeping.take_in(event),
-            Self::Releasing(releasing) => releasing.take_in(&event),
+            Self::Successor(successor) => successor.handle(event),
+            Self::Keeping(keeping) => keeping.handle(event),
+            Self::Releasing(releasing) => releasing.handle(&event),
             Self::Idle(_) => {}
         }
     }
 
     /// A read of the log has ended, after this time in milliseconds.
-    pub(crate) fn confirmed(&mut self, took_ms: u32) {
+    pub(crate) fn on_confirmed(&mut self, took_ms: u32) {
         if let Self::Source(source) = self {
-            source.confirmed(took_ms);
+            source.on_confirmed(took_ms);
         }
     }
 

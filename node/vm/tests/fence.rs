@@ -1,69 +1,69 @@
-//! The kernel's fence ran out while a guest was let act: the log is asked before it is let again.
+//! After the kernel fence expires, a running guest is unlocked only by a fresh read of the log.
 
-use crate::desk::*;
-use pollux_vm::{Effect, Event, Ticket};
+use crate::rig::*;
+use pollux_vm::{RequestTicket, VmEffect, VmEvent};
 
-fn asked(fx: &[Effect]) -> Option<Ticket> {
-    fx.iter().find_map(|effect| if let Effect::Confirm { ticket } = effect { Some(*ticket) } else { None })
+fn read_ticket(fx: &[VmEffect]) -> Option<RequestTicket> {
+    fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None })
 }
 
 #[test]
-fn a_guest_that_was_shut_off_is_let_go_on_by_a_question_asked_later() {
-    let mut desk = Desk::with_running_guest();
-    let before = desk.core.proof();
+fn fenced_guest_is_unlocked_by_a_later_read() {
+    let mut rig = TestRig::with_running_guest();
+    let before = rig.core.confirming_ticket();
 
-    let fx = desk.hear(Event::FenceExpired);
-    assert!(matches!(fx[..], [Effect::Confirm { .. }]), "nothing is unlocked on what was known before: {fx:?}");
-    assert!(desk.core.is_fenced());
-    assert_eq!(desk.core.proof(), None);
+    let fx = rig.send(VmEvent::FenceExpired);
+    assert!(matches!(fx[..], [VmEffect::Confirm { .. }]), "an earlier confirmation must not unlock it: {fx:?}");
+    assert!(rig.core.is_fenced());
+    assert_eq!(rig.core.confirming_ticket(), None);
 
-    let question = asked(&fx);
-    assert_eq!(desk.confirm(&fx, 2), [Effect::Unlock]);
-    assert!(!desk.core.is_fenced());
-    assert_eq!(desk.core.proof(), question, "by this question it is unlocked");
-    assert!(before < question);
+    let read = read_ticket(&fx);
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Unlock]);
+    assert!(!rig.core.is_fenced());
+    assert_eq!(rig.core.confirming_ticket(), read, "this read unlocks it");
+    assert!(before < read);
 }
 
 #[test]
-fn a_question_asked_before_the_fence_ran_out_again_unlocks_nothing() {
-    let mut desk = Desk::with_running_guest();
-    let first = desk.hear(Event::FenceExpired);
-    let second = desk.hear(Event::FenceExpired);
+fn read_from_before_fence_expiry_does_not_unlock() {
+    let mut rig = TestRig::with_running_guest();
+    let first = rig.send(VmEvent::FenceExpired);
+    let second = rig.send(VmEvent::FenceExpired);
 
-    assert!(desk.confirm(&first, 2).is_empty());
-    assert_eq!(desk.confirm(&second, 2), [Effect::Unlock]);
+    assert!(rig.confirm(&first, 2).is_empty());
+    assert_eq!(rig.confirm(&second, 2), [VmEffect::Unlock]);
 }
 
 #[test]
-fn who_finds_after_a_sleep_that_the_vm_is_elsewhere_ends_its_copy() {
-    let mut desk = Desk::with_running_guest();
-    let fx = desk.hear(Event::FenceExpired);
+fn stalled_node_discards_vm_owned_elsewhere() {
+    let mut rig = TestRig::with_running_guest();
+    let fx = rig.send(VmEvent::FenceExpired);
 
-    let gone = desk.decided(7, running(OTHER));
-    assert_eq!(gone, [Effect::CloseGate, Effect::Discard]);
-    assert!(!desk.confirm(&fx, 2).contains(&Effect::Unlock));
-    assert!(!desk.core.is_fenced());
+    let gone = rig.commit(7, running(OTHER));
+    assert_eq!(gone, [VmEffect::CloseGate, VmEffect::Discard]);
+    assert!(!rig.confirm(&fx, 2).contains(&VmEffect::Unlock));
+    assert!(!rig.core.is_fenced());
 }
 
 #[test]
 fn a_closed_gate_needs_no_unlocking() {
-    let mut desk = Desk::new();
-    let fx = desk.decided(4, STOPPED);
-    desk.answer(&fx, owned(5));
+    let mut rig = TestRig::new();
+    let fx = rig.commit(4, STOPPED);
+    rig.reply(&fx, owned(5));
 
-    desk.hear(Event::FenceExpired);
+    rig.send(VmEvent::FenceExpired);
 
-    assert!(!desk.core.is_fenced());
+    assert!(!rig.core.is_fenced());
 }
 
 #[test]
-fn a_guest_is_let_run_by_the_question_that_made_it_certain() {
-    let mut desk = Desk::new();
-    let fx = desk.decided(4, STOPPED);
+fn guest_resumes_with_the_confirming_ticket() {
+    let mut rig = TestRig::new();
+    let fx = rig.commit(4, STOPPED);
     let (claim, _) = proposal(&fx).expect("it is claimed");
-    desk.answer(&fx, owned(5));
+    rig.reply(&fx, owned(5));
 
-    assert!(resumes(&desk.hear(Event::MachineReady)));
+    assert!(resumes(&rig.send(VmEvent::MachineReady)));
 
-    assert_eq!(desk.core.proof(), Some(claim));
+    assert_eq!(rig.core.confirming_ticket(), Some(claim));
 }

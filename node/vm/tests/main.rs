@@ -1,15 +1,15 @@
 //! The integration tests of this package. They are one program, so that they are compiled and linked once.
 
-mod arriving;
-mod desk;
 mod fence;
-mod keeping;
+mod kept_guests;
 mod leases;
-mod leaving;
-mod living;
+mod lifecycle;
+mod lockstep_pairs;
 mod messages;
-mod order;
-mod pairs;
+mod migration_source;
+mod migration_target;
+mod rig;
+mod start_order;
 mod successors;
 mod takeovers;
-mod warm;
+mod warm_migration;

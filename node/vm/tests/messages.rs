@@ -1,11 +1,11 @@
-//! The messages of a move: both ends may be of different versions, and each has to understand the other.
+//! Wire compatibility of migration messages: source and target may run different versions.
 
 use pollux_state::{
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
-    operation::{MoveReport, PauseParts},
+    operation::{MigrationReport, PauseBreakdown},
 };
-use pollux_vm::message::{Greeting, ProbeGreeting, StreamGreeting, ToSource, ToTarget};
-use pollux_wire::{limits::Limit, record};
+use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ProbeStreamHeader, ToSource, ToTarget};
+use pollux_wire::{limits::SizeLimit, record};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -13,15 +13,15 @@ const OP: OpId = OpId([9; 16]);
 
 /// Checks that this version understands a message of another: `then` is the message as it was first sent, as JSON,
 /// which has the same shape.
-fn means<T: DeserializeOwned + PartialEq + std::fmt::Debug>(then: &Value, now: &T) {
-    let bytes = record::encode(then, Limit::Control).expect("it is small");
-    assert_eq!(record::decode(&bytes, Limit::Control).as_ref(), Ok(now), "{then}");
+fn assert_decodes_as<T: DeserializeOwned + PartialEq + std::fmt::Debug>(then: &Value, now: &T) {
+    let bytes = record::encode(then, SizeLimit::Control).expect("it is small");
+    assert_eq!(record::decode(&bytes, SizeLimit::Control).as_ref(), Ok(now), "{then}");
 }
 
 #[test]
-fn the_greetings_mean_what_they_did() {
+fn stream_header_format_is_stable() {
     let from = Owner { node: NodeId(2), incarnation: Incarnation(5) };
-    let greeting = Greeting {
+    let header = ControlStreamHeader {
         vm: VmId(7),
         op: OP,
         generation: Generation(4),
@@ -33,19 +33,19 @@ fn the_greetings_mean_what_they_did() {
     };
     let owner = json!({ "node": 2, "incarnation": 5 });
     let op = [9; 16];
-    means(
+    assert_decodes_as(
         &json!({ "vm": 7, "op": op, "generation": 4, "from": owner, "index": 300, "pages": 131_072, "streams": 4 }),
-        &greeting,
+        &header,
     );
-    let stream = StreamGreeting { vm: VmId(7), op: OP, index: 300, stream: 3 };
-    means(&json!({ "vm": 7, "op": op, "index": 300, "stream": 3 }), &stream);
-    means(&json!({ "pages": 131_072 }), &ProbeGreeting { pages: 131_072 });
+    let stream = PageStreamHeader { vm: VmId(7), op: OP, index: 300, stream: 3 };
+    assert_decodes_as(&json!({ "vm": 7, "op": op, "index": 300, "stream": 3 }), &stream);
+    assert_decodes_as(&json!({ "pages": 131_072 }), &ProbeStreamHeader { pages: 131_072 });
 }
 
 #[test]
-fn what_a_source_says_means_what_it_did() {
-    let parts = PauseParts { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
-    let report = MoveReport {
+fn source_message_format_is_stable() {
+    let parts = PauseBreakdown { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
+    let report = MigrationReport {
         rounds: 2,
         wire_bytes: 1 << 20,
         pages: 300,
@@ -56,24 +56,24 @@ fn what_a_source_says_means_what_it_did() {
         throttle_percent: 20,
         silence_ms: None,
     };
-    let told = json!({
+    let report_json = json!({
         "rounds": 2, "wire_bytes": 1 << 20, "pages": 300, "zero_pages": 20, "pause_ms": 31, "total_ms": 1000,
         "parts": { "stop_us": 1, "pages_us": 2, "save_us": 3, "commit_us": 4, "load_us": 5, "resume_us": 6 },
         "throttle_percent": 20,
     });
-    means(
-        &json!({ "Complete": { "frames": 6, "state_bytes": 300_000, "packed_bytes": 9000, "report": told } }),
+    assert_decodes_as(
+        &json!({ "Complete": { "frames": 6, "state_bytes": 300_000, "packed_bytes": 9000, "report": report_json } }),
         &ToTarget::Complete { frames: 6, state_bytes: 300_000, packed_bytes: 9_000, report },
     );
-    means(&json!({ "Abandon": { "reason": "no" } }), &ToTarget::Abandon { reason: "no".into() });
-    means(&json!({ "RoundEnd": { "frames": 5 } }), &ToTarget::RoundEnd { frames: 5 });
+    assert_decodes_as(&json!({ "Abandon": { "reason": "no" } }), &ToTarget::Abandon { reason: "no".into() });
+    assert_decodes_as(&json!({ "RoundEnd": { "frames": 5 } }), &ToTarget::RoundEnd { frames: 5 });
     let text = ToTarget::Console { start: 65_536, bytes: b"ok\n".to_vec() };
-    means(&json!({ "Console": { "start": 65_536, "bytes": b"ok\n" } }), &text);
+    assert_decodes_as(&json!({ "Console": { "start": 65_536, "bytes": b"ok\n" } }), &text);
 }
 
 #[test]
-fn what_a_target_says_means_what_it_did() {
-    means(&json!("Ready"), &ToSource::Ready);
-    means(&json!({ "Refused": { "reason": "no" } }), &ToSource::Refused { reason: "no".into() });
-    means(&json!({ "Landed": { "frames": 5 } }), &ToSource::Landed { frames: 5 });
+fn target_message_format_is_stable() {
+    assert_decodes_as(&json!("Ready"), &ToSource::Ready);
+    assert_decodes_as(&json!({ "Refused": { "reason": "no" } }), &ToSource::Refused { reason: "no".into() });
+    assert_decodes_as(&json!({ "Landed": { "frames": 5 } }), &ToSource::Landed { frames: 5 });
 }

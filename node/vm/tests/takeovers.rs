@@ -1,122 +1,127 @@
-//! A takeover until the guest runs at its secondary (safety rule 17): two copies, of which one goes on.
+//! From a takeover until the guest runs on the secondary (safety rule 17): only one of the two copies resumes.
 
-use crate::desk::{lockstep::*, *};
+use crate::rig::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{Protection, StopCause, Taken},
+    vm::{PendingTakeover, Protection, StopCause},
 };
-use pollux_vm::{Effect, Effects, Event, Leave, Remains};
+use pollux_vm::{Effects, InheritedState, KeepStatus, VmEffect, VmEvent};
 
-/// The log has it that `OTHER` took over what this node had at generation 6.
-fn taken_from_here(desk: &mut Desk, in_vain: bool) -> Effects {
-    (desk.seen.pair, desk.seen.home) = (None, OTHER.node);
-    desk.seen.taken = Some(Taken { op: OP, from: ME, in_vain });
-    desk.decided(7, running(OTHER))
+/// Commits that `OTHER` took over the VM that this node owned at generation 6.
+fn taken_from_here(rig: &mut TestRig, failed: bool) -> Effects {
+    (rig.record.pair, rig.record.home) = (None, OTHER.node);
+    rig.record.takeover = Some(PendingTakeover { op: OP, from: ME, in_vain: failed });
+    rig.commit(7, running(OTHER))
 }
 
-/// This node took over what `OTHER` had, and its guest has yet to run.
-fn taking_over() -> Desk {
-    let mut desk = holding();
-    desk.hear(owner_lost(&desk));
-    desk.hear(Event::Loaded);
-    let fx = desk.wait(LIMITS.pair_fence_ms);
-    assert_eq!(desk.answer(&fx, owned(7)), [Effect::CommitToTakeOver { op: OP }]);
-    desk
+/// This node took over from `OTHER`, and the guest has not run yet.
+fn taking_over() -> TestRig {
+    let mut rig = secondary_with_copy();
+    rig.send(owner_lost(&rig));
+    rig.send(VmEvent::Loaded);
+    let fx = rig.wait(LIMITS.pair_fence_ms);
+    assert_eq!(rig.reply(&fx, owned(7)), [VmEffect::CommitToTakeOver { op: OP }]);
+    rig
 }
 
-fn gives_back(fx: &Effects) -> bool {
+fn hands_back(fx: &Effects) -> bool {
     matches!(proposed(fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(7), .. })))
 }
 
-fn goes_on(fx: &Effects) -> bool {
+fn proposes_continue(fx: &Effects) -> bool {
     matches!(proposed(fx), Some(Command::Vm(VmCommand::Continue { expect: Generation(7), .. })))
 }
 
 #[test]
 fn an_owner_keeps_its_copy_until_the_guest_runs_at_its_secondary() {
-    let mut desk = protected();
-    let fx = taken_from_here(&mut desk, false);
-    assert!(matches!(&fx[..], [Effect::CloseGate, Effect::Disconnect { .. }, Effect::Pause]), "{fx:?}");
-    assert_eq!(desk.core.gate(), None);
-    assert!(desk.hear(Event::Paused).is_empty() && desk.wait(3_600_000).is_empty(), "however long it takes");
+    let mut rig = protected();
+    let fx = taken_from_here(&mut rig, false);
+    assert!(matches!(&fx[..], [VmEffect::CloseGate, VmEffect::Disconnect { .. }, VmEffect::Pause]), "{fx:?}");
+    assert_eq!(rig.core.gate(), None);
+    assert!(rig.send(VmEvent::Paused).is_empty() && rig.wait(3_600_000).is_empty(), "however long it takes");
 
-    desk.seen.taken = None;
-    assert_eq!(desk.told(), [Effect::Discard]);
+    rig.record.takeover = None;
+    assert_eq!(rig.publish(), [VmEffect::Discard]);
 }
 
 #[test]
-fn an_owner_goes_on_with_its_copy_if_the_takeover_was_in_vain() {
-    let mut desk = protected();
-    taken_from_here(&mut desk, false);
-    desk.hear(Event::Paused);
-    desk.seen.taken = desk.seen.taken.map(|taken| Taken { in_vain: true, ..taken });
-    assert_eq!(desk.told(), [Effect::Keep { generation: Generation(6) }], "its machine was shut off for good");
-    assert_eq!(desk.hear(Event::Kept), [Effect::Discard]);
-    let asked = desk.hear(Event::Gone);
-    assert!(goes_on(&asked), "{asked:?}");
-    let fx = desk.answer(&asked, owned(8));
-    assert_eq!(fx, [Effect::TakeUp { generation: Generation(8) }]);
-    assert!(resumes(&desk.hear(Event::MachineReady)));
-    let fx = desk.hear(Event::Resumed);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Leased { .. }))), "that is over then: {fx:?}");
+fn former_primary_resumes_after_failed_takeover() {
+    let mut rig = protected();
+    taken_from_here(&mut rig, false);
+    rig.send(VmEvent::Paused);
+    rig.record.takeover = rig.record.takeover.map(|taken| PendingTakeover { in_vain: true, ..taken });
+    assert_eq!(rig.publish(), [VmEffect::Keep { generation: Generation(6) }], "its machine was fenced permanently");
+    assert_eq!(rig.send(VmEvent::Kept), [VmEffect::Discard]);
+    let pending = rig.send(VmEvent::Discarded);
+    assert!(proposes_continue(&pending), "{pending:?}");
+    let fx = rig.reply(&pending, owned(8));
+    assert_eq!(fx, [VmEffect::RestoreKept { generation: Generation(8) }]);
+    assert!(resumes(&rig.send(VmEvent::MachineReady)));
+    let fx = rig.send(VmEvent::Resumed);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::Leased { .. }))),
+        "this completes the takeover: {fx:?}"
+    );
 }
 
 #[test]
-fn a_copy_that_cannot_be_left_is_of_no_use_then() {
-    let mut desk = protected();
-    taken_from_here(&mut desk, true);
-    desk.hear(Event::Paused);
-    assert_eq!(desk.hear(Event::NotKept("the disk is full".into())), [Effect::Discard]);
+fn copy_that_cannot_be_kept_is_discarded() {
+    let mut rig = protected();
+    taken_from_here(&mut rig, true);
+    rig.send(VmEvent::Paused);
+    assert_eq!(rig.send(VmEvent::KeepFailed("the disk is full".into())), [VmEffect::Discard]);
 }
 
 #[test]
-fn a_daemon_that_ends_leaves_the_copy_to_the_next_if_the_takeover_takes_too_long() {
-    let mut desk = protected();
-    desk.hear(Event::Keep);
-    desk.hear(Event::Leaving);
-    taken_from_here(&mut desk, false);
-    assert!(desk.hear(Event::Paused).is_empty() && desk.core.owes_an_answer(), "it waits for the guest to run there");
-    assert_eq!(desk.hear(Event::Stranded), [Effect::Keep { generation: Generation(6) }]);
-    assert_eq!(desk.core.leave(), Leave::Wanted);
-    assert!(desk.hear(Event::Kept).is_empty());
-    assert!(desk.core.leave() == Leave::Done && !desk.core.owes_an_answer());
+fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
+    let mut rig = protected();
+    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::DaemonExiting);
+    taken_from_here(&mut rig, false);
+    assert!(rig.send(VmEvent::Paused).is_empty() && rig.core.blocks_exit(), "it waits for the guest to run there");
+    assert_eq!(rig.send(VmEvent::HandOffTimedOut), [VmEffect::Keep { generation: Generation(6) }]);
+    assert_eq!(rig.core.keep_status(), KeepStatus::InProgress);
+    assert!(rig.send(VmEvent::Kept).is_empty());
+    assert!(rig.core.keep_status() == KeepStatus::Done && !rig.core.blocks_exit());
 }
 
 #[test]
-fn the_next_daemon_of_an_owner_goes_on_only_if_the_takeover_was_in_vain() {
-    let mut desk = Desk::after_life(Remains { guest: Some(Generation(6)), ..Remains::default() });
-    (desk.seen.home, desk.seen.taken) = (OTHER.node, Some(Taken { op: OP, from: ME_BEFORE, in_vain: false }));
-    assert!(desk.decided(7, running(OTHER)).is_empty() && desk.wait(3_600_000).is_empty());
-    assert_eq!(desk.seen.left_at(Generation(6), ME.node), Some(Generation(6)), "it is kept as it was left");
-    assert_eq!(desk.seen.left_at(Generation(5), ME.node), None);
+fn restarted_primary_resumes_only_after_failed_takeover() {
+    let mut rig =
+        TestRig::with_inherited(InheritedState { kept_guest: Some(Generation(6)), ..InheritedState::default() });
+    (rig.record.home, rig.record.takeover) =
+        (OTHER.node, Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: false }));
+    assert!(rig.commit(7, running(OTHER)).is_empty() && rig.wait(3_600_000).is_empty());
+    assert_eq!(rig.record.kept_generation(Generation(6), ME.node), Some(Generation(6)), "it keeps its generation");
+    assert_eq!(rig.record.kept_generation(Generation(5), ME.node), None);
 
-    desk.seen.taken = Some(Taken { op: OP, from: ME_BEFORE, in_vain: true });
-    let asked = desk.told();
-    assert!(goes_on(&asked), "{asked:?}");
-    assert_eq!(desk.answer(&asked, owned(8)), [Effect::TakeUp { generation: Generation(8) }]);
+    rig.record.takeover = Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: true });
+    let pending = rig.publish();
+    assert!(proposes_continue(&pending), "{pending:?}");
+    assert_eq!(rig.reply(&pending, owned(8)), [VmEffect::RestoreKept { generation: Generation(8) }]);
 
-    // This one may end before it has, too.
-    let mut seen = desk.seen.clone();
-    (seen.generation, seen.phase) = (Generation(8), running(ME));
-    assert_eq!(seen.left_at(Generation(6), ME.node), Some(Generation(8)));
-    seen.taken = None;
-    assert_eq!(seen.left_at(Generation(6), ME.node), None, "it ran since");
+    // This incarnation may also exit before restoring it.
+    let mut record = rig.record.clone();
+    (record.generation, record.phase) = (Generation(8), running(ME));
+    assert_eq!(record.kept_generation(Generation(6), ME.node), Some(Generation(8)));
+    record.takeover = None;
+    assert_eq!(record.kept_generation(Generation(6), ME.node), None, "it ran since");
 }
 
 #[test]
-fn a_secondary_that_loses_its_copy_before_the_guest_ran_says_so() {
-    let mut desk = taking_over();
-    let fx = desk.hear(Event::MachineEnded("signal 9".into()));
-    assert!(fx.contains(&Effect::Discard) && !resumes(&fx), "{fx:?}");
-    let asked = desk.hear(Event::Gone);
-    assert!(gives_back(&asked), "it must not start anew yet: {asked:?}");
-    assert!(desk.core.owes_an_answer());
-    assert!(desk.answer(&asked, owned(7)).is_empty());
+fn secondary_hands_back_if_copy_is_lost_before_resume() {
+    let mut rig = taking_over();
+    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    assert!(fx.contains(&VmEffect::Discard) && !resumes(&fx), "{fx:?}");
+    let pending = rig.send(VmEvent::Discarded);
+    assert!(hands_back(&pending), "it must not reboot yet: {pending:?}");
+    assert!(rig.core.blocks_exit());
+    assert!(rig.reply(&pending, owned(7)).is_empty());
 
     // If the owner has nothing either, an entry excludes it before the guest boots.
-    assert!(desk.wait(LIMITS.take_over_ms - 1).is_empty());
-    let fx = desk.wait(1);
+    assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
+    let fx = rig.wait(1);
     let released =
         matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { cause: StopCause::StartFailed(_), .. })));
     assert!(released, "{fx:?}");
@@ -124,103 +129,103 @@ fn a_secondary_that_loses_its_copy_before_the_guest_ran_says_so() {
 
 /// Its disk is full, or hangs. The owner's host may be dead, and this is the last copy.
 #[test]
-fn a_secondary_that_cannot_record_that_its_guest_runs_has_the_log_do_it_first() {
-    let mut desk = taking_over();
-    let asked = desk.hear(Event::CommitToRunFailed("the disk is full".into()));
-    assert!(matches!(proposed(&asked), Some(Command::Vm(VmCommand::Leased { .. }))), "{asked:?}");
-    assert!(!resumes(&asked) && !asked.contains(&Effect::Discard), "{asked:?}");
-    let fx = desk.answer(&asked, owned(7));
+fn unwritable_takeover_marker_falls_back_to_the_log() {
+    let mut rig = taking_over();
+    let pending = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
+    assert!(matches!(proposed(&pending), Some(Command::Vm(VmCommand::Leased { .. }))), "{pending:?}");
+    assert!(!resumes(&pending) && !pending.contains(&VmEffect::Discard), "{pending:?}");
+    let fx = rig.reply(&pending, owned(7));
     assert!(resumes(&fx), "{fx:?}");
 }
 
 /// It can be started elsewhere from the takeover on.
 #[test]
-fn a_secondary_that_has_taken_over_keeps_to_a_lease_before_it_has_said_so() {
-    let mut desk = holding();
-    // An older copy of the log than the one that decides.
-    desk.seen.protection = Protection::None;
-    desk.told();
-    desk.hear(owner_lost(&desk));
-    desk.hear(Event::Loaded);
-    let fx = desk.wait(LIMITS.pair_fence_ms);
-    desk.answer(&fx, owned(7));
-    assert!(resumes(&desk.hear(Event::CommittedToRun)));
-    assert!(desk.core.needs_lease());
+fn takeover_requires_a_lease_immediately() {
+    let mut rig = secondary_with_copy();
+    // The local view lags behind the committed state.
+    rig.record.protection = Protection::None;
+    rig.publish();
+    rig.send(owner_lost(&rig));
+    rig.send(VmEvent::Loaded);
+    let fx = rig.wait(LIMITS.pair_fence_ms);
+    rig.reply(&fx, owned(7));
+    assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
+    assert!(rig.core.needs_lease());
 }
 
 /// Writes after its last epoch may take longer to undo than an attempt may last.
 #[test]
 fn a_guest_that_was_taken_over_waits_for_its_disks() {
-    let mut desk = taking_over();
-    assert!(resumes(&desk.hear(Event::CommittedToRun)));
-    let why = || Event::NotResumed("no answer for 5000 ms".into());
-    assert!(desk.hear(why()).is_empty(), "it is the only copy");
-    assert!(desk.hear(Event::Keep).is_empty(), "the next daemon could not take the disks back");
-    let fx = desk.wait(LIMITS.restart_ms);
-    let fx = if resumes(&fx) { fx } else { desk.confirm(&fx, 2) };
+    let mut rig = taking_over();
+    assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
+    let failure = || VmEvent::NotResumed("no answer for 5000 ms".into());
+    assert!(rig.send(failure()).is_empty(), "it is the only copy");
+    assert!(rig.send(VmEvent::Keep).is_empty(), "the next daemon could not roll the disks back");
+    let fx = rig.wait(LIMITS.restart_ms);
+    let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");
 
-    desk.now += 2 * LIMITS.take_over_ms;
-    assert!(releases_because(&desk.hear(why()), &StopCause::QemuEnded("no answer for 5000 ms".into())));
+    rig.now += 2 * LIMITS.take_over_ms;
+    assert!(releases_because(&rig.send(failure()), &StopCause::QemuEnded("no answer for 5000 ms".into())));
 }
 
 /// Some of its nodes are older, and their owners keep nothing.
 #[test]
-fn in_a_cluster_that_records_no_takeovers_nothing_waits_for_a_record() {
-    let mut desk = taking_over();
-    (desk.seen.pair, desk.seen.home) = (None, ME.node);
-    let fx = desk.decided(7, running(ME));
+fn older_cluster_needs_no_takeover_marker() {
+    let mut rig = taking_over();
+    (rig.record.pair, rig.record.home) = (None, ME.node);
+    let fx = rig.commit(7, running(ME));
     assert!(resumes(&fx), "{fx:?}");
 }
 
-/// Its last word was on its way when its QEMU ended.
+/// Its proposal was in flight when its QEMU exited.
 #[test]
-fn a_takeover_that_is_accepted_late_is_in_vain() {
-    let mut desk = holding();
-    desk.hear(owner_lost(&desk));
-    desk.hear(Event::Loaded);
-    let asked = desk.wait(LIMITS.pair_fence_ms);
-    assert!(takes_over(&asked));
-    assert!(desk.hear(Event::MachineEnded("signal 9".into())).contains(&Effect::Discard));
-    desk.hear(Event::Gone);
-    assert!(gives_back(&desk.answer(&asked, owned(7))));
+fn takeover_committed_after_qemu_exit_hands_back() {
+    let mut rig = secondary_with_copy();
+    rig.send(owner_lost(&rig));
+    rig.send(VmEvent::Loaded);
+    let pending = rig.wait(LIMITS.pair_fence_ms);
+    assert!(takes_over(&pending));
+    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).contains(&VmEffect::Discard));
+    rig.send(VmEvent::Discarded);
+    assert!(hands_back(&rig.reply(&pending, owned(7))));
 }
 
 #[test]
-fn the_next_daemon_of_a_secondary_gives_back_what_certainly_never_ran_and_nothing_else() {
-    let next = |in_vain| {
-        let mut desk = Desk::after_life(Remains { in_vain, ..Remains::default() });
-        desk.seen.taken = Some(Taken { op: OP, from: OTHER, in_vain: false });
-        let fx = desk.decided(7, running(ME_BEFORE));
-        (desk, fx)
+fn restarted_secondary_hands_back_only_if_guest_never_ran() {
+    let next = |failed_takeover| {
+        let mut rig = TestRig::with_inherited(InheritedState { failed_takeover, ..InheritedState::default() });
+        rig.record.takeover = Some(PendingTakeover { op: OP, from: OTHER, in_vain: false });
+        let fx = rig.commit(7, running(ME_BEFORE));
+        (rig, fx)
     };
     let claims = |fx: &Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Claim { .. })));
-    let (mut desk, fx) = next(Some(OP));
-    assert!(gives_back(&fx), "{fx:?}");
-    assert!(desk.answer(&fx, owned(7)).is_empty());
-    assert!(desk.wait(LIMITS.take_over_ms - 1).is_empty(), "the owner has the time to go on");
-    assert!(claims(&desk.wait(1)));
+    let (mut rig, fx) = next(Some(OP));
+    assert!(hands_back(&fx), "{fx:?}");
+    assert!(rig.reply(&fx, owned(7)).is_empty());
+    assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty(), "the former primary gets time to resume");
+    assert!(claims(&rig.wait(1)));
 
     // It may have run, and its disks may have been written to.
-    for in_vain in [None, Some(NEXT_OP)] {
-        let (_, fx) = next(in_vain);
+    for failed_takeover in [None, Some(NEXT_OP)] {
+        let (_, fx) = next(failed_takeover);
         assert!(claims(&fx), "{fx:?}");
     }
 }
 
 #[test]
-fn a_guest_that_cannot_be_saved_stays_paused_while_the_log_may_still_give_it_to_its_secondary() {
-    let mut desk = protected();
-    desk.hear(Event::Keep);
-    desk.hear(Event::Leaving);
-    desk.hear(Event::Stranded);
-    desk.hear(Event::Paused);
+fn unsaved_guest_stays_paused_while_takeover_is_possible() {
+    let mut rig = protected();
+    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::DaemonExiting);
+    rig.send(VmEvent::HandOffTimedOut);
+    rig.send(VmEvent::Paused);
     for _ in 0..3 {
-        assert!(desk.hear(Event::NotKept("the disk is full".into())).is_empty(), "neither resumed nor given up");
-        assert_eq!(desk.core.leave(), Leave::Wanted);
-        assert_eq!(desk.core.deadline(), Some(desk.now + LIMITS.restart_ms));
-        assert_eq!(desk.wait(LIMITS.restart_ms), [Effect::Keep { generation: Generation(6) }]);
+        assert!(rig.send(VmEvent::KeepFailed("the disk is full".into())).is_empty(), "neither resumed nor given up");
+        assert_eq!(rig.core.keep_status(), KeepStatus::InProgress);
+        assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.restart_ms));
+        assert_eq!(rig.wait(LIMITS.restart_ms), [VmEffect::Keep { generation: Generation(6) }]);
     }
-    desk.hear(Event::Kept);
-    assert_eq!(desk.core.leave(), Leave::Done);
+    rig.send(VmEvent::Kept);
+    assert_eq!(rig.core.keep_status(), KeepStatus::Done);
 }

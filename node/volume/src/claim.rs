@@ -1,30 +1,30 @@
-//! Claims to a replica: the claimant's right, the replica's place, and the state that a new session gets.
+//! Types for opening a replica session: the writer's claim, the replica's location, and the session's initial state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use pollux_disk::{EngineKind, Pool};
-use pollux_mirror::Marks;
+use pollux_mirror::DirtyMap;
 use pollux_wire::{
     fault::BoxError,
     id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
 };
 use serde::{Deserialize, Serialize};
 
-/// Numbers the sessions that one incarnation of a daemon opens. Of two with the same right, the later one wins.
+/// Numbers the sessions of one daemon incarnation. Within a generation, the later one wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
-/// A request for a replica, with the right to it.
+/// A writer's request to open a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Claim {
+pub struct ReplicaClaim {
     /// The volume.
     pub volume: VolumeId,
     /// The replica.
     pub replica: ReplicaId,
-    /// The volume's generation: the fencing number of the right to write it.
+    /// The volume's generation, which is its fencing token.
     pub generation: Generation,
-    /// The incarnation that has the right.
+    /// The incarnation that may write.
     pub owner: Owner,
     /// The owner's session.
     pub session: SessionId,
@@ -32,7 +32,7 @@ pub struct Claim {
     pub size: u64,
 }
 
-impl Claim {
+impl ReplicaClaim {
     /// A claim by a new session, newer than all earlier ones of this process.
     #[must_use]
     pub fn new(volume: VolumeId, replica: ReplicaId, generation: Generation, owner: Owner, size: u64) -> Self {
@@ -42,14 +42,14 @@ impl Claim {
     }
 }
 
-/// The place of a replica on this node.
+/// The location of a local replica, and how to open it.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct ReplicaPath {
     /// Its pool.
     pub pool: Pool,
     /// Its name in the pool.
     pub name: String,
-    /// The way in which its data is written to the file.
+    /// The I/O engine.
     pub engine: EngineKind,
     /// The generation of the undo journal that the log has committed for it, if any. Other journals are discarded.
     pub rewind: Option<Generation>,
@@ -57,14 +57,14 @@ pub struct Place {
 
 /// A new session with a replica.
 #[derive(Debug)]
-pub struct Opened<S> {
+pub struct OpenedSession<S> {
     /// The replica.
     pub client: S,
-    /// The marks in its log.
-    pub report: Marks,
+    /// The dirty map from its activity log.
+    pub dirty_map: DirtyMap,
     /// The boot id of its host. If it differs from the last one, the replica has lost every write that was not on
     /// stable storage.
-    pub boot: String,
+    pub boot_id: String,
     /// The highest generation under which a guest may have written to it. `None`: its node runs an older version, which
     /// does not say.
     pub written: Option<Generation>,
@@ -72,7 +72,7 @@ pub struct Opened<S> {
 
 /// Admits sessions of other nodes. The daemon implements this, since it knows the replicated state.
 #[async_trait]
-pub trait Door: Send + Sync {
-    /// Returns the place of the replica, or the reason why `from` may not have it. `claim.owner.node` is `from`.
-    async fn admit(&self, from: NodeId, claim: &Claim) -> Result<Place, BoxError>;
+pub trait SessionAuthorizer: Send + Sync {
+    /// Returns the replica's location, or the reason why `from` may not open it. `claim.owner.node` is `from`.
+    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<ReplicaPath, BoxError>;
 }

@@ -1,10 +1,10 @@
-//! The mirror's view of one replica, on this node or another.
+//! The mirror's interface to one replica, local or remote.
 //!
 //! ```text
-//!   Volume --- submit(ask) ---> ReplicaClient   any number of times, without waiting
-//!          --- poll(cx) ------>                 begins submitted requests
-//!          <-- Done{tag} ------                 answers, in any order
-//!          <-- Broken{why} ----                 once: there will be no more answers
+//!   Volume --- submit(request) ---> ReplicaClient   any number of times, without blocking
+//!          --- poll(cx) ---------->                 starts submitted requests
+//!          <-- reply{tag} ---------                 in any order
+//!          <-- session lost -------                 once: no more replies follow
 //! ```
 
 use std::{
@@ -12,40 +12,40 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::Piece;
-use pollux_mirror::{Failure, Part, Tag};
+use pollux_disk::ReadSegment;
+use pollux_mirror::{OpTag, ReplicaFailure, ReplicaOp};
 
 /// A request to a replica.
 #[derive(Debug, Clone)]
-pub struct Ask {
+pub struct ReplicaRequest {
     /// Identifies the answer; unique among the requests in flight.
-    pub tag: Tag,
+    pub tag: OpTag,
     /// The operation.
-    pub part: Part,
+    pub op: ReplicaOp,
     /// The range, in bytes.
     pub range: Range<u64>,
-    /// Data to write, as long as the range, for [`pollux_mirror::Change::Write`] and [`Part::Copy`]; otherwise empty.
+    /// Data to write, as long as the range, for [`pollux_mirror::Change::Write`] and [`ReplicaOp::Copy`]; otherwise empty.
     /// Zeros become holes.
-    pub data: Vec<Piece>,
+    pub data: Vec<ReadSegment>,
 }
 
 /// The answer to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
+pub struct ReplicaReply {
     /// The tag of the request.
-    pub tag: Tag,
-    /// The result. [`Part::Read`] returns pieces in order, without gaps, as long as the range; [`Part::Digest`] returns
+    pub tag: OpTag,
+    /// The result. [`ReplicaOp::Read`] returns pieces in order, without gaps, as long as the range; [`ReplicaOp::Digest`] returns
     /// one piece of 32 bytes; others return none.
-    pub outcome: Result<Vec<Piece>, Failure>,
+    pub outcome: Result<Vec<ReadSegment>, ReplicaFailure>,
 }
 
 /// No request will be answered any more. Those in flight may have been done, or may still be: the next session with the
 /// replica begins when they are over.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct Broken {
-    /// The reason, for people.
-    pub why: String,
+#[error("{reason}")]
+pub struct SessionLost {
+    /// Human-readable reason.
+    pub reason: String,
 }
 
 /// A replica in one session. Dropping it ends the session; requests in flight are completed or not done at all, without
@@ -54,40 +54,40 @@ pub trait ReplicaClient: Send {
     /// Submits a request. It begins at the next [`ReplicaClient::poll`] at the latest.
     ///
     /// The owner limits the number of requests in flight and the bytes of their data.
-    fn submit(&mut self, ask: Ask);
+    fn submit(&mut self, request: ReplicaRequest);
 
     /// Begins submitted requests and appends answers to `done`: `Ready(Ok)` if there was at least one. `Pending`: the
     /// task is woken when there may be more, even if nothing is in flight.
     ///
     /// # Errors
-    /// [`Broken`], once. After that it stays pending.
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> Poll<Result<(), Broken>>;
+    /// [`SessionLost`], once. After that it stays pending.
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), SessionLost>>;
 
     /// True if requests go over a link.
-    fn is_far(&self) -> bool {
+    fn is_remote(&self) -> bool {
         false
     }
 
     /// False if its node has an older version, which computes digests by SHA-256 alone.
-    fn knows_blake3(&self) -> bool {
+    fn supports_blake3(&self) -> bool {
         true
     }
 }
 
 impl<S: ReplicaClient + ?Sized> ReplicaClient for Box<S> {
-    fn submit(&mut self, ask: Ask) {
-        (**self).submit(ask);
+    fn submit(&mut self, request: ReplicaRequest) {
+        (**self).submit(request);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> Poll<Result<(), Broken>> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), SessionLost>> {
         (**self).poll(cx, done)
     }
 
-    fn is_far(&self) -> bool {
-        (**self).is_far()
+    fn is_remote(&self) -> bool {
+        (**self).is_remote()
     }
 
-    fn knows_blake3(&self) -> bool {
-        (**self).knows_blake3()
+    fn supports_blake3(&self) -> bool {
+        (**self).supports_blake3()
     }
 }

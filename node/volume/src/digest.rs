@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use pollux_disk::Piece;
-use pollux_mirror::{Digest, Hash};
+use pollux_disk::ReadSegment;
+use pollux_mirror::{Digest, HashAlgorithm};
 
 /// Length of a digest of either kind.
 pub(crate) const DIGEST_BYTES: usize = 32;
@@ -13,32 +13,32 @@ pub(crate) const DIGEST_BYTES: usize = 32;
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The digest of data that was read.
-pub(crate) fn of(hash: Hash, pieces: &[Piece]) -> Vec<Piece> {
+pub(crate) fn encode(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Vec<ReadSegment> {
     let digest = match pieces {
-        [Piece::Zeroes(bytes)] => of_zeroes(hash, *bytes),
-        _ => computed(hash, pieces),
+        [ReadSegment::Zeroes(bytes)] => zero_digest(hash, *bytes),
+        _ => hash_segments(hash, pieces),
     };
-    vec![Piece::Data(Bytes::copy_from_slice(&digest.0))]
+    vec![ReadSegment::Data(Bytes::copy_from_slice(&digest.0))]
 }
 
 /// The digest of this many zeros. For powers of two, the usual lengths, it is cached.
-pub(crate) fn of_zeroes(hash: Hash, bytes: u32) -> Digest {
-    static KNOWN: [[OnceLock<Digest>; u32::BITS as usize]; 2] = [const { [const { OnceLock::new() }; _] }; _];
-    let compute = || computed(hash, &[Piece::Zeroes(bytes)]);
+pub(crate) fn zero_digest(hash: HashAlgorithm, bytes: u32) -> Digest {
+    static CACHE: [[OnceLock<Digest>; u32::BITS as usize]; 2] = [const { [const { OnceLock::new() }; _] }; _];
+    let compute = || hash_segments(hash, &[ReadSegment::Zeroes(bytes)]);
     if !bytes.is_power_of_two() {
         return compute();
     }
-    *KNOWN[usize::from(hash == Hash::Blake3)][bytes.ilog2() as usize].get_or_init(compute)
+    *CACHE[usize::from(hash == HashAlgorithm::Blake3)][bytes.ilog2() as usize].get_or_init(compute)
 }
 
-fn computed(hash: Hash, pieces: &[Piece]) -> Digest {
+fn hash_segments(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Digest {
     match hash {
-        Hash::Sha256 => {
+        HashAlgorithm::Sha256 => {
             let mut context = Context::new(&SHA256);
             feed(pieces, |bytes| context.update(bytes));
             Digest(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
         }
-        Hash::Blake3 => {
+        HashAlgorithm::Blake3 => {
             let mut hasher = blake3::Hasher::new();
             feed(pieces, |bytes| {
                 hasher.update(bytes);
@@ -49,11 +49,11 @@ fn computed(hash: Hash, pieces: &[Piece]) -> Digest {
 }
 
 /// Hands on all bytes of these pieces, in order.
-fn feed(pieces: &[Piece], mut take: impl FnMut(&[u8])) {
+fn feed(pieces: &[ReadSegment], mut take: impl FnMut(&[u8])) {
     for piece in pieces {
         match piece {
-            Piece::Data(data) => take(data),
-            Piece::Zeroes(bytes) => {
+            ReadSegment::Data(data) => take(data),
+            ReadSegment::Zeroes(bytes) => {
                 let bytes = *bytes as usize;
                 (0..bytes).step_by(ZEROES.len()).for_each(|done| take(&ZEROES[..ZEROES.len().min(bytes - done)]));
             }
@@ -62,8 +62,8 @@ fn feed(pieces: &[Piece], mut take: impl FnMut(&[u8])) {
 }
 
 /// Reads a received digest; `None` if it is something else.
-pub(crate) fn read(pieces: &[Piece]) -> Option<Digest> {
-    let [Piece::Data(data)] = pieces else { return None };
+pub(crate) fn decode(pieces: &[ReadSegment]) -> Option<Digest> {
+    let [ReadSegment::Data(data)] = pieces else { return None };
     data[..].try_into().ok().map(Digest)
 }
 
@@ -72,37 +72,40 @@ mod tests {
     use super::*;
 
     const USUAL_BYTES: u32 = 512 * 1024;
-    const BOTH: [Hash; 2] = [Hash::Sha256, Hash::Blake3];
+    const BOTH: [HashAlgorithm; 2] = [HashAlgorithm::Sha256, HashAlgorithm::Blake3];
 
     #[test]
-    fn it_is_of_the_bytes_and_not_of_how_they_lie_on_the_disk() {
+    fn digest_is_independent_of_holes() {
         for hash in BOTH {
-            let of = |pieces: &[Piece]| of(hash, pieces);
-            let holes = of(&[data(512, 7), Piece::Zeroes(200_192), data(512, 8)]);
-            assert_eq!(of(&[data(512, 7), data(512, 0), Piece::Zeroes(199_168), data(512, 0), data(512, 8)]), holes);
-            assert_ne!(of(&[data(512, 7), Piece::Zeroes(199_680), data(512, 8)]), holes);
+            let digest = |pieces: &[ReadSegment]| encode(hash, pieces);
+            let holes = digest(&[data(512, 7), ReadSegment::Zeroes(200_192), data(512, 8)]);
+            assert_eq!(
+                digest(&[data(512, 7), data(512, 0), ReadSegment::Zeroes(199_168), data(512, 0), data(512, 8)]),
+                holes
+            );
+            assert_ne!(digest(&[data(512, 7), ReadSegment::Zeroes(199_680), data(512, 8)]), holes);
         }
-        assert_eq!(read(&[Piece::Zeroes(32)]), None);
+        assert_eq!(decode(&[ReadSegment::Zeroes(32)]), None);
     }
 
     #[test]
-    fn hosts_of_any_kind_have_the_same() {
-        assert_eq!(BOTH.map(|hash| read(&of(hash, &[]))), [Some(Digest(EMPTY)), Some(Digest(EMPTY_BLAKE3))]);
+    fn digests_match_the_test_vectors() {
+        assert_eq!(BOTH.map(|hash| decode(&encode(hash, &[]))), [Some(Digest(EMPTY)), Some(Digest(EMPTY_BLAKE3))]);
     }
 
     #[test]
-    fn that_of_zeros_is_the_same_however_it_is_known() {
+    fn cached_zero_digest_matches_computed_one() {
         for hash in BOTH {
             for bytes in [512, USUAL_BYTES - 512, USUAL_BYTES, USUAL_BYTES + 512] {
-                let written = of(hash, &[data(bytes as usize - 512, 0), data(512, 0)]);
-                assert_eq!(read(&written), Some(of_zeroes(hash, bytes)), "{bytes}");
-                assert_eq!(of(hash, &[Piece::Zeroes(bytes)]), written);
+                let written = encode(hash, &[data(bytes as usize - 512, 0), data(512, 0)]);
+                assert_eq!(decode(&written), Some(zero_digest(hash, bytes)), "{bytes}");
+                assert_eq!(encode(hash, &[ReadSegment::Zeroes(bytes)]), written);
             }
         }
     }
 
-    fn data(bytes: usize, byte: u8) -> Piece {
-        Piece::Data(vec![byte; bytes].into())
+    fn data(bytes: usize, byte: u8) -> ReadSegment {
+        ReadSegment::Data(vec![byte; bytes].into())
     }
 
     /// The digest of no bytes (FIPS 180-4).

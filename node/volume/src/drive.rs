@@ -1,10 +1,11 @@
-//! The disk that QEMU is served. It has a volume only while this node has the right to write.
+//! The disk that is served to QEMU. It holds a volume only while this node is the writer.
 //!
-//! A standby's QEMU connects when it starts, long before its node has the right to write. Its requests fail until then,
-//! which is harmless because the guest does not run. The volume is inserted when the right arrives, and replaced if the
-//! right leaves and returns under another generation.
+//! A standby's QEMU connects at startup, long before its node becomes the writer. Its requests fail until then, which
+//! is harmless because the guest does not run. The volume is inserted when the node becomes the writer, and replaced if
+//! it does so again under another generation.
 //!
-//! Only flushes succeed without it. QEMU flushes all disks before it saves a paused guest, and saves nothing if that fails.
+//! Only flushes succeed without a volume. QEMU flushes all disks before it saves a paused guest, and saves nothing if
+//! that fails.
 
 use std::{
     sync::{
@@ -15,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Completion, Disk, DiskError, Operation, Outcome, Tag};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -23,36 +24,36 @@ use tokio::{
 
 use crate::volume::Volume;
 
-/// A drive, with or without a volume. See the module's text.
+/// A QEMU-facing disk into which a volume can be inserted.
 pub struct Drive {
     /// Rises with the size of the volume. New connections see it.
     size: Arc<AtomicU64>,
     volume: Option<Box<Volume>>,
-    /// Submitted to the volume and not completed, each with the time of that.
-    open: Vec<(Tag, Instant)>,
-    traffic: Arc<Mutex<Traffic>>,
+    /// Requests in flight on the volume, with their submission times.
+    in_flight: Vec<(IoTag, Instant)>,
+    stats: Arc<Mutex<DriveStats>>,
     /// Completed without the volume.
-    ended: Vec<Completion>,
-    puts: mpsc::Receiver<Put>,
-    changes: Arc<AtomicU64>,
+    completed: Vec<IoCompletion>,
+    inserts: mpsc::Receiver<InsertVolume>,
+    write_count: Arc<AtomicU64>,
     /// The guest is paused, and is being saved.
-    saves: Arc<AtomicBool>,
+    saving: Arc<AtomicBool>,
 }
 
-/// The sums of all that a drive has passed to a volume.
+/// Cumulative I/O statistics of a drive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Traffic {
-    /// Bytes that were asked for.
+pub struct DriveStats {
+    /// Bytes requested by reads.
     pub read_bytes: u64,
-    /// Bytes of data; zeroes and trims are none.
+    /// Bytes written, excluding zeroing and trims.
     pub written_bytes: u64,
     /// Requests that were answered, ...
     pub requests: u64,
     /// ... and the time that they took.
-    pub waited: Duration,
+    pub total_latency: Duration,
 }
 
-impl std::ops::Add for Traffic {
+impl std::ops::Add for DriveStats {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -60,16 +61,16 @@ impl std::ops::Add for Traffic {
             read_bytes: self.read_bytes + other.read_bytes,
             written_bytes: self.written_bytes + other.written_bytes,
             requests: self.requests + other.requests,
-            waited: self.waited + other.waited,
+            total_latency: self.total_latency + other.total_latency,
         }
     }
 }
 
-fn locked(traffic: &Mutex<Traffic>) -> MutexGuard<'_, Traffic> {
-    traffic.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked(stats: &Mutex<DriveStats>) -> MutexGuard<'_, DriveStats> {
+    stats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct Put {
+struct InsertVolume {
     volume: Box<Volume>,
     done: oneshot::Sender<()>,
 }
@@ -77,16 +78,16 @@ struct Put {
 /// Controls a [`Drive`].
 #[derive(Debug, Clone)]
 pub struct DriveHandle {
-    puts: mpsc::Sender<Put>,
-    traffic: Arc<Mutex<Traffic>>,
+    inserts: mpsc::Sender<InsertVolume>,
+    stats: Arc<Mutex<DriveStats>>,
     size: Arc<AtomicU64>,
-    changes: Arc<AtomicU64>,
-    saves: Arc<AtomicBool>,
+    write_count: Arc<AtomicU64>,
+    saving_guest: Arc<AtomicBool>,
 }
 
-impl std::fmt::Debug for Put {
+impl std::fmt::Debug for InsertVolume {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Put").finish_non_exhaustive()
+        f.debug_struct("InsertVolume").finish_non_exhaustive()
     }
 }
 
@@ -94,30 +95,30 @@ impl Drive {
     /// A drive of `size` bytes without a volume.
     #[must_use]
     pub fn empty(size: u64) -> (Self, DriveHandle) {
-        let (send, puts) = mpsc::channel(1);
-        let changes = Arc::<AtomicU64>::default();
+        let (send, inserts) = mpsc::channel(1);
+        let write_count = Arc::<AtomicU64>::default();
         let size = Arc::new(AtomicU64::new(size));
-        let saves = Arc::<AtomicBool>::default();
-        let traffic = Arc::default();
+        let saving_guest = Arc::<AtomicBool>::default();
+        let stats = Arc::default();
         let drive = Self {
-            traffic: Arc::clone(&traffic),
+            stats: Arc::clone(&stats),
             size: Arc::clone(&size),
             volume: None,
-            open: Vec::new(),
-            ended: Vec::new(),
-            puts,
-            changes: Arc::clone(&changes),
-            saves: Arc::clone(&saves),
+            in_flight: Vec::new(),
+            completed: Vec::new(),
+            inserts,
+            write_count: Arc::clone(&write_count),
+            saving: Arc::clone(&saving_guest),
         };
-        (drive, DriveHandle { puts: send, traffic, size, changes, saves })
+        (drive, DriveHandle { inserts: send, stats, size, write_count, saving_guest })
     }
 
     /// Waits until it has a volume. `false`: it never will.
-    pub async fn filled(&mut self) -> bool {
+    pub async fn wait_for_volume(&mut self) -> bool {
         std::future::poll_fn(|cx| {
             while self.volume.is_none() {
-                match self.puts.poll_recv(cx) {
-                    Poll::Ready(Some(put)) => self.take(put),
+                match self.inserts.poll_recv(cx) {
+                    Poll::Ready(Some(insert)) => self.install(insert),
                     Poll::Ready(None) => return Poll::Ready(false),
                     Poll::Pending => return Poll::Pending,
                 }
@@ -127,8 +128,8 @@ impl Drive {
         .await
     }
 
-    /// Call this when nobody is served any more and every request has its answer. Puts everything on stable storage, so
-    /// that the next start has nothing to copy. `true` if that was done within the time, or was not necessary.
+    /// Call this once the client is gone and all requests have completed. Flushes everything, so that the next start
+    /// needs no resync. `true` if that finished in time, or was unnecessary.
     pub async fn finish(&mut self, within: Duration) -> bool {
         match &mut self.volume {
             Some(volume) => volume.finish(within).await,
@@ -136,38 +137,39 @@ impl Drive {
         }
     }
 
-    fn take(&mut self, Put { volume, done }: Put) {
+    fn install(&mut self, InsertVolume { volume, done }: InsertVolume) {
         // Requests in flight went to a volume under an earlier generation, which is gone: the device keeps them and
         // repeats them.
-        let fenced = |(tag, _)| Completion { tag, result: Err(DiskError::Fenced) };
-        self.ended.extend(self.open.drain(..).map(fenced));
+        let fenced = |(tag, _)| IoCompletion { tag, result: Err(DiskError::Fenced) };
+        self.completed.extend(self.in_flight.drain(..).map(fenced));
         self.volume = Some(volume);
-        self.saves.store(false, Ordering::Release);
+        self.saving.store(false, Ordering::Release);
         // The caller may have stopped waiting.
         let _ = done.send(());
     }
 
-    /// True if a flush that comes now needs no volume. A guest's own flush does: it would take its writes for stable.
+    /// True if a flush now needs no volume. A guest's own flush does: the guest would assume that its writes are
+    /// stable.
     fn has_nothing_to_flush(&self) -> bool {
-        let given_up = |volume: &Volume| volume.is_given_up() && self.saves.load(Ordering::Acquire);
+        let given_up = |volume: &Volume| volume.is_relinquished() && self.saving.load(Ordering::Acquire);
         self.volume.as_deref().is_none_or(given_up)
     }
 }
 
 impl DriveHandle {
     /// Serves `volume` from here on. `false`: the drive is gone.
-    pub async fn put(&self, volume: Volume) -> bool {
-        let (done, put) = oneshot::channel();
-        self.puts.send(Put { volume: Box::new(volume), done }).await.is_ok() && put.await.is_ok()
+    pub async fn insert(&self, volume: Volume) -> bool {
+        let (done, insert) = oneshot::channel();
+        self.inserts.send(InsertVolume { volume: Box::new(volume), done }).await.is_ok() && insert.await.is_ok()
     }
 
-    /// The guest is paused and about to be saved. That does not fail because the right to write has gone elsewhere.
-    pub fn saves(&self) {
-        self.saves.store(true, Ordering::Release);
+    /// The guest is paused and about to be saved. Saving must succeed even if another node has become the writer.
+    pub fn saving_guest(&self) {
+        self.saving_guest.store(true, Ordering::Release);
     }
 
     /// The volume has grown: the next connection is offered `size` bytes.
-    pub fn grown(&self, size: u64) {
+    pub fn grow(&self, size: u64) {
         self.size.fetch_max(size, Ordering::AcqRel);
     }
 
@@ -179,14 +181,14 @@ impl DriveHandle {
 
     /// Its traffic so far.
     #[must_use]
-    pub fn traffic(&self) -> Traffic {
-        *locked(&self.traffic)
+    pub fn stats(&self) -> DriveStats {
+        *locked(&self.stats)
     }
 
     /// The number of write requests that have ever been passed to a volume.
     #[must_use]
-    pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+    pub fn write_count(&self) -> u64 {
+        self.write_count.load(Ordering::Acquire)
     }
 }
 
@@ -199,46 +201,44 @@ impl Disk for Drive {
         true
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
-        if matches!(operation, Operation::Flush) && self.has_nothing_to_flush() {
-            return self.ended.push(Completion { tag, result: Ok(Outcome::Done) });
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+        if matches!(operation, DiskOp::Flush) && self.has_nothing_to_flush() {
+            return self.completed.push(IoCompletion { tag, result: Ok(DiskOutput::Done) });
         }
         match &mut self.volume {
             Some(volume) => {
-                let changes = match operation {
-                    Operation::Write { .. } | Operation::WriteZeroes { .. } | Operation::Trim { .. } => 1,
-                    Operation::Read { .. } | Operation::Flush | Operation::BlockStatus { .. } => 0,
+                let write_count = match operation {
+                    DiskOp::Write { .. } | DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } => 1,
+                    DiskOp::Read { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => 0,
                 };
-                self.changes.fetch_add(changes, Ordering::AcqRel);
+                self.write_count.fetch_add(write_count, Ordering::AcqRel);
                 match &operation {
-                    Operation::Read { bytes, .. } => locked(&self.traffic).read_bytes += u64::from(*bytes),
-                    Operation::Write { data, .. } => locked(&self.traffic).written_bytes += data.len() as u64,
-                    Operation::WriteZeroes { .. }
-                    | Operation::Trim { .. }
-                    | Operation::Flush
-                    | Operation::BlockStatus { .. } => {}
+                    DiskOp::Read { bytes, .. } => locked(&self.stats).read_bytes += u64::from(*bytes),
+                    DiskOp::Write { data, .. } => locked(&self.stats).written_bytes += data.len() as u64,
+                    DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => {}
                 }
-                self.open.push((tag, Instant::now()));
+                self.in_flight.push((tag, Instant::now()));
                 volume.submit(tag, operation);
             }
-            None => self.ended.push(Completion { tag, result: Err(DiskError::Fenced) }),
+            None => self.completed.push(IoCompletion { tag, result: Err(DiskError::Fenced) }),
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
-        while let Poll::Ready(Some(put)) = self.puts.poll_recv(cx) {
-            self.take(put);
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        while let Poll::Ready(Some(insert)) = self.inserts.poll_recv(cx) {
+            self.install(insert);
         }
         let before = done.len();
-        done.append(&mut self.ended);
+        done.append(&mut self.completed);
         if let Some(volume) = &mut self.volume
             && volume.poll(cx, done).is_ready()
         {
-            let (now, mut traffic) = (Instant::now(), locked(&self.traffic));
-            for (_, since) in self.open.extract_if(.., |(tag, _)| done[before..].iter().any(|ended| ended.tag == *tag))
+            let (now, mut stats) = (Instant::now(), locked(&self.stats));
+            for (_, since) in
+                self.in_flight.extract_if(.., |(tag, _)| done[before..].iter().any(|ended| ended.tag == *tag))
             {
-                traffic.requests += 1;
-                traffic.waited += now - since;
+                stats.requests += 1;
+                stats.total_latency += now - since;
             }
         }
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }

@@ -1,40 +1,48 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
 use bytes::Bytes;
-use pollux_disk::{Buffers, TRANSFER_BYTES_MAX};
+use pollux_disk::{BufferPool, TRANSFER_BYTES_MAX};
 
 use crate::{
-    log::frames as log,
-    session::frames::{AskHeader, Decoder, Encoder, End, EndHeader, Outgoing, length},
+    activity_log::frames as log,
+    session::frames::{FrameDecoder, FrameEncoder, ReplyFrame, ReplyHeader, RequestHeader, SendQueue, length},
 };
 
-/// Reads `bytes` as those of a session, in chunks of `chunk` bytes: as asks, and as ends.
+/// Decodes `bytes` as session requests and as replies, in chunks of `chunk` bytes.
 ///
 /// # Panics
-/// If a decoded message exceeds the limits of a message, or encodes differently than it was read.
+/// If a decoded message exceeds the message limits, or cannot be re-encoded.
 pub fn session(chunk: usize, bytes: &[u8]) {
-    let (mut asks, mut ends) =
-        (Decoder::<AskHeader>::new(Buffers::default()), Decoder::<EndHeader>::new(Buffers::default()));
-    let mut encoder = Encoder::default();
-    let (mut asks_end, mut ends_end) = (false, false);
+    let (mut requests, mut replies) = (
+        FrameDecoder::<RequestHeader>::new(BufferPool::default()),
+        FrameDecoder::<ReplyHeader>::new(BufferPool::default()),
+    );
+    let mut encoder = FrameEncoder::default();
+    let (mut requests_failed, mut replies_failed) = (false, false);
     for chunk in bytes.chunks(chunk.max(1)) {
-        asks.feed(Bytes::copy_from_slice(chunk));
-        while !asks_end {
-            match asks.next() {
-                Ok(Some(ask)) => {
-                    assert!(ask.range.start <= ask.range.end && length(&ask.data) <= u64::from(TRANSFER_BYTES_MAX));
-                    assert!(encoder.ask(ask, &mut Outgoing::default()).is_ok(), "what was read can be said");
+        requests.feed(Bytes::copy_from_slice(chunk));
+        while !requests_failed {
+            match requests.next() {
+                Ok(Some(request)) => {
+                    assert!(
+                        request.range.start <= request.range.end
+                            && length(&request.data) <= u64::from(TRANSFER_BYTES_MAX)
+                    );
+                    assert!(
+                        encoder.request(request, &mut SendQueue::default()).is_ok(),
+                        "a decoded request can be encoded"
+                    );
                 }
                 Ok(None) => break,
-                Err(_) => asks_end = true,
+                Err(_) => requests_failed = true,
             }
         }
-        ends.feed(Bytes::copy_from_slice(chunk));
-        while !ends_end {
-            match ends.next() {
-                Ok(Some(End::Of(done))) => encoder.end(done, &mut Outgoing::default()),
-                Ok(Some(End::Over(_)) | None) => break,
-                Err(_) => ends_end = true,
+        replies.feed(Bytes::copy_from_slice(chunk));
+        while !replies_failed {
+            match replies.next() {
+                Ok(Some(ReplyFrame::Reply(done))) => encoder.reply(done, &mut SendQueue::default()),
+                Ok(Some(ReplyFrame::Closed(_)) | None) => break,
+                Err(_) => replies_failed = true,
             }
         }
     }
@@ -49,6 +57,6 @@ pub fn log(bytes: &[u8]) {
     log::fix_checksums(&mut fixed);
     for replayed in [bytes, &fixed].into_iter().flat_map(log::replay) {
         assert!(replayed.end <= bytes.len() && replayed.records >= 2);
-        assert!(log::begin(replayed.fence, &replayed.marks).is_ok(), "what was read can be written");
+        assert!(log::new_file(replayed.fence, &replayed.dirty_map).is_ok(), "what was read can be written");
     }
 }

@@ -3,10 +3,10 @@
 use pollux_wire::id::{Generation, Owner, ReplicaId};
 use serde::{Deserialize, Serialize};
 
-/// See the module's text. Nodes send it to each other.
+/// The reason why a replica session is refused. Sent between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The replica has seen a newer generation: another writer has taken over for good (safety rule 4).
+    /// The replica has seen a newer generation: another writer has taken over permanently (safety rule 4).
     #[error("{replica} has seen {seen} of its volume, and {generation} is older: another writer has taken over")]
     Fenced {
         /// The replica.
@@ -39,7 +39,7 @@ pub enum Refusal {
         why: String,
     },
     /// The replica cannot be used again and has to be replaced by a copy of another one.
-    #[error("{replica} is out of use: {why}")]
+    #[error("{replica} is unusable: {why}")]
     OutOfUse {
         /// The replica.
         replica: ReplicaId,

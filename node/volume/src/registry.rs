@@ -1,13 +1,12 @@
 //! The registry of this node's replicas. Each is used by one session at a time.
 //!
-//! The daemon makes it at its start and closes it at its end. The volume opens a session with a replica if the guest
-//! runs here; the task of a link does so for another node ([`crate::serve`]). The newest session wins: one of a newer
-//! generation, or a newer one of the same owner, takes the replica from the previous session and begins once nothing of
-//! that is in flight. The highest generation is on stable storage in the replica's log before a session of it begins
-//! (safety rule 4).
+//! It lives as long as the daemon. The volume opens a session if the guest runs here; a link's task does so for another
+//! node ([`crate::serve`]). The newest session wins: one with a newer generation, or a later one of the same owner,
+//! takes the replica from the previous session and begins once that has drained. The highest generation is synced to
+//! the replica's log before its first session begins (safety rule 4).
 //!
-//! If a guest in lockstep continues from the end of an epoch, its session begins after later writes have been undone
-//! (rule 13).
+//! If a lockstep guest resumes from the end of an epoch, its session begins after later writes have been undone (rule
+//! 13).
 
 use std::{
     collections::BTreeMap,
@@ -18,39 +17,39 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{CreateError, OpenError, PointInTime, Pool};
-use pollux_mirror::{Failure, Part, Tag};
+use pollux_disk::{CreateError, OpenError, PointInTimeClone, Pool};
+use pollux_mirror::{OpTag, ReplicaFailure, ReplicaOp};
 use pollux_wire::{
-    fault::in_words,
+    fault::error_chain,
     id::{Generation, ReplicaId},
 };
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    claim::{Claim, Opened, Place},
-    client::{Ask, Done},
+    activity_log::{
+        file::{self, ActivityLogError, LogFile},
+        frames::LogCorruption,
+        ledger::ActivityLog,
+    },
+    claim::{OpenedSession, ReplicaClaim, ReplicaPath},
+    client::{ReplicaReply, ReplicaRequest},
     local::{
         LocalReplica,
-        memory::Memory,
         server::ReplicaServer,
-        slot::{SessionSlot, Why, drain},
-    },
-    log::{
-        file::{self, LogError, LogFile},
-        frames::Damage,
-        ledger::Ledger,
+        shared_state::SharedReplicaState,
+        slot::{RevokeReason, SessionSlot, drain},
     },
     refusal::Refusal,
-    undo::Journal,
+    undo_journal::UndoJournal,
 };
 
 /// Maximum time to close a replica that a session has left.
-const CLOSING_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which that is checked.
-const CLOSING_LOOK: Duration = Duration::from_millis(2);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// See the module's text. Clones share the registry.
+/// Opens and fences sessions with local replicas. Clones share the registry.
 #[derive(Debug, Clone)]
 pub struct ReplicaRegistry {
     inner: Arc<Inner>,
@@ -62,17 +61,17 @@ struct Inner {
     tasks: TaskTracker,
     entries: Mutex<Entries>,
     #[cfg(test)]
-    fault: Option<Fault>,
+    fault: Option<FencingDefect>,
 }
 
 /// Deliberate defects of the fence, for tests that must notice them.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum FencingDefect {
     /// A session of an older generation begins.
     AcceptsOlder,
     /// A session continues after one of a newer generation has begun.
-    OlderGoesOn,
+    OlderContinues,
     /// A session begins while requests of the previous one are in flight.
     DoesNotWait,
 }
@@ -80,26 +79,26 @@ enum Fault {
 #[derive(Debug, Default)]
 struct Entries {
     closed: bool,
-    by_id: BTreeMap<ReplicaId, Arc<tokio::sync::Mutex<Entry>>>,
+    by_id: BTreeMap<ReplicaId, Arc<tokio::sync::Mutex<ReplicaEntry>>>,
 }
 
 /// One replica. It is locked while it is being opened or ended, and others wait for that.
 #[derive(Debug, Default)]
-struct Entry {
+struct ReplicaEntry {
     /// The last session that was admitted.
     slot: Option<Arc<SessionSlot>>,
     /// The highest generation that was admitted.
     fence: Generation,
     /// The server between two sessions: taken from one, and not yet given to the next.
-    between: Option<Box<ReplicaServer>>,
-    memory: Memory,
+    idle_server: Option<Box<ReplicaServer>>,
+    shared: SharedReplicaState,
     /// The generation whose writes may have to be undone.
-    tail_of: Generation,
+    undo_generation: Generation,
     /// It was opened since the daemon started.
-    known: bool,
+    opened_before: bool,
 }
 
-/// The boot id, which the kernel makes anew at each boot.
+/// The boot ID, which the kernel regenerates at each boot.
 ///
 /// # Errors
 /// If it cannot be read.
@@ -109,24 +108,29 @@ pub fn boot_id() -> io::Result<String> {
 
 /// A replica ran out of space, and its pool is still full.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}; the replica waits until there is room", Failure::NoSpace)]
+#[error("{}; the replica is waiting for free space", ReplicaFailure::NoSpace)]
 pub struct PoolFull;
 
-impl Place {
-    /// Makes an empty replica of a volume of `size` bytes. Blocks on storage.
+impl ReplicaPath {
+    /// Creates an empty replica of a volume of `size` bytes. Blocks on storage.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn make(&self, size: u64) -> Result<(), CreateError> {
-        self.pool.create_with(&self.name, size, &[(file::NAME, &file::of_a_new_replica())])
+    pub fn create(&self, size: u64) -> Result<(), CreateError> {
+        self.pool.create_with(&self.name, size, &[(file::NAME, &file::initial_contents())])
     }
 
-    /// Like [`Self::make`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
+    /// Like [`Self::create`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn copy(&self, of: &PointInTime, size: u64, is_wanted: &dyn Fn() -> bool) -> Result<(), CreateError> {
-        self.pool.create_from(&self.name, (of, size), &[(file::NAME, &file::of_a_new_replica())], is_wanted)
+    pub fn create_clone(
+        &self,
+        source: &PointInTimeClone,
+        size: u64,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), CreateError> {
+        self.pool.create_from(&self.name, (source, size), &[(file::NAME, &file::initial_contents())], is_wanted)
     }
 }
 
@@ -146,13 +150,17 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Begins a session with the replica at `place` once nothing of an older one is in flight. Dropping the future
+    /// Begins a session with the replica at `location` once nothing of an older one is in flight. Dropping the future
     /// leaves the replica without a session.
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub async fn open(&self, claim: &Claim, place: &Place) -> Result<Opened<LocalReplica>, Refusal> {
-        self.open_as_of(claim, place, None).await
+    pub async fn open(
+        &self,
+        claim: &ReplicaClaim,
+        location: &ReplicaPath,
+    ) -> Result<OpenedSession<LocalReplica>, Refusal> {
+        self.open_at_epoch(claim, location, None).await
     }
 
     /// Like [`Self::open`], for a guest in lockstep that continues here from the end of an epoch: the replica is rolled
@@ -160,52 +168,57 @@ impl ReplicaRegistry {
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub async fn open_as_of(
+    pub async fn open_at_epoch(
         &self,
-        claim: &Claim,
-        place: &Place,
+        claim: &ReplicaClaim,
+        location: &ReplicaPath,
         epoch: Option<u64>,
-    ) -> Result<Opened<LocalReplica>, Refusal> {
+    ) -> Result<OpenedSession<LocalReplica>, Refusal> {
         let entry = self.entry(claim.replica)?;
         let mut entry = entry.lock().await;
         #[cfg(test)]
-        if let Some(opened) = self.wrongly(&mut entry, claim) {
+        if let Some(opened) = self.open_defective(&mut entry, claim) {
             return Ok(opened);
         }
-        entry.admit(claim, place).await?;
-        entry.finish_rewind(claim, place).await?;
-        let written = Some(entry.memory.written());
-        if entry.tail_of < claim.generation {
+        entry.admit(claim, location).await?;
+        entry.finish_rewind(claim, location).await?;
+        let written = Some(entry.shared.written());
+        if entry.undo_generation < claim.generation {
             if let Some(epoch) = epoch {
-                entry.go_back(claim, epoch).await?;
+                entry.roll_back(claim, epoch).await?;
             }
             // The new writer continues with the current data.
-            entry.memory.tail.lock().ended(None);
-            entry.tail_of = claim.generation;
+            entry.shared.undo_log.lock().end_epoch(None);
+            entry.undo_generation = claim.generation;
         }
-        let Some(server) = entry.between.take() else { return Err(unavailable(claim, "it was closed meanwhile")) };
-        let report = server.marks().clone();
+        let Some(server) = entry.idle_server.take() else { return Err(unavailable(claim, "it was closed meanwhile")) };
+        let dirty_map = server.dirty_map().clone();
         let slot = SessionSlot::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
-        Ok(Opened { client: LocalReplica::new(slot), report, boot: self.inner.boot.clone(), written })
+        Ok(OpenedSession { client: LocalReplica::new(slot), dirty_map, boot_id: self.inner.boot.clone(), written })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at
-    /// the next open, if [`Place::rewind`] says so. False if there are none.
+    /// the next open, if [`ReplicaPath::rewind`] says so. False if there are none.
     ///
     /// # Errors
     /// See [`Refusal`].
-    pub async fn prepare_rewind(&self, claim: &Claim, place: &Place, epoch: u64) -> Result<bool, Refusal> {
+    pub async fn prepare_rewind(
+        &self,
+        claim: &ReplicaClaim,
+        location: &ReplicaPath,
+        epoch: u64,
+    ) -> Result<bool, Refusal> {
         let entry = self.entry(claim.replica)?;
         let mut entry = entry.lock().await;
-        if entry.tail_of >= claim.generation {
+        if entry.undo_generation >= claim.generation {
             return Ok(false);
         }
-        entry.admit(claim, place).await?;
+        entry.admit(claim, location).await?;
         let mut writes = Vec::new();
         {
-            let tail = entry.memory.tail.lock();
-            for (range, pieces) in tail.since(epoch).map_err(|error| unavailable(claim, &error.to_string()))? {
+            let undo_log = entry.shared.undo_log.lock();
+            for (range, pieces) in undo_log.since(epoch).map_err(|error| unavailable(claim, &error.to_string()))? {
                 let mut offset = range.start;
                 for piece in pieces {
                     writes.push((offset, piece.clone()));
@@ -213,35 +226,35 @@ impl ReplicaRegistry {
                 }
             }
         }
-        let beside = entry.between.as_ref().map(|server| server.beside());
-        let Some(beside) = beside.filter(|_| !writes.is_empty()) else { return Ok(false) };
-        let stored = Journal { generation: claim.generation, writes }.store(beside).await;
+        let sidecars = entry.idle_server.as_ref().map(|server| server.sidecars());
+        let Some(sidecars) = sidecars.filter(|_| !writes.is_empty()) else { return Ok(false) };
+        let stored = UndoJournal { generation: claim.generation, writes }.store(sidecars).await;
         stored.map(|()| true).map_err(|error| journal_failed(claim, &error))
     }
 
-    /// The reason why a replica outside the in-sync set has to wait: it found no room in `pool`, and there is none yet.
-    /// Waits for the storage.
-    pub async fn waits_for_room(&self, replica: ReplicaId, pool: &Pool) -> Option<PoolFull> {
+    /// Returns an error if an out-of-sync replica ran out of space in `pool`, and there is still none. Waits for the
+    /// storage.
+    pub async fn check_pool_full(&self, replica: ReplicaId, pool: &Pool) -> Option<PoolFull> {
         let entry = self.entries().by_id.get(&replica).cloned();
-        let shortage = entry?.lock().await.memory.shortage.clone();
-        if !shortage.is_known() {
+        let backoff = entry?.lock().await.shared.space_backoff.clone();
+        if !backoff.is_active() {
             return None;
         }
         let pool = pool.clone();
         // A pool that cannot be examined cannot be opened either, and that says why.
         let space = tokio::task::spawn_blocking(move || pool.usage()).await.ok()?.ok()?;
-        shortage.lasts(&space).then_some(PoolFull)
+        backoff.must_wait(&space).then_some(PoolFull)
     }
 
     /// Ends the session with a replica, if there is one, and waits until the replica is closed. The session gets `why`
     /// as the reason.
-    pub async fn end(&self, replica: ReplicaId, why: &str) {
+    pub async fn end_session(&self, replica: ReplicaId, why: &str) {
         let entry = self.entries().by_id.get(&replica).cloned();
         if let Some(entry) = entry {
             let mut entry = entry.lock().await;
-            entry.empty(&Why::Ended(why.to_owned())).await;
-            entry.between = None;
-            entry.memory.tail.lock().ended(None);
+            entry.revoke(&RevokeReason::Ended(why.to_owned())).await;
+            entry.idle_server = None;
+            entry.shared.undo_log.lock().end_epoch(None);
         }
     }
 
@@ -253,16 +266,16 @@ impl ReplicaRegistry {
             entries.by_id.keys().copied().collect()
         };
         for replica in all {
-            self.end(replica, "the daemon of its node is being stopped").await;
+            self.end_session(replica, "its node's daemon is being stopped").await;
         }
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
     }
 
-    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<Entry>>, Refusal> {
+    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaEntry>>, Refusal> {
         let mut entries = self.entries();
         if entries.closed {
-            return Err(Refusal::Unavailable { replica, why: "the daemon of its node is being stopped".into() });
+            return Err(Refusal::Unavailable { replica, why: "its node's daemon is being stopped".into() });
         }
         Ok(Arc::clone(entries.by_id.entry(replica).or_default()))
     }
@@ -272,60 +285,63 @@ impl ReplicaRegistry {
     }
 }
 
-impl Entry {
+impl ReplicaEntry {
     /// Fences older sessions, and leaves the replica open and idle in `between`.
-    async fn admit(&mut self, claim: &Claim, place: &Place) -> Result<(), Refusal> {
-        self.judge(claim)?;
-        let why = why_for(claim, self.fence);
+    async fn admit(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
+        self.check_claim(claim)?;
+        let why = revoke_reason(claim, self.fence);
         // Set before anything is awaited: the generation counts even if the caller gives up waiting.
         self.fence = claim.generation;
-        self.empty(&why).await;
-        if self.between.as_ref().is_none_or(|server| server.failed().is_some() || server.size() != claim.size) {
+        self.revoke(&why).await;
+        if self.idle_server.as_ref().is_none_or(|server| server.failed().is_some() || server.size() != claim.size) {
             // The file must be closed first.
-            self.between = None;
-            self.between = Some(Box::new(open_server(claim, place, self.memory.clone()).await?));
+            self.idle_server = None;
+            self.idle_server = Some(Box::new(open_server(claim, location, self.shared.clone()).await?));
         }
-        let seen = self.between.as_ref().map_or(Generation(0), |server| server.fence());
+        let seen = self.idle_server.as_ref().map_or(Generation(0), |server| server.fence());
         if seen > claim.generation {
             self.fence = seen;
-            self.between = None;
+            self.idle_server = None;
             return Err(fenced(claim, seen));
         }
-        if !std::mem::replace(&mut self.known, true) {
-            // All that an earlier incarnation of this daemon might have been told to write.
-            self.memory.writes(seen);
+        if !std::mem::replace(&mut self.opened_before, true) {
+            // An earlier incarnation of this daemon may have written under any generation up to this one.
+            self.shared.record_write(seen);
         }
         if seen < claim.generation {
-            self.raise(claim).await?;
+            self.raise_fence(claim).await?;
         }
         Ok(())
     }
 
     /// Replays the undo journal if the log has committed it, and removes it in any case.
-    async fn finish_rewind(&mut self, claim: &Claim, place: &Place) -> Result<(), Refusal> {
-        let Some(server) = &mut self.between else { return Ok(()) };
+    async fn finish_rewind(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
+        let Some(server) = &mut self.idle_server else { return Ok(()) };
         let failed = |error| journal_failed(claim, &error);
-        let Some(Journal { generation, writes }) = Journal::load(server.beside()).await.map_err(failed)? else {
+        let Some(UndoJournal { generation, writes }) = UndoJournal::load(server.sidecars()).await.map_err(failed)?
+        else {
             return Ok(());
         };
-        if place.rewind == Some(generation) {
+        if location.rewind == Some(generation) {
             tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
             let writes = writes.into_iter().map(|(offset, piece)| {
                 let range = offset..offset.saturating_add(piece.bytes().into());
-                Ask { tag: ONLY, part: Part::Copy { read: ONLY }, range, data: vec![piece] }
+                ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Copy { read: SOLE_TAG }, range, data: vec![piece] }
             });
-            for ask in writes.chain([Ask { tag: ONLY, part: Part::Flush, range: 0..0, data: Vec::new() }]) {
+            for request in
+                writes.chain([ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() }])
+            {
                 let mut done = Vec::new();
-                server.begin(ask, &mut done);
+                server.begin(request, &mut done);
                 finish(server, done, claim).await?;
             }
-            self.memory.tail.lock().ended(None);
+            self.shared.undo_log.lock().end_epoch(None);
         }
-        Journal::remove(server.beside()).await.map_err(failed)
+        UndoJournal::remove(server.sidecars()).await.map_err(failed)
     }
 
     /// Checks that the claim is newer than everything that was admitted before.
-    fn judge(&self, claim: &Claim) -> Result<(), Refusal> {
+    fn check_claim(&self, claim: &ReplicaClaim) -> Result<(), Refusal> {
         let replica = claim.replica;
         if claim.generation < self.fence {
             return Err(fenced(claim, self.fence));
@@ -341,34 +357,34 @@ impl Entry {
     }
 
     /// Takes the server from the current session, if any, and waits until nothing is in flight.
-    async fn empty(&mut self, why: &Why) {
+    async fn revoke(&mut self, why: &RevokeReason) {
         if let Some(server) = self.slot.as_ref().and_then(|slot| slot.take(why.clone())) {
-            self.between = Some(server);
+            self.idle_server = Some(server);
         }
-        if let Some(server) = &mut self.between {
+        if let Some(server) = &mut self.idle_server {
             drain(server).await;
         }
     }
 
     /// Records the claim's generation.
-    async fn raise(&mut self, claim: &Claim) -> Result<(), Refusal> {
-        let Some(server) = &mut self.between else { return Ok(()) };
-        server.raise(claim.generation, ONLY);
+    async fn raise_fence(&mut self, claim: &ReplicaClaim) -> Result<(), Refusal> {
+        let Some(server) = &mut self.idle_server else { return Ok(()) };
+        server.raise_fence(claim.generation, SOLE_TAG);
         finish(server, Vec::new(), claim).await
     }
 
     /// Undoes the writes after the end of an epoch. If this fails, the undone part stays undone, and the next attempt
     /// continues.
-    async fn go_back(&mut self, claim: &Claim, epoch: u64) -> Result<(), Refusal> {
-        let Some(server) = &mut self.between else { return Ok(()) };
+    async fn roll_back(&mut self, claim: &ReplicaClaim, epoch: u64) -> Result<(), Refusal> {
+        let Some(server) = &mut self.idle_server else { return Ok(()) };
         let (began, mut steps) = (Instant::now(), 0_u64);
         loop {
             let mut done = Vec::new();
-            if !server.undo(epoch, ONLY, &mut done).map_err(|error| unavailable(claim, &error.to_string()))? {
+            if !server.undo(epoch, SOLE_TAG, &mut done).map_err(|error| unavailable(claim, &error.to_string()))? {
                 break;
             }
             finish(server, done, claim).await?;
-            self.memory.tail.lock().undone();
+            self.shared.undo_log.lock().confirm_undo();
             steps += 1;
         }
         let took = began.elapsed();
@@ -378,10 +394,10 @@ impl Entry {
 }
 
 /// Tag of the single request that a replica gets between two sessions.
-const ONLY: Tag = Tag(0);
+const SOLE_TAG: OpTag = OpTag(0);
 
 /// Waits for that request.
-async fn finish(server: &mut ReplicaServer, mut done: Vec<Done>, claim: &Claim) -> Result<(), Refusal> {
+async fn finish(server: &mut ReplicaServer, mut done: Vec<ReplicaReply>, claim: &ReplicaClaim) -> Result<(), Refusal> {
     poll_fn(|cx| {
         server.poll(cx, &mut done);
         if server.is_idle() { Poll::Ready(()) } else { Poll::Pending }
@@ -390,36 +406,40 @@ async fn finish(server: &mut ReplicaServer, mut done: Vec<Done>, claim: &Claim) 
     match done.pop().map(|done| done.outcome) {
         Some(Ok(_)) => Ok(()),
         Some(Err(failure)) => Err(unavailable(claim, &failure.to_string())),
-        None => Err(unavailable(claim, "it did not answer a request")),
+        None => Err(unavailable(claim, "it did not respond to a request")),
     }
 }
 
 /// The reason with which the previous session ends.
-fn why_for(claim: &Claim, fence: Generation) -> Why {
+fn revoke_reason(claim: &ReplicaClaim, fence: Generation) -> RevokeReason {
     if claim.generation > fence {
-        Why::Fenced
+        RevokeReason::Fenced
     } else {
-        Why::Ended(format!("a newer session with {} has begun", claim.replica))
+        RevokeReason::Ended(format!("a newer session with {} has begun", claim.replica))
     }
 }
 
-async fn open_server(claim: &Claim, place: &Place, memory: Memory) -> Result<ReplicaServer, Refusal> {
-    let until = Instant::now() + CLOSING_MAX;
+async fn open_server(
+    claim: &ReplicaClaim,
+    location: &ReplicaPath,
+    shared: SharedReplicaState,
+) -> Result<ReplicaServer, Refusal> {
+    let until = Instant::now() + CLOSE_TIMEOUT;
     let replica = loop {
-        match place.pool.open_replica(&place.name, claim.size, place.engine).await {
+        match location.pool.open_replica(&location.name, claim.size, location.engine).await {
             // A session that has just left is still closing it: its threads release the file one after the other, and
             // the kernel does not report when the lock is free.
-            Err(OpenError::Busy { .. }) if Instant::now() < until => tokio::time::sleep(CLOSING_LOOK).await,
+            Err(OpenError::Busy { .. }) if Instant::now() < until => tokio::time::sleep(CLOSE_POLL_INTERVAL).await,
             opened => break opened,
         }
     };
-    let replica = replica.map_err(|error| not_opened(claim, &error))?;
-    let beside = replica.beside();
+    let replica = replica.map_err(|error| open_refusal(claim, &error))?;
+    let sidecars = replica.sidecars();
     let opened = tokio::task::spawn_blocking(move || {
-        LogFile::open(beside.clone()).inspect_err(|error| {
+        LogFile::open(sidecars.clone()).inspect_err(|error| {
             // Recording the failure also shows it in the list of the pool's replicas.
-            if is_for_good(error)
-                && let Err(error) = beside.mark_failed(&in_words(error))
+            if is_permanent(error)
+                && let Err(error) = sidecars.mark_failed(&error_chain(error))
             {
                 tracing::error!(%error, "cannot record that a replica's log is damaged");
             }
@@ -427,44 +447,46 @@ async fn open_server(claim: &Claim, place: &Place, memory: Memory) -> Result<Rep
     });
     match opened.await {
         Ok(Ok((log, replayed, capacity))) => {
-            Ok(ReplicaServer::new(Box::new(replica), Ledger::new(replayed, claim.size, capacity), log, memory))
+            Ok(ReplicaServer::new(Box::new(replica), ActivityLog::new(replayed, claim.size, capacity), log, shared))
         }
-        Ok(Err(error @ (LogError::NotThere | LogError::Damaged(_)))) => {
-            Err(Refusal::OutOfUse { replica: claim.replica, why: in_words(&error) })
+        Ok(Err(error @ (ActivityLogError::Missing | ActivityLogError::Damaged(_)))) => {
+            Err(Refusal::OutOfUse { replica: claim.replica, why: error_chain(&error) })
         }
-        Ok(Err(error @ LogError::Io(_))) => Err(unavailable(claim, &in_words(&error))),
+        Ok(Err(error @ ActivityLogError::Io(_))) => Err(unavailable(claim, &error_chain(&error))),
         Err(error) => Err(unavailable(claim, &error.to_string())),
     }
 }
 
 /// True if no other build of Pollux could read the log either.
-fn is_for_good(error: &LogError) -> bool {
+fn is_permanent(error: &ActivityLogError) -> bool {
     match error {
-        LogError::Damaged(damage) => !matches!(damage, Damage::Version { .. } | Damage::Meaning { .. }),
-        LogError::NotThere | LogError::Io(_) => false,
+        ActivityLogError::Damaged(damage) => {
+            !matches!(damage, LogCorruption::Version { .. } | LogCorruption::UnknownRecord { .. })
+        }
+        ActivityLogError::Missing | ActivityLogError::Io(_) => false,
     }
 }
 
-fn not_opened(claim: &Claim, error: &OpenError) -> Refusal {
-    let (replica, why) = (claim.replica, in_words(error));
+fn open_refusal(claim: &ReplicaClaim, error: &OpenError) -> Refusal {
+    let (replica, why) = (claim.replica, error_chain(error));
     match error {
-        OpenError::NotThere { .. }
+        OpenError::NotFound { .. }
         | OpenError::NotAReplica { .. }
         | OpenError::WrongSize { .. }
         | OpenError::Failed { .. } => Refusal::OutOfUse { replica, why },
-        OpenError::Busy { .. } | OpenError::Kernel { .. } => Refusal::Unavailable { replica, why },
+        OpenError::Busy { .. } | OpenError::Io { .. } => Refusal::Unavailable { replica, why },
     }
 }
 
-fn journal_failed(claim: &Claim, error: &io::Error) -> Refusal {
+fn journal_failed(claim: &ReplicaClaim, error: &io::Error) -> Refusal {
     unavailable(claim, &format!("its undo journal cannot be used: {error}"))
 }
 
-fn fenced(claim: &Claim, seen: Generation) -> Refusal {
+fn fenced(claim: &ReplicaClaim, seen: Generation) -> Refusal {
     Refusal::Fenced { replica: claim.replica, generation: claim.generation, seen }
 }
 
-fn unavailable(claim: &Claim, why: &str) -> Refusal {
+fn unavailable(claim: &ReplicaClaim, why: &str) -> Refusal {
     Refusal::Unavailable { replica: claim.replica, why: why.to_owned() }
 }
 

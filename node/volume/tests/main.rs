@@ -1,5 +1,5 @@
 //! The integration tests of this package. They are one program, so that they are compiled and linked once.
 
+mod fixture;
 mod session;
 mod volume;
-mod world;

@@ -1,6 +1,6 @@
-//! The words for sizes, times and states that the command line and the page share, so that both say the same.
+//! Formats sizes, times and states, so that the CLI and the web UI agree.
 //!
-//! **In:** views of the API. **Out:** text. It must never depend on more than the API's types.
+//! **In:** API views. **Out:** text. It must depend only on the API types.
 
 pub mod operation;
 pub mod units;

@@ -1,4 +1,4 @@
-//! The state of an operation.
+//! Formats the state of an operation.
 
 use pollux_api::{OperationResult, OperationView};
 

@@ -1,4 +1,4 @@
-//! Times and sizes in the units that people read.
+//! Human-readable times and sizes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,18 +12,18 @@ pub fn now_ms() -> u64 {
 /// Time from `then` to `now`, both in milliseconds since 1970. Clocks differ; the future counts as now.
 #[must_use]
 pub fn age(now: u64, then: u64) -> String {
-    span(now.saturating_sub(then))
+    format_ms(now.saturating_sub(then))
 }
 
-/// [`span`], of a limit that somebody gave.
+/// [`format_ms`] for a `Duration`.
 #[must_use]
-pub fn span_of(limit: Duration) -> String {
-    span(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
+pub fn format_duration(limit: Duration) -> String {
+    format_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A length of time in its two largest units.
 #[must_use]
-pub fn span(ms: u64) -> String {
+pub fn format_ms(ms: u64) -> String {
     let s = ms / 1000;
     match s {
         0 => format!("{ms}ms"),
@@ -34,9 +34,9 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// A moment by the calendar.
+/// An RFC 3339 timestamp.
 #[must_use]
-pub fn moment(ms: u64) -> String {
+pub fn format_time(ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
@@ -66,19 +66,19 @@ pub fn mib(count: u64) -> String {
     bytes(count.saturating_mul(1024 * 1024))
 }
 
-/// The length of an outage. Tenths of a second count in lockstep.
+/// An outage duration, with tenths of a second, which matter in lockstep.
 #[must_use]
-pub fn span_of_outage(ms: u32) -> String {
+pub fn format_outage(ms: u32) -> String {
     match ms {
         1_000..60_000 => format!("{}.{}s", ms / 1_000, ms / 100 % 10),
-        _ => span(ms.into()),
+        _ => format_ms(ms.into()),
     }
 }
 
-/// A name for a snapshot of this moment, such as `s20261223-131500`, in UTC.
+/// A snapshot name from the UTC time, such as `s20261223-131500`.
 #[must_use]
-pub fn by_date(now: u64) -> String {
-    let digits: String = moment(now).chars().filter(|letter| letter.is_ascii_digit()).collect();
+pub fn default_snapshot_name(now: u64) -> String {
+    let digits: String = format_time(now).chars().filter(|letter| letter.is_ascii_digit()).collect();
     let (day, time) = digits.split_at_checked(8).unwrap_or((&digits, ""));
     format!("s{day}-{time}")
 }
@@ -88,8 +88,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_told_in_their_two_largest_units() {
-        let spans: Vec<String> = [0, 999, 1_000, 59_999, 60_000, 3_599_000, 3_600_000, 90_000_000].map(span).into();
+    fn durations_use_their_two_largest_units() {
+        let spans: Vec<String> =
+            [0, 999, 1_000, 59_999, 60_000, 3_599_000, 3_600_000, 90_000_000].map(format_ms).into();
         assert_eq!(spans, ["0ms", "999ms", "1s", "59s", "1m00s", "59m59s", "1h00m", "1d01h"]);
         assert_eq!(age(5_000, 9_000), "0ms", "another node's clock may be ahead");
     }

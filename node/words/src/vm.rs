@@ -1,4 +1,4 @@
-//! The state of a VM, and its parts.
+//! Formats a VM's state and devices.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use pollux_api::{
 
 use crate::units::{age, bytes, mib};
 
-/// The MTU of Ethernet, which is not worth a word.
-const MTU_USUAL: u32 = 1500;
+/// The standard Ethernet MTU, which is not displayed.
+const DEFAULT_MTU: u32 = 1500;
 /// The hardware that `--windows` adds.
-pub const WINDOWS: &str = "a clock in local time, and Hyper-V's interfaces under KVM";
+pub const WINDOWS: &str = "a local-time clock, and Hyper-V enlightenments under KVM";
 
 /// Current state of a VM, in a word or two.
 #[must_use]
@@ -24,7 +24,7 @@ pub fn state(vm: &VmView) -> String {
         (Phase::Stopped, _) if vm.desired == Desired::Running => "to be started".to_owned(),
         (Phase::Stopped, _) => "stopped".to_owned(),
         (Phase::Moving, Runtime::Saving) => format!("switching to {peer}"),
-        (Phase::Moving, _) => format!("moving to {peer}"),
+        (Phase::Moving, _) => format!("migrating to {peer}"),
         (Phase::Arriving, _) => format!("arriving from {peer}"),
         (Phase::Running, _) if vm.desired == Desired::Stopped => "stopping".to_owned(),
         (Phase::Running, _) if vm.restarting => "restarting".to_owned(),
@@ -50,9 +50,10 @@ pub fn runtime(runtime: Runtime) -> &'static str {
     }
 }
 
-/// Time for which it has been in its [`state`]. The log knows when a node got the right to run the VM, and not when the guest was paused.
+/// Time spent in its [`state`]. The cluster state records when a node became the owner, but not when the guest was
+/// paused.
 #[must_use]
-pub fn lasts(vm: &VmView, now: u64) -> Option<String> {
+pub fn time_in_state(vm: &VmView, now: u64) -> Option<String> {
     let is_known = match vm.phase {
         Phase::Stopped | Phase::Moving | Phase::Arriving => true,
         Phase::Running => vm.runtime == Runtime::Running && vm.desired == Desired::Running && !vm.restarting,
@@ -63,23 +64,23 @@ pub fn lasts(vm: &VmView, now: u64) -> Option<String> {
 /// Its state and since when, in a few words.
 #[must_use]
 pub fn state_and_age(vm: &VmView, now: u64) -> String {
-    match lasts(vm, now) {
+    match time_in_state(vm, now) {
         Some(age) => format!("{}, for {age}", state(vm)),
-        None => format!("{}; on {} for {}", state(vm), place(vm), age(now, vm.since)),
+        None => format!("{}; on {} for {}", state(vm), location(vm), age(now, vm.since)),
     }
 }
 
 /// The node that runs it, or its home in brackets.
 #[must_use]
-pub fn place(vm: &VmView) -> String {
+pub fn location(vm: &VmView) -> String {
     vm.node.clone().unwrap_or_else(|| format!("({})", vm.home))
 }
 
 /// Reason why it does not run, or does not work fully.
 #[must_use]
-pub fn why(vm: &VmView) -> String {
-    let unsaved = || vm.unsaved.as_ref().map(|why| format!("{} not saved: {why}", small(vm)));
-    let cut_off = || vm.cut_off.as_ref().map(|why| format!("network card disconnected: {why}"));
+pub fn status_reason(vm: &VmView) -> String {
+    let unsaved = || vm.unsaved.as_ref().map(|reason| format!("{} not saved: {reason}", nvram_label(vm)));
+    let cut_off = || vm.cut_off.as_ref().map(|reason| format!("NIC disconnected: {reason}"));
     vm.stop_cause.clone().or_else(|| vm.trouble.clone()).or_else(cut_off).or_else(unsaved).unwrap_or_default()
 }
 
@@ -106,9 +107,9 @@ pub fn protection(vm: &VmView, now: u64) -> String {
         }
         None if vm.phase == Phase::Stopped => "lockstep, once it runs".to_owned(),
         None if vm.phase != Phase::Running => {
-            "lockstep: NOT NOW, it gets a second node again after its move".to_owned()
+            "lockstep: NOT NOW, it gets a new secondary after its migration".to_owned()
         }
-        None => "lockstep: NOT NOW, it has no second node; see `pollux vm why` and `pollux events`".to_owned(),
+        None => "lockstep: NOT NOW, it has no secondary; see `pollux vm why` and `pollux events`".to_owned(),
     }
 }
 
@@ -119,17 +120,17 @@ pub fn unprotected(Unprotected { today_ms, total_ms }: Unprotected) -> String {
         0..60_000 => format!("{:.1} s", Duration::from_millis(ms).as_secs_f64()),
         _ => humantime::format_duration(Duration::from_secs(ms / 1_000)).to_string(),
     };
-    format!("{} today (UTC), {} altogether", time(today_ms), time(total_ms))
+    format!("{} today (UTC), {} in total", time(today_ms), time(total_ms))
 }
 
 /// Current cost of lockstep for the guest.
 #[must_use]
-pub fn costs(cost: &LockstepCost) -> String {
+pub fn lockstep_overhead(cost: &LockstepCost) -> String {
     let ms = |us: u32| format!("{:.1}", f64::from(us) / 1_000.0);
     let held =
         if cost.held_bytes > 0 { format!(", {} of output waiting", bytes(cost.held_bytes)) } else { String::new() };
     let delay = match (cost.delay_us_p50, cost.delay_us_p99) {
-        (0, 0) => "no output lately".to_owned(),
+        (0, 0) => "no recent output".to_owned(),
         (median, most) => format!("output delayed by {} ms (p99 {} ms)", ms(median), ms(most)),
     };
     let stall = match cost.stall_ms_max {
@@ -149,27 +150,27 @@ pub fn costs(cost: &LockstepCost) -> String {
 
 /// Changes that a VM gets at its next start.
 #[must_use]
-pub fn differences(next: &SetVm) -> String {
+pub fn pending_changes(next: &SetVm) -> String {
     let SetVm { memory_mib, vcpus, cpu, machine, kernel, initrd, append, nics, hotplug, watchdog, screen, .. } = next;
     let path = |what: &str, path: &Option<String>| {
         path.as_ref().map(|path| if path.is_empty() { format!("no {what}") } else { format!("{what} {path}") })
     };
-    let cards = nics.as_ref().map(|nics| {
-        let cards: Vec<String> = nics
+    let nic_list = nics.as_ref().map(|nics| {
+        let nic_list: Vec<String> = nics
             .iter()
             .map(|nic| format!("one on {}", bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref())))
             .collect();
-        format!("other network cards ({})", if cards.is_empty() { "none".to_owned() } else { cards.join(", ") })
+        format!("different NICs ({})", if nic_list.is_empty() { "none".to_owned() } else { nic_list.join(", ") })
     });
     let all = [
         memory_mib.map(|memory| format!("{} of memory", mib(memory))),
-        vcpus.map(|vcpus| format!("{vcpus} processors")),
-        cpu.as_ref().map(|cpu| format!("processors of model {cpu}")),
+        vcpus.map(|vcpus| format!("{vcpus} vCPUs")),
+        cpu.as_ref().map(|cpu| format!("CPU model {cpu}")),
         machine.as_ref().map(|machine| format!("machine type {machine}")),
         path("kernel", kernel),
         path("initrd", initrd),
         append.as_ref().map(|append| format!("kernel command line '{append}'")),
-        cards,
+        nic_list,
         hotplug.map(|on| format!("hotplug {}", if on { "on" } else { "off" })),
         next.secure_boot.map(|on| format!("Secure Boot {}", if on { "on" } else { "off" })),
         next.windows.map(|on| if on { WINDOWS } else { "a clock in UTC" }.to_owned()),
@@ -182,11 +183,11 @@ pub fn differences(next: &SetVm) -> String {
     all.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// A network card.
+/// A NIC's address, bridge, VLANs and MTU.
 #[must_use]
-pub fn card(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {
+pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk }: &NicView) -> String {
     let bridge = bridge_and_vlans(bridge, *vlan, trunk.as_deref());
-    let wide = if *mtu == MTU_USUAL { String::new() } else { format!(", MTU {mtu}") };
+    let wide = if *mtu == DEFAULT_MTU { String::new() } else { format!(", MTU {mtu}") };
     format!("{mac} on {bridge}{wide}")
 }
 
@@ -199,11 +200,11 @@ pub fn volumes(vm: &VmView) -> Vec<String> {
 
 /// The data of a VM that may be unsaved.
 #[must_use]
-pub fn small(vm: &VmView) -> &'static str {
+pub fn nvram_label(vm: &VmView) -> &'static str {
     if vm.tpm.is_some() { "firmware variables or TPM keys" } else { "firmware variables" }
 }
 
-/// The place of a card in the network.
+/// A NIC's bridge and VLANs.
 #[must_use]
 pub fn bridge_and_vlans(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
     match (vlan, trunk) {

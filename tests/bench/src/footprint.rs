@@ -18,9 +18,9 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    pub(crate) fn of(node: &NodeStatus) -> io::Result<Self> {
+    pub(crate) fn measure(node: &NodeStatus) -> io::Result<Self> {
         let DaemonState::Running { pid } = node.daemon else {
-            return Err(io::Error::other(format!("the daemon of {} has ended", node.name)));
+            return Err(io::Error::other(format!("the daemon of {} has exited", node.name)));
         };
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let memory =

@@ -1,8 +1,8 @@
-//! The common parts of this package's benchmarks: their end, the rows that all of them print, and cables like real ones.
+//! Code shared by the benchmarks: signal handling, result rows and link shaping.
 
-mod cable;
+mod link_shaping;
 mod row;
 
-pub use cable::Cables;
-pub use pollux_chaos::ending::{INTERRUPTED, unless_interrupted};
-pub use row::{Row, Spread};
+pub use link_shaping::LinkShaping;
+pub use pollux_chaos::signals::{INTERRUPTED, unless_interrupted};
+pub use row::{BenchRow, Spread};

@@ -1,33 +1,33 @@
-//! `pollux-bench`: Pollux beside what people use today, measured in turn on the same machine in the same run.
+//! `pollux-bench`: compares Pollux with established tools, interleaved on the same machine in the same run.
 //!
-//! Ratios within one run are compared. Times alone say more about the machine than about any of the programs.
+//! Compare ratios within one run. Absolute times say more about the machine than about the programs.
 //!
-//! The benchmark itself runs on one thread; this one waits for its end or for a signal, and takes down what there is in
-//! either case. A process of its own does so should this one be killed ([`stage::Sweeper`]).
+//! The benchmark runs on a thread, while the main thread waits for it or a signal and then cleans up. A separate
+//! process cleans up if this one is killed ([`testbed::Sweeper`]).
 
-mod busy;
-mod case;
+mod cpu_load;
+mod disk_server;
 mod failover;
-mod figures;
 mod footprint;
 mod lockstep;
 mod machine;
 mod migrate;
-mod mover;
+mod migration_case;
+mod migration_stats;
+mod migrator;
 mod outage;
-mod outside;
+mod probe_process;
 mod report;
 mod restart;
 mod restart_daemon;
 mod resync;
 mod screen;
-mod server;
 mod snapshot;
-mod stage;
 mod steady;
 mod storage;
+mod testbed;
+mod traffic_meter;
 mod vm;
-mod wire;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -39,9 +39,9 @@ use tokio::{
     sync::oneshot,
 };
 
-use stage::{Programs, Workspace, WorkspaceHandle};
+use testbed::{Programs, Workspace, WorkspaceHandle};
 
-/// Measures Pollux beside its peers. Needs root: everything happens in network namespaces of its own.
+/// Compares Pollux with its peers. Needs root: it runs in its own network namespaces.
 #[derive(Parser)]
 #[command(name = "pollux-bench", version)]
 struct Cli {
@@ -51,46 +51,46 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Bench {
-    /// Moves the same guest with Pollux, with QEMU's own pre-copy over TCP, and with QEMU's multifd over TLS, in turn.
+    /// Migrates the same guest with Pollux, QEMU's pre-copy over TCP, and QEMU's multifd over TLS.
     Migrate(Migrate),
-    /// Moves the disk of a guest that writes to it with Pollux, and with QEMU's own mirror job, in turn.
+    /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
     StorageMove(StorageMove),
-    /// Has clients talk to the same guest in lockstep and without protection, in turn.
+    /// Measures client requests to the same guest with and without lockstep.
     Lockstep(Lockstep),
-    /// Moves and protects the same guest with a screen and without, in turn.
+    /// Migrates and protects the same guest with and without a screen.
     Screen(Screen),
     /// Takes snapshots of a fragmented volume under a guest that writes.
     Snapshot(Snapshot),
-    /// Stops, saves and continues the same guest in QEMU alone, with the devices that Pollux gives it and with others, in turn.
+    /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
     Machine(Machine),
-    /// Kills the host under a VM in lockstep again and again, and tells what takes the time until it is heard of again.
+    /// Repeatedly kills the host of a lockstep VM, and breaks down the outage.
     Failover(Failover),
-    /// Takes a node from a large VM in lockstep for a moment, and tells how soon after its return the VM is protected.
+    /// Briefly takes a node from a large lockstep VM, and measures the time from its return until the VM is protected.
     Resync(Resync),
-    /// Kills the host under a VM that is to be started elsewhere again and again, and tells what takes the time until it is.
+    /// Repeatedly kills the host of a VM with restart protection, and breaks down the time until it runs again.
     Restart(Restart),
-    /// Restarts the daemon under a VM again and again, and tells how long its clients were without an answer.
+    /// Repeatedly restarts the daemon of a VM's host, and measures the outage for its clients.
     RestartDaemon(RestartDaemon),
-    /// Watches a VM in lockstep on busy hosts of which none dies, and counts the changes of its pair: there must be none.
+    /// Watches a lockstep VM on busy hosts without failures, and counts changes of its pair: there must be none.
     Steady(Steady),
 }
 
-/// Options of every one of them.
+/// Options common to all benchmarks.
 #[derive(Args)]
-struct Common {
-    /// An array of rows on standard output instead of the table; the verdicts go to standard error.
+struct CommonOptions {
+    /// Print a JSON array of rows instead of the table; the verdicts go to standard error.
     #[arg(long)]
     json: bool,
     /// The directory of the test guest: vmlinuz and initrd.img.
     #[arg(long, env = "GUEST", default_value = "deploy/guest/out")]
     guest: PathBuf,
-    /// The program to measure [default: beside this one].
+    /// The `pollux` binary to measure [default: next to this program].
     #[arg(long, env = "POLLUX")]
     pollux: Option<PathBuf>,
-    /// The client outside [default: beside this one].
+    /// The `pollux-probe` binary [default: next to this program].
     #[arg(long, env = "PROBE")]
     probe: Option<PathBuf>,
-    /// The QEMU that all of them run.
+    /// The QEMU binary for all systems.
     #[arg(long, env = "POLLUX_QEMU", default_value = "/usr/bin/qemu-system-x86_64")]
     qemu: PathBuf,
 }
@@ -98,93 +98,93 @@ struct Common {
 #[derive(Args)]
 struct StorageMove {
     #[command(flatten)]
-    wish: storage::Wish,
+    wish: storage::StorageOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Lockstep {
     #[command(flatten)]
-    wish: lockstep::Wish,
+    wish: lockstep::LockstepOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Snapshot {
     #[command(flatten)]
-    wish: snapshot::Wish,
+    wish: snapshot::SnapshotOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Screen {
     #[command(flatten)]
-    wish: screen::Wish,
+    wish: screen::ScreenOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Machine {
     #[command(flatten)]
-    wish: machine::Wish,
+    wish: machine::MachineOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Failover {
     #[command(flatten)]
-    wish: failover::Wish,
+    wish: failover::FailoverOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Resync {
     #[command(flatten)]
-    wish: resync::Wish,
+    wish: resync::ResyncOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Restart {
     #[command(flatten)]
-    wish: restart::Wish,
+    wish: restart::RestartOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct RestartDaemon {
     #[command(flatten)]
-    wish: restart_daemon::Wish,
+    wish: restart_daemon::DaemonRestartOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Steady {
     #[command(flatten)]
-    wish: steady::Wish,
+    wish: steady::SteadyOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 #[derive(Args)]
 struct Migrate {
     #[command(flatten)]
-    wish: migrate::Wish,
+    wish: migrate::MigrateOptions,
     #[command(flatten)]
-    common: Common,
+    common: CommonOptions,
 }
 
 /// The results of a benchmark.
-struct Told {
+struct BenchOutput {
     rows: serde_json::Value,
     table: String,
     verdicts: Vec<String>,
@@ -205,66 +205,66 @@ fn run(bench: Bench) -> Result<ExitCode> {
         Bench::Migrate(Migrate { wish, common }) => in_workspace(common, move |workspace, handle| {
             let comparisons = migrate::run(workspace, handle, &wish)?;
             let (rows, table) = (report::rows(&comparisons), report::table(&comparisons));
-            Ok(Told { rows: json(&rows)?, table, verdicts: report::verdicts(&comparisons) })
+            Ok(BenchOutput { rows: json(&rows)?, table, verdicts: report::verdicts(&comparisons) })
         }),
         Bench::Machine(Machine { wish, common }) => in_workspace(common, move |workspace, handle| {
             let rows = machine::run(workspace, handle, &wish)?;
-            Ok(Told { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
+            Ok(BenchOutput { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
         }),
         Bench::StorageMove(StorageMove { wish, common }) => in_workspace(common, move |workspace, handle| {
             let comparisons = storage::run(workspace, handle, &wish)?;
             let (rows, table) = (storage::rows(&comparisons), storage::table(&comparisons));
-            Ok(Told { rows: json(&rows)?, table, verdicts: storage::verdicts(&comparisons) })
+            Ok(BenchOutput { rows: json(&rows)?, table, verdicts: storage::verdicts(&comparisons) })
         }),
         Bench::Lockstep(Lockstep { wish, common }) => in_workspace(common, move |workspace, _| {
             let comparisons = lockstep::run(workspace, &wish)?;
             let (rows, table) = (lockstep::rows(&comparisons), lockstep::table(&comparisons));
-            Ok(Told { rows: json(&rows)?, table, verdicts: lockstep::verdicts(&comparisons) })
+            Ok(BenchOutput { rows: json(&rows)?, table, verdicts: lockstep::verdicts(&comparisons) })
         }),
         Bench::Screen(Screen { wish, common }) => in_workspace(common, move |workspace, _| {
             let rows = screen::run(workspace, &wish)?;
-            Ok(Told { rows: json(&rows)?, table: screen::table(&rows), verdicts: Vec::new() })
+            Ok(BenchOutput { rows: json(&rows)?, table: screen::table(&rows), verdicts: Vec::new() })
         }),
         Bench::Snapshot(Snapshot { wish, common }) => in_workspace(common, move |workspace, _| {
             let rows = snapshot::run(workspace, &wish)?;
-            Ok(Told { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
+            Ok(BenchOutput { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
         }),
         Bench::Failover(Failover { wish, common }) => in_workspace(common, move |workspace, _| {
-            let figures = failover::run(workspace, &wish)?;
-            Ok(Told { rows: json(&figures)?, table: failover::table(&figures), verdicts: Vec::new() })
+            let stats = failover::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: failover::table(&stats), verdicts: Vec::new() })
         }),
         Bench::Resync(Resync { wish, common }) => in_workspace(common, move |workspace, _| {
-            let figures = resync::run(workspace, &wish)?;
-            Ok(Told { rows: json(&figures)?, table: resync::table(&figures), verdicts: Vec::new() })
+            let stats = resync::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: resync::table(&stats), verdicts: Vec::new() })
         }),
         Bench::Restart(Restart { wish, common }) => in_workspace(common, move |workspace, _| {
-            let figures = restart::run(workspace, &wish)?;
-            Ok(Told { rows: json(&figures)?, table: restart::table(&figures), verdicts: Vec::new() })
+            let stats = restart::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: restart::table(&stats), verdicts: Vec::new() })
         }),
         Bench::RestartDaemon(RestartDaemon { wish, common }) => in_workspace(common, move |workspace, _| {
-            let figures = restart_daemon::run(workspace, &wish)?;
-            Ok(Told { rows: json(&figures)?, table: restart_daemon::table(&figures), verdicts: Vec::new() })
+            let stats = restart_daemon::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: restart_daemon::table(&stats), verdicts: Vec::new() })
         }),
         Bench::Steady(Steady { wish, common }) => in_workspace(common, move |workspace, _| {
-            let watched = steady::run(workspace, &wish)?;
-            Ok(Told { rows: json(&watched)?, table: steady::table(&watched), verdicts: Vec::new() })
+            let result = steady::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&result)?, table: steady::table(&result), verdicts: Vec::new() })
         }),
     }
 }
 
 fn json(rows: &impl serde::Serialize) -> Result<serde_json::Value> {
-    serde_json::to_value(rows).context("the rows are no JSON")
+    serde_json::to_value(rows).context("cannot encode the rows as JSON")
 }
 
-/// Measures on a thread, cleans up, and tells.
+/// Measures on a thread, cleans up and prints the results.
 fn in_workspace(
-    common: Common,
-    measure: impl FnOnce(&WorkspaceHandle, &Handle) -> Result<Told> + Send + 'static,
+    common: CommonOptions,
+    measure: impl FnOnce(&WorkspaceHandle, &Handle) -> Result<BenchOutput> + Send + 'static,
 ) -> Result<ExitCode> {
-    let Common { json, guest, pollux, probe, qemu } = common;
+    let CommonOptions { json, guest, pollux, probe, qemu } = common;
     let programs = Programs::find(pollux, probe, qemu, &guest)?;
     let runtime = Runtime::new().context("cannot start the runtime")?;
-    let workspace = Workspace::claim(programs)?;
+    let workspace = Workspace::create(programs)?;
     let (ended, end) = oneshot::channel();
     let worker = {
         let (workspace, handle) = (workspace.handle(), runtime.handle().clone());
@@ -280,11 +280,11 @@ fn in_workspace(
         // The benchmark's thread still waits for things that are gone.
         std::process::exit(INTERRUPTED.into());
     };
-    // A panic was told on standard error by the thread itself.
+    // The thread already printed any panic.
     let panicked = worker.join().is_err();
     let cleared = workspace.clear();
-    let outcome = outcome.ok().filter(|_| !panicked).context("the benchmark ended by a defect of its own")?;
-    let Told { rows, table, verdicts } = outcome?;
+    let outcome = outcome.ok().filter(|_| !panicked).context("the benchmark panicked")?;
+    let BenchOutput { rows, table, verdicts } = outcome?;
     cleared?;
 
     if json {

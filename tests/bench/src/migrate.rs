@@ -1,7 +1,7 @@
-//! `migrate`: the same guests, moved by each system in turn.
+//! `migrate`: migrates the same guests with each system.
 //!
-//! In turn means A B C A B C, so that whatever else the machine does hits all alike. Every move has a guest and a target of its
-//! own, booted for it: nobody profits from what the one before has warmed up.
+//! The systems are interleaved (A B C A B C), so that background noise affects all equally. Every migration boots its
+//! own guest and target, so that none benefits from an earlier warm-up.
 
 use std::{
     thread,
@@ -10,109 +10,115 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_bench::Cables;
+use pollux_bench::LinkShaping;
 use pollux_probe::blackout::BlackoutReport;
 use tokio::runtime::Handle;
 
 use crate::{
-    busy,
-    case::Case,
-    figures::{Comparison, Metric, Moved, compare},
-    mover::System,
-    outside::{Outside, held},
-    stage::{Stage, WorkspaceHandle},
-    wire::Wire,
+    cpu_load,
+    migration_case::MigrationCase,
+    migration_stats::{Comparison, Metric, MigrationSample, compare},
+    migrator::MigrationSystem,
+    probe_process::{ProbeProcess, check_rules},
+    testbed::{BenchTestbed, WorkspaceHandle},
+    traffic_meter::TrafficMeter,
 };
 
-/// The client watches this long before a move, and again after it.
-const BESIDE: Duration = Duration::from_secs(1);
+/// How long the client probes before and after a migration.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// The moves to measure.
+/// The migrations to measure.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Wish {
-    /// Moves with each, per case.
+pub(crate) struct MigrateOptions {
+    /// Migrations per system and case.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
     /// Only this case; may be given several times [default: all of them].
     #[arg(long = "case", value_enum)]
-    cases: Vec<Case>,
+    cases: Vec<MigrationCase>,
     /// Only this system, to profile it; may be given several times. Without Pollux and a peer there is nothing to compare.
     #[arg(long = "system", value_enum)]
-    systems: Vec<System>,
-    /// Other work keeps each processor busy during the moves.
+    systems: Vec<MigrationSystem>,
+    /// Keep every CPU busy during the migrations.
     #[arg(long)]
     busy: bool,
     #[command(flatten)]
-    cables: Cables,
+    cables: LinkShaping,
 }
 
-/// Measures all cases; the lab is left for its owner to take down.
-pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, wish: &Wish) -> Result<Vec<Comparison>> {
-    let cases = if wish.cases.is_empty() { &Case::ALL[..] } else { &wish.cases };
-    let systems = if wish.systems.is_empty() { &System::ALL[..] } else { &wish.systems };
-    let (runs, busy) = (wish.runs, if wish.busy { busy::all() } else { 0 });
+/// Runs all cases. The caller tears the lab down.
+pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, options: &MigrateOptions) -> Result<Vec<Comparison>> {
+    let cases = if options.cases.is_empty() { &MigrationCase::ALL[..] } else { &options.cases };
+    let systems = if options.systems.is_empty() { &MigrationSystem::ALL[..] } else { &options.systems };
+    let (runs, busy) = (options.runs, if options.busy { cpu_load::cpu_count() } else { 0 });
     eprintln!("bench: bringing up three nodes");
-    let stage = Stage::set_up(workspace)?;
-    wish.cables.lay(&stage.lab, &stage.nodes())?;
+    let testbed = BenchTestbed::set_up(workspace)?;
+    options.cables.apply(&testbed.lab, &testbed.nodes())?;
     let mut progress = Progress::new(cases.len() * systems.len() * runs as usize);
     let mut comparisons = Vec::new();
     for case in cases {
-        let mut moves = Vec::new();
+        let mut samples = Vec::new();
         for run in 1..=runs {
             for system in systems {
                 let what = format!("{:7} {run}/{runs} {:16}", case.name(), system.name());
-                let moved = measure(&stage, runtime, *case, *system, busy);
-                let moved = moved.with_context(|| format!("{what} failed"))?;
-                progress.tell(&what, &moved, *case);
-                moves.push((*system, moved));
+                let sample = measure(&testbed, runtime, *case, *system, busy);
+                let sample = sample.with_context(|| format!("{what} failed"))?;
+                progress.report(&what, &sample, *case);
+                samples.push((*system, sample));
             }
         }
-        comparisons.extend(compare(*case, &moves));
+        comparisons.extend(compare(*case, &samples));
     }
     Ok(comparisons)
 }
 
-/// One guest: booted, moved, checked, ended.
-fn measure(stage: &Stage, runtime: &Handle, case: Case, system: System, busy: usize) -> Result<Moved> {
-    let mut mover = system.start(stage, runtime, case)?;
-    let boot = stage.booted()?.boot;
-    case.prepare(|patience| stage.talk(patience))?;
+/// Boots, migrates, checks and destroys one guest.
+fn measure(
+    testbed: &BenchTestbed,
+    runtime: &Handle,
+    case: MigrationCase,
+    system: MigrationSystem,
+    busy: usize,
+) -> Result<MigrationSample> {
+    let mut migrator = system.start(testbed, runtime, case)?;
+    let boot = testbed.wait_booted()?.boot;
+    case.prepare(|timeout| testbed.connect(timeout))?;
 
-    let mut outside = Outside::start(stage)?;
-    thread::sleep(BESIDE);
-    let quiet = outside.mark("before")?;
+    let mut probe = ProbeProcess::start(testbed)?;
+    thread::sleep(SETTLE_TIME);
+    let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
-    let (pause, total, traffic) = busy::beside(busy, || {
-        let wire = Wire::watch(&stage.source);
-        let begun = Instant::now();
-        let moved = (mover.migrate()?, begun.elapsed(), wire.end()?);
-        thread::sleep(BESIDE);
-        anyhow::Ok(moved)
+    let (pause, total, traffic) = cpu_load::with_load(busy, || {
+        let meter = TrafficMeter::start(&testbed.source);
+        let started = Instant::now();
+        let sample = (migrator.migrate()?, started.elapsed(), meter.finish()?);
+        thread::sleep(SETTLE_TIME);
+        anyhow::Ok(sample)
     })?;
-    let seen = outside.mark("move")?;
-    drop(outside);
+    let report = probe.mark("move")?;
+    drop(probe);
 
-    credible(&seen, &boot)?;
-    case.check(|patience| stage.talk(patience)).context("after the move")?;
-    mover.end()?;
+    validate(&report, &boot)?;
+    case.check(|timeout| testbed.connect(timeout)).context("after the migration")?;
+    migrator.destroy()?;
     if !pause.parts_us.is_empty() {
         let part =
             |(name, us): (&String, &u32)| format!("{} {:.1}", name.trim_end_matches("_us"), f64::from(*us) / 1e3);
-        eprintln!("bench: parts of the pause, ms: {}", pause.parts_us.iter().map(part).collect::<Vec<_>>().join("  "));
+        eprintln!("bench: phases of the pause, ms: {}", pause.parts_us.iter().map(part).collect::<Vec<_>>().join("  "));
     }
-    let (blackout_ms, pause_ms) = (seen.longest_gap_ms, pause.ms);
-    Ok(Moved { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
+    let (blackout_ms, pause_ms) = (report.longest_gap_ms, pause.ms);
+    Ok(MigrationSample { total, wire_bytes: traffic.bytes, wire_busy: traffic.busy, blackout_ms, pause_ms })
 }
 
-/// It was one guest, it came through, and the gap was its own.
-fn credible(seen: &BlackoutReport, boot: &str) -> Result<()> {
-    held(seen, boot)?;
-    ensure!(seen.duplicates == 0, "the guest was there twice: {seen:?}");
+/// Checks that there was one instance, that it survived, and that the gap was not the probe's own.
+fn validate(report: &BlackoutReport, boot: &str) -> Result<()> {
+    check_rules(report, boot)?;
+    ensure!(report.duplicates == 0, "two instances of the guest responded: {report:?}");
     ensure!(
-        seen.longest_send_gap_ms * 2.0 < seen.longest_gap_ms,
-        "the client stood still itself, for {} ms: too much else runs on this machine",
-        seen.longest_send_gap_ms
+        report.longest_send_gap_ms * 2.0 < report.longest_gap_ms,
+        "the client itself stalled for {} ms: this machine is too busy",
+        report.longest_send_gap_ms
     );
     Ok(())
 }
@@ -121,23 +127,26 @@ fn credible(seen: &BlackoutReport, boot: &str) -> Result<()> {
 struct Progress {
     since: Instant,
     done: usize,
-    all: usize,
+    total: usize,
 }
 
 impl Progress {
-    fn new(all: usize) -> Self {
-        Self { since: Instant::now(), done: 0, all }
+    fn new(total: usize) -> Self {
+        Self { since: Instant::now(), done: 0, total }
     }
 
-    fn tell(&mut self, what: &str, moved: &Moved, case: Case) {
+    fn report(&mut self, what: &str, sample: &MigrationSample, case: MigrationCase) {
         self.done += 1;
-        let figures: Vec<String> = Metric::ALL
+        let values: Vec<String> = Metric::ALL
             .iter()
-            .map(|metric| format!("{} {:.*}", metric.name(), metric.digits(), moved.figure(*metric, case)))
+            .map(|metric| format!("{} {:.*}", metric.name(), metric.digits(), sample.value(*metric, case)))
             .collect();
-        let left = self.since.elapsed().as_secs_f64() / self.done as f64 * (self.all - self.done) as f64;
-        let left =
-            if self.done == self.all { String::new() } else { format!("; about {:.0} min left", (left / 60.0).ceil()) };
-        eprintln!("bench: {what}  {} [{} of {}{left}]", figures.join("  "), self.done, self.all);
+        let left = self.since.elapsed().as_secs_f64() / self.done as f64 * (self.total - self.done) as f64;
+        let left = if self.done == self.total {
+            String::new()
+        } else {
+            format!("; about {:.0} min left", (left / 60.0).ceil())
+        };
+        eprintln!("bench: {what}  {} [{} of {}{left}]", values.join("  "), self.done, self.total);
     }
 }

@@ -1,4 +1,4 @@
-//! The parts of an outage, as the cluster has recorded them.
+//! The phases of an outage, as recorded by the cluster.
 
 use std::{
     thread,
@@ -7,30 +7,31 @@ use std::{
 
 use anyhow::{Result, ensure};
 use pollux_chaos::views::{Cluster, Failover, Failovers};
-use pollux_lab::Host;
+use pollux_lab::LabHost;
 
-use crate::stage::Stage;
+use crate::testbed::BenchTestbed;
 
 /// Longest wait for the record, once the guest answers.
-const RECORDED_MAX: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits for the record of the last failover of a kind. It is that one if the VM comes from the host that died: the one before brought it there.
-pub(crate) fn recorded(
-    stage: &Stage,
-    via: &Host,
+/// Waits for the record of the latest failover of a kind. It is identified by its source, the failed host; the previous
+/// failover had that as its target.
+pub(crate) fn wait_for_failover(
+    testbed: &BenchTestbed,
+    via: &LabHost,
     kind: fn(Failovers) -> Option<Failover>,
-    died: &str,
+    failed_node: &str,
 ) -> Result<Failover> {
-    let program = stage.programs.pollux.to_string_lossy();
-    let begun = Instant::now();
+    let program = testbed.programs.pollux.to_string_lossy();
+    let started = Instant::now();
     loop {
-        let told = Stage::on(via, &[&*program, "cluster", "status", "-o", "json"])?;
-        let told: Cluster = serde_json::from_str(&told)?;
-        if let Some(last) = kind(told.failovers).filter(|last| last.from == died) {
+        let status = BenchTestbed::run_on(via, &[&*program, "cluster", "status", "-o", "json"])?;
+        let status: Cluster = serde_json::from_str(&status)?;
+        if let Some(last) = kind(status.failovers).filter(|last| last.from == failed_node) {
             return Ok(last);
         }
-        ensure!(begun.elapsed() < RECORDED_MAX, "the cluster has no record of the loss of {died}");
-        thread::sleep(LOOK_EVERY);
+        ensure!(started.elapsed() < RECORD_TIMEOUT, "the cluster has no record of the loss of {failed_node}");
+        thread::sleep(POLL_INTERVAL);
     }
 }

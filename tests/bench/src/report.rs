@@ -1,19 +1,19 @@
-//! The report at the end: rows for machines, a table for people, and which targets are met.
+//! The migration report: JSON rows, a table, and which targets are met.
 
 use comfy_table::{CellAlignment, Table, presets::NOTHING};
-use pollux_bench::{Row, Spread};
+use pollux_bench::{BenchRow, Spread};
 
 use crate::{
-    case::Case,
-    figures::{Comparison, Metric},
-    mover::System,
+    migration_case::MigrationCase,
+    migration_stats::{Comparison, Metric},
+    migrator::MigrationSystem,
 };
 
-/// A bound that a figure should keep.
+/// A performance target for a metric.
 struct Target {
     metric: Metric,
-    case: Option<Case>,
-    peer: Option<System>,
+    case: Option<MigrationCase>,
+    peer: Option<MigrationSystem>,
     bound: Bound,
 }
 
@@ -26,20 +26,25 @@ enum Bound {
 /// The ratios aimed at (docs/performance.md).
 const TARGETS: [Target; 4] = [
     Target { metric: Metric::Blackout, case: None, peer: None, bound: Bound::AtMost(0.8) },
-    rate(Case::Idle, 1.2),
-    rate(Case::Dirty50, 1.2),
-    rate(Case::Random, 0.9),
+    rate(MigrationCase::Idle, 1.2),
+    rate(MigrationCase::Dirty50, 1.2),
+    rate(MigrationCase::Random, 0.9),
 ];
 
-const fn rate(case: Case, least: f64) -> Target {
-    Target { metric: Metric::Rate, case: Some(case), peer: Some(System::MultifdTls), bound: Bound::AtLeast(least) }
+const fn rate(case: MigrationCase, least: f64) -> Target {
+    Target {
+        metric: Metric::Rate,
+        case: Some(case),
+        peer: Some(MigrationSystem::MultifdTls),
+        bound: Bound::AtLeast(least),
+    }
 }
 
 impl Target {
-    fn is_about(&self, comparison: &Comparison) -> bool {
+    fn applies_to(&self, comparison: &Comparison) -> bool {
         self.metric == comparison.metric
             && self.case.is_none_or(|case| case == comparison.case)
-            && self.peer.is_none_or(|peer| peer == comparison.peer_is)
+            && self.peer.is_none_or(|peer| peer == comparison.peer_system)
     }
 }
 
@@ -51,7 +56,7 @@ impl Bound {
         }
     }
 
-    fn words(self) -> String {
+    fn describe(self) -> String {
         match self {
             Self::AtMost(most) => format!("at most {most:.1}"),
             Self::AtLeast(least) => format!("at least {least:.1}"),
@@ -59,14 +64,14 @@ impl Bound {
     }
 }
 
-pub(crate) fn rows(comparisons: &[Comparison]) -> Vec<Row> {
+pub(crate) fn rows(comparisons: &[Comparison]) -> Vec<BenchRow> {
     let row = |it: &Comparison| {
-        Row::of(it.case.name(), it.metric.name(), it.pollux.median, it.peer.median, it.peer_is.name())
+        BenchRow::new(it.case.name(), it.metric.name(), it.pollux.median, it.peer.median, it.peer_system.name())
     };
     comparisons.iter().map(row).collect()
 }
 
-/// Medians, and in parentheses the least and the most.
+/// Medians, with the range in parentheses.
 pub(crate) fn table(comparisons: &[Comparison]) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);
@@ -85,7 +90,7 @@ pub(crate) fn table(comparisons: &[Comparison]) -> String {
             median(it.peer),
             range(it.peer),
             format!("{:.2}", it.ratio()),
-            it.peer_is.name().to_owned(),
+            it.peer_system.name().to_owned(),
         ]);
     }
     for column in [2, 4, 6] {
@@ -101,19 +106,19 @@ pub(crate) fn verdicts(comparisons: &[Comparison]) -> Vec<String> {
     let judge = |target: &Target, it: &Comparison| {
         let (ratio, digits) = (it.ratio(), it.metric.digits());
         format!(
-            "{}  {:7} {} {:.digits$}, {:.2} x the {:.digits$} of {}; {} is aimed at",
+            "{}  {:7} {} {:.digits$}, {:.2} x the {:.digits$} of {}; the target is {}",
             if target.bound.holds(ratio) { "met   " } else { "MISSED" },
             it.case.name(),
             it.metric.name(),
             it.pollux.median,
             ratio,
             it.peer.median,
-            it.peer_is.name(),
-            target.bound.words(),
+            it.peer_system.name(),
+            target.bound.describe(),
         )
     };
     let of =
-        |target| comparisons.iter().filter(move |it| Target::is_about(target, it)).map(move |it| judge(target, it));
+        |target| comparisons.iter().filter(move |it| Target::applies_to(target, it)).map(move |it| judge(target, it));
     TARGETS.iter().flat_map(of).collect()
 }
 
@@ -121,23 +126,29 @@ pub(crate) fn verdicts(comparisons: &[Comparison]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn comparison(case: Case, metric: Metric, pollux: f64, peer: f64, peer_is: System) -> Comparison {
+    fn comparison(
+        case: MigrationCase,
+        metric: Metric,
+        pollux: f64,
+        peer: f64,
+        peer_system: MigrationSystem,
+    ) -> Comparison {
         let spread = |median: f64| Spread { median, least: median / 2.0, most: median * 2.0 };
-        Comparison { case, metric, pollux: spread(pollux), peer: spread(peer), peer_is }
+        Comparison { case, metric, pollux: spread(pollux), peer: spread(peer), peer_system }
     }
 
     fn comparisons() -> Vec<Comparison> {
         vec![
-            comparison(Case::Idle, Metric::Rate, 1300.0, 1000.0, System::MultifdTls),
-            comparison(Case::Idle, Metric::Blackout, 80.0, 100.0, System::PrecopyTcp),
-            comparison(Case::Random, Metric::Rate, 444.44, 500.0, System::MultifdTls),
-            comparison(Case::Random, Metric::Rate, 1.0, 500.0, System::PrecopyTcp),
+            comparison(MigrationCase::Idle, Metric::Rate, 1300.0, 1000.0, MigrationSystem::MultifdTls),
+            comparison(MigrationCase::Idle, Metric::Blackout, 80.0, 100.0, MigrationSystem::PrecopyTcp),
+            comparison(MigrationCase::Random, Metric::Rate, 444.44, 500.0, MigrationSystem::MultifdTls),
+            comparison(MigrationCase::Random, Metric::Rate, 1.0, 500.0, MigrationSystem::PrecopyTcp),
         ]
     }
 
     #[test]
-    fn a_row_is_about_the_medians() {
-        let expected = Row::of("idle", "blackout_ms", 80.0, 100.0, "qemu-precopy-tcp");
+    fn row_contains_the_medians() {
+        let expected = BenchRow::new("idle", "blackout_ms", 80.0, 100.0, "qemu-precopy-tcp");
         assert_eq!(rows(&comparisons()[1..2]), [expected]);
     }
 
@@ -152,7 +163,7 @@ mod tests {
     #[test]
     fn a_target_is_met_at_its_bound_and_missed_beyond_it() {
         let verdicts = verdicts(&comparisons());
-        assert_eq!(verdicts.len(), 3, "of TCP no rate is asked: {verdicts:?}");
+        assert_eq!(verdicts.len(), 3, "there is no rate target against TCP: {verdicts:?}");
         let met = |what: &str| verdicts.iter().find(|verdict| verdict.contains(what)).unwrap().starts_with("met");
         assert!(met("idle    blackout_ms") && met("idle    guest_mb_s"));
         assert!(!met("random  guest_mb_s"));

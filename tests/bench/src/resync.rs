@@ -1,5 +1,5 @@
-//! `resync`: a large VM in lockstep loses its second node for a moment, again and again. How long it takes from the return of that until the
-//! VM is protected, beside its first copy.
+//! `resync`: a large lockstep VM repeatedly loses its secondary for a moment. Compares the time from its return until
+//! the VM is protected with the initial sync.
 
 use std::time::{Duration, Instant};
 
@@ -10,28 +10,28 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    lockstep::Vm,
-    stage::{Stage, WorkspaceHandle},
+    lockstep::ProtectedVm,
+    testbed::{BenchTestbed, WorkspaceHandle},
     vm::NAME,
 };
 
-/// Time for which the guest may fill its memory, and for which a pair may take.
-const PATIENCE: Duration = Duration::from_secs(900);
+/// Timeout for filling the guest's memory, and for pairing.
+const TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval at which the cluster is asked.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the node is away.
-const AWAY: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(5);
 
 /// The guest, and the length of the run.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Wish {
+pub(crate) struct ResyncOptions {
     /// Memory of the guest, in MiB.
     #[arg(long, default_value_t = 8192, value_parser = clap::value_parser!(u32).range(256..))]
     memory: u32,
     /// The part of it that is filled with random bytes, in MiB.
     #[arg(long, default_value_t = 4096)]
     filled: u32,
-    /// The guest writes so many MB/s.
+    /// The guest's memory write rate, in MB/s.
     #[arg(long, default_value_t = 20)]
     rate: u32,
     /// Losses of each kind.
@@ -39,16 +39,16 @@ pub(crate) struct Wish {
     runs: u32,
     /// Only this kind; may be given several times.
     #[arg(long = "case")]
-    cases: Vec<Loss>,
+    cases: Vec<NodeLoss>,
 }
 
 /// The way in which a node is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Loss {
-    /// The cable between the two nodes is cut.
+enum NodeLoss {
+    /// The link between the two nodes is cut.
     Link,
-    /// The second node's daemon is killed.
+    /// The secondary's daemon is killed.
     SecondKilled,
     /// The owner's daemon is killed.
     OwnerKilled,
@@ -56,86 +56,91 @@ enum Loss {
 
 /// The times of one kind of loss, in milliseconds.
 #[derive(Debug, Serialize)]
-pub(crate) struct Figure {
-    case: Loss,
+pub(crate) struct ResyncStat {
+    case: NodeLoss,
     median: f64,
     least: f64,
     most: f64,
     first_copy: f64,
 }
 
-/// Measures; the lab is left for its owner to take down.
-pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Vec<Figure>> {
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(workspace: &WorkspaceHandle, options: &ResyncOptions) -> Result<Vec<ResyncStat>> {
     eprintln!("bench: bringing up three nodes");
-    let stage = Stage::set_up(workspace)?;
-    let _vm = Vm::of(&stage, wish.memory)?;
-    let mut guest = stage.talk(PATIENCE)?;
-    for request in [format!("FILL {} random", wish.filled), format!("DIRTY {} {}", wish.filled, wish.rate)] {
+    let testbed = BenchTestbed::set_up(workspace)?;
+    let _vm = ProtectedVm::with_memory(&testbed, options.memory)?;
+    let mut guest = testbed.connect(TIMEOUT)?;
+    for request in [format!("FILL {} random", options.filled), format!("DIRTY {} {}", options.filled, options.rate)] {
         eprintln!("bench: {request}");
-        let answer = guest.ask(&request).context("the guest does not answer")?;
-        ensure!(answer.starts_with("OK"), "the guest says {answer:?}");
+        let response = guest.request(&request).context("the guest does not respond")?;
+        ensure!(response.starts_with("OK"), "unexpected guest response {response:?}");
     }
     let first_copy =
-        protected_after(&stage, || stage.pollux(&["vm", "protect", NAME, "lockstep", "--detach"]).map(drop))?;
-    eprintln!("bench: first copy {first_copy:.0} ms");
-    let mut figures = Vec::new();
-    for case in Loss::value_variants().iter().copied().filter(|case| wish.cases.is_empty() || wish.cases.contains(case))
+        time_to_protect(&testbed, || testbed.pollux(&["vm", "protect", NAME, "lockstep", "--detach"]).map(drop))?;
+    eprintln!("bench: initial sync {first_copy:.0} ms");
+    let mut stats = Vec::new();
+    for case in NodeLoss::value_variants()
+        .iter()
+        .copied()
+        .filter(|case| options.cases.is_empty() || options.cases.contains(case))
     {
-        let times = (0..wish.runs).map(|_| lose(&stage, case)).collect::<Result<Vec<_>>>()?;
-        let Spread { median, least, most } = Spread::of(times).context("nothing was measured")?;
-        figures.push(Figure { case, median, least, most, first_copy });
+        let times = (0..options.runs).map(|_| measure_loss(&testbed, case)).collect::<Result<Vec<_>>>()?;
+        let Spread { median, least, most } = Spread::from_samples(times).context("nothing was measured")?;
+        stats.push(ResyncStat { case, median, least, most, first_copy });
     }
-    ensure!(guest.ask("INC").is_ok(), "the connection with the guest was lost");
-    Ok(figures)
+    ensure!(guest.request("INC").is_ok(), "the connection with the guest was lost");
+    Ok(stats)
 }
 
 /// Loses a node of the pair for a while. Returns the time from its return until the VM is protected.
-fn lose(stage: &Stage, loss: Loss) -> Result<f64> {
+fn measure_loss(testbed: &BenchTestbed, loss: NodeLoss) -> Result<f64> {
     // This waits for the comparison of the last copy, too.
-    let compared: Value = serde_json::from_str(&stage.pollux(&["vm", "verify", NAME])?)?;
+    let compared: Value = serde_json::from_str(&testbed.pollux(&["vm", "verify", NAME])?)?;
     ensure!(compared["secondary"]["comparison"]["differed_bytes"] == 0, "the copy was wrong: {compared}");
-    // Asked for again, earlier losses do not count against the node.
-    stage.pollux(&["vm", "protect", NAME, "lockstep"])?;
-    let (owner, second) = pair(stage)?.context("the VM is not protected")?;
-    let lab = &stage.lab;
-    let killed = if loss == Loss::OwnerKilled { &owner } else { &second };
+    // Requesting protection again clears the node's earlier failures.
+    testbed.pollux(&["vm", "protect", NAME, "lockstep"])?;
+    let (owner, secondary) = pair(testbed)?.context("the VM is not protected")?;
+    let lab = &testbed.lab;
+    let killed = if loss == NodeLoss::OwnerKilled { &owner } else { &secondary };
     match loss {
-        Loss::Link => drop(lab.cut(format!("{owner}:{second}").parse()?)?),
-        Loss::SecondKilled | Loss::OwnerKilled => lab.kill(killed)?,
+        NodeLoss::Link => drop(lab.cut(format!("{owner}:{secondary}").parse()?)?),
+        NodeLoss::SecondKilled | NodeLoss::OwnerKilled => lab.kill(killed)?,
     }
-    std::thread::sleep(AWAY);
-    let took = protected_after(stage, || match loss {
-        Loss::Link => Ok(lab.heal(None).map(drop)?),
-        Loss::SecondKilled | Loss::OwnerKilled => Ok(lab.start(killed)?),
+    std::thread::sleep(DOWNTIME);
+    let took = time_to_protect(testbed, || match loss {
+        NodeLoss::Link => Ok(lab.heal(None).map(drop)?),
+        NodeLoss::SecondKilled | NodeLoss::OwnerKilled => Ok(lab.start(killed)?),
     })?;
-    eprintln!("bench: {loss:?} of {owner} and {second}: {took:.0} ms, then {:?}", pair(stage)?);
+    eprintln!("bench: {loss:?} of {owner} and {secondary}: {took:.0} ms, then {:?}", pair(testbed)?);
     Ok(took)
 }
 
-/// Does a `deed`, and returns the milliseconds from its end until the VM is protected.
-fn protected_after(stage: &Stage, deed: impl FnOnce() -> Result<()>) -> Result<f64> {
-    deed()?;
+/// Runs `action`, and returns the milliseconds from its end until the VM is protected.
+fn time_to_protect(testbed: &BenchTestbed, action: impl FnOnce() -> Result<()>) -> Result<f64> {
+    action()?;
     let since = Instant::now();
-    while pair(stage)?.is_none() {
-        ensure!(since.elapsed() < PATIENCE, "the VM was not protected within {} s", PATIENCE.as_secs());
-        std::thread::sleep(LOOK);
+    while pair(testbed)?.is_none() {
+        ensure!(since.elapsed() < TIMEOUT, "the VM was not protected within {} s", TIMEOUT.as_secs());
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(since.elapsed().as_secs_f64() * 1e3)
 }
 
-/// The owner, and the second node that protects the VM.
-fn pair(stage: &Stage) -> Result<Option<(String, String)>> {
-    let vms: Value = serde_json::from_str(&stage.pollux(&["vm", "list"])?)?;
-    let (owner, second) = (vms[0]["node"].as_str(), &vms[0]["secondary"]);
-    let second = second["node"].as_str().filter(|_| second["protects"] == true);
-    Ok(owner.zip(second).map(|(owner, second)| (owner.to_owned(), second.to_owned())))
+/// The owner, and the secondary that protects the VM.
+fn pair(testbed: &BenchTestbed) -> Result<Option<(String, String)>> {
+    let vms: Value = serde_json::from_str(&testbed.pollux(&["vm", "list"])?)?;
+    let (owner, secondary) = (vms[0]["node"].as_str(), &vms[0]["secondary"]);
+    let secondary = secondary["node"].as_str().filter(|_| secondary["protects"] == true);
+    Ok(owner.zip(secondary).map(|(owner, secondary)| (owner.to_owned(), secondary.to_owned())))
 }
 
-/// One line a figure.
-pub(crate) fn table(figures: &[Figure]) -> String {
-    let line = |Figure { case, median, least, most, first_copy }: &Figure| {
+/// One line per case.
+pub(crate) fn table(stats: &[ResyncStat]) -> String {
+    let line = |ResyncStat { case, median, least, most, first_copy }: &ResyncStat| {
         let (case, ratio) = (format!("{case:?}"), median / first_copy);
-        format!("{case:13} {median:7.0} ms ({least:.0} - {most:.0}), {ratio:.2} x its first copy of {first_copy:.0} ms")
+        format!(
+            "{case:13} {median:7.0} ms ({least:.0} - {most:.0}), {ratio:.2} x its initial sync of {first_copy:.0} ms"
+        )
     };
-    figures.iter().map(line).collect::<Vec<_>>().join("\n")
+    stats.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -1,4 +1,4 @@
-//! The output of every benchmark for machines.
+//! The machine-readable output of every benchmark.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 /// One row of `--json`; every bench of the project prints this shape.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Row {
+pub struct BenchRow {
     /// The case that was measured.
     pub case: Cow<'static, str>,
     /// The metric, with its unit.
@@ -21,10 +21,10 @@ pub struct Row {
     pub ratio: f64,
 }
 
-impl Row {
-    /// Of two medians.
+impl BenchRow {
+    /// Builds a row from two medians.
     #[must_use]
-    pub fn of(
+    pub fn new(
         case: impl Into<Cow<'static, str>>,
         metric: &'static str,
         pollux: f64,
@@ -37,29 +37,29 @@ impl Row {
 }
 
 /// Three digits after the point: what is beyond is noise.
-fn rounded(figure: f64) -> f64 {
-    (figure * 1e3).round() / 1e3
+fn rounded(value: f64) -> f64 {
+    (value * 1e3).round() / 1e3
 }
 
-/// Several figures of one kind.
+/// Median and range of some samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
     /// The middle one; of an even number the mean of the two in the middle.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub least: f64,
-    /// The most.
+    /// The maximum.
     pub most: f64,
 }
 
 impl Spread {
-    /// `None` of none.
+    /// `None` if there are no samples.
     #[must_use]
-    pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let mut figures: Vec<f64> = figures.into_iter().collect();
-        figures.sort_by(f64::total_cmp);
-        let (least, most) = (*figures.first()?, *figures.last()?);
-        let (low, high) = (figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);
+    pub fn from_samples(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let mut samples: Vec<f64> = samples.into_iter().collect();
+        samples.sort_by(f64::total_cmp);
+        let (least, most) = (*samples.first()?, *samples.last()?);
+        let (low, high) = (samples[(samples.len() - 1) / 2], samples[samples.len() / 2]);
         Some(Self { median: f64::midpoint(low, high), least, most })
     }
 }
@@ -71,15 +71,15 @@ mod tests {
     #[test]
     fn a_row_has_the_shape_that_every_bench_prints() {
         assert_eq!(
-            serde_json::to_string(&Row::of("idle", "blackout_ms", 80.0, 300.0, "qemu-precopy-tcp")).unwrap(),
+            serde_json::to_string(&BenchRow::new("idle", "blackout_ms", 80.0, 300.0, "qemu-precopy-tcp")).unwrap(),
             r#"{"case":"idle","metric":"blackout_ms","pollux":80.0,"peer":300.0,"peer_name":"qemu-precopy-tcp","ratio":0.267}"#
         );
     }
 
     #[test]
-    fn the_median_is_the_middle_and_the_spread_is_what_there_was() {
-        assert_eq!(Spread::of([3.0, 1.0, 9.0]), Some(Spread { median: 3.0, least: 1.0, most: 9.0 }));
-        assert_eq!(Spread::of([4.0, 1.0, 9.0, 2.0]), Some(Spread { median: 3.0, least: 1.0, most: 9.0 }));
-        assert_eq!(Spread::of([]), None);
+    fn spread_has_median_and_range() {
+        assert_eq!(Spread::from_samples([3.0, 1.0, 9.0]), Some(Spread { median: 3.0, least: 1.0, most: 9.0 }));
+        assert_eq!(Spread::from_samples([4.0, 1.0, 9.0, 2.0]), Some(Spread { median: 3.0, least: 1.0, most: 9.0 }));
+        assert_eq!(Spread::from_samples([]), None);
     }
 }

@@ -1,4 +1,4 @@
-//! `steady`: a protected VM on hosts that are busy, and nobody dies. Each change of its owner or of its second node is one too many.
+//! `steady`: a protected VM on busy hosts without failures. Any change of its owner or secondary is spurious.
 
 use std::{
     thread,
@@ -10,32 +10,32 @@ use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    busy,
+    cpu_load,
     footprint::Footprint,
-    lockstep::{Load, Vm},
-    stage::{Stage, WorkspaceHandle},
+    lockstep::{GuestLoad, ProtectedVm},
+    testbed::{BenchTestbed, WorkspaceHandle},
     vm::NAME,
 };
 
-/// Between two requests of the client outside.
-const ASKING: Duration = Duration::from_millis(50);
+/// Interval between client requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest wait for an answer.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// Between two looks at the VM.
-const LOOKING: Duration = Duration::from_secs(5);
-/// Figures are also given for each such part of a run, to show what grows with time.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between polls of the VM.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Results are also reported per window of this length, to reveal growth over time.
 const WINDOW: Duration = Duration::from_mins(10);
 
 /// Length of the run, and what keeps the hosts busy.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Wish {
+pub(crate) struct SteadyOptions {
     /// Minutes to watch.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     minutes: u64,
     /// The VM's protection.
-    #[arg(long, value_enum, default_value_t = Kind::Lockstep)]
-    protect: Kind,
-    /// Threads that do nothing but keep a processor busy [default: one for each].
+    #[arg(long, value_enum, default_value_t = ProtectionMode::Lockstep)]
+    protect: ProtectionMode,
+    /// Number of threads that keep a CPU busy [default: one per CPU].
     #[arg(long)]
     busy: Option<usize>,
     /// The guest has no guest agent.
@@ -48,20 +48,20 @@ pub(crate) struct Wish {
 
 /// The protection of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Kind {
-    /// A second node that goes on with it.
+enum ProtectionMode {
+    /// A secondary takes over.
     Lockstep,
-    /// Another node that starts it.
+    /// Another node restarts it.
     Restart,
 }
 
 /// The findings.
 #[derive(Debug, Serialize)]
-pub(crate) struct Watched {
+pub(crate) struct SteadyResult {
     minutes: f64,
-    /// Entries in the log that changed who runs the VM or who stands by.
+    /// Log entries that changed the VM's owner or secondary.
     changes: u64,
-    /// Looks at which the VM would not have survived its host.
+    /// Polls at which the VM would not have survived a host failure.
     unprotected: u64,
     answers: u64,
     longest_wait_ms: f64,
@@ -93,44 +93,46 @@ impl Window {
 struct Pair {
     node: String,
     generation: u64,
-    secondary: Option<Second>,
+    secondary: Option<Secondary>,
     #[serde(default)]
     at_risk: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct Second {
+struct Secondary {
     node: String,
 }
 
-/// Watches; the lab is left for its owner to take down.
-pub(crate) fn run(workspace: &WorkspaceHandle, wish: &Wish) -> Result<Watched> {
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(workspace: &WorkspaceHandle, options: &SteadyOptions) -> Result<SteadyResult> {
     eprintln!("bench: bringing up three nodes");
-    let stage = Stage { with_agent: !wish.no_agent, ..Stage::set_up(workspace)? };
-    let vm = Vm::start(&stage)?;
-    match wish.protect {
-        Kind::Lockstep => vm.protect(true)?,
-        Kind::Restart => stage.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
+    let testbed = BenchTestbed { with_agent: !options.no_agent, ..BenchTestbed::set_up(workspace)? };
+    let vm = ProtectedVm::start(&testbed)?;
+    match options.protect {
+        ProtectionMode::Lockstep => vm.protect(true)?,
+        ProtectionMode::Restart => testbed.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
     }
-    [Load::Disk, Load::Dirty20].iter().filter(|_| !wish.idle).try_for_each(|load| load.begin(&stage))?;
-    let time = Duration::from_secs(60 * wish.minutes);
-    let watched = busy::beside(wish.busy.unwrap_or_else(busy::all), || watch(&stage, Instant::now(), time))?;
-    vm.end()?;
-    Ok(watched)
+    [GuestLoad::Disk, GuestLoad::Dirty20].iter().filter(|_| !options.idle).try_for_each(|load| load.start(&testbed))?;
+    let time = Duration::from_secs(60 * options.minutes);
+    let result = cpu_load::with_load(options.busy.unwrap_or_else(cpu_load::cpu_count), || {
+        watch(&testbed, Instant::now(), time)
+    })?;
+    vm.destroy()?;
+    Ok(result)
 }
 
-fn watch(stage: &Stage, begun: Instant, time: Duration) -> Result<Watched> {
-    let (mut guest, first) = (stage.talk(ANSWER_MAX)?, look(stage)?);
-    let (mut pair, mut looked) = (first.clone(), Instant::now());
+fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<SteadyResult> {
+    let (mut guest, first) = (testbed.connect(RESPONSE_TIMEOUT)?, current_pair(testbed)?);
+    let (mut pair, mut polled) = (first.clone(), Instant::now());
     let (mut unprotected, mut answers, mut longest) = (0, 0, Duration::ZERO);
     let (mut windows, mut longest_in_window, mut window_end) = (Vec::new(), Duration::ZERO, WINDOW.min(time));
     loop {
-        let asked = Instant::now();
-        guest.ask("INC").context("the guest does not answer")?;
-        (answers, longest) = (answers + 1, longest.max(asked.elapsed()));
-        longest_in_window = longest_in_window.max(asked.elapsed());
-        if begun.elapsed() >= window_end {
-            let daemons = stage.lab.status()?.nodes.iter().map(Footprint::of).collect::<Result<_, _>>()?;
+        let sent = Instant::now();
+        guest.request("INC").context("the guest does not respond")?;
+        (answers, longest) = (answers + 1, longest.max(sent.elapsed()));
+        longest_in_window = longest_in_window.max(sent.elapsed());
+        if started.elapsed() >= window_end {
+            let daemons = testbed.lab.status()?.nodes.iter().map(Footprint::measure).collect::<Result<_, _>>()?;
             let longest_wait_ms = std::mem::take(&mut longest_in_window).as_millis();
             let window = Window { until_minute: window_end.as_secs() / 60, longest_wait_ms, daemons };
             eprintln!("bench: {}", window.text());
@@ -140,18 +142,18 @@ fn watch(stage: &Stage, begun: Instant, time: Duration) -> Result<Watched> {
             }
             window_end = time.min(window_end + WINDOW);
         }
-        if looked.elapsed() >= LOOKING {
-            let now = look(stage)?;
+        if polled.elapsed() >= POLL_INTERVAL {
+            let now = current_pair(testbed)?;
             unprotected += u64::from(now.at_risk);
             if now != pair {
-                eprintln!("bench: after {:.0} s: {pair:?} became {now:?}", begun.elapsed().as_secs_f64());
+                eprintln!("bench: after {:.0} s: {pair:?} became {now:?}", started.elapsed().as_secs_f64());
             }
-            (pair, looked) = (now, Instant::now());
+            (pair, polled) = (now, Instant::now());
         }
-        thread::sleep(ASKING);
+        thread::sleep(REQUEST_INTERVAL);
     }
-    Ok(Watched {
-        minutes: begun.elapsed().as_secs_f64() / 60.0,
+    Ok(SteadyResult {
+        minutes: started.elapsed().as_secs_f64() / 60.0,
         changes: pair.generation - first.generation,
         unprotected,
         answers,
@@ -160,14 +162,14 @@ fn watch(stage: &Stage, begun: Instant, time: Duration) -> Result<Watched> {
     })
 }
 
-fn look(stage: &Stage) -> Result<Pair> {
-    let told = stage.pollux(&["vm", "show", NAME])?;
-    serde_json::from_str(&told).with_context(|| format!("`vm show` told {told}"))
+fn current_pair(testbed: &BenchTestbed) -> Result<Pair> {
+    let output = testbed.pollux(&["vm", "show", NAME])?;
+    serde_json::from_str(&output).with_context(|| format!("unexpected output of `vm show`: {output}"))
 }
 
-/// One line a figure.
-pub(crate) fn table(watched: &Watched) -> String {
-    let Watched { minutes, changes, unprotected, answers, longest_wait_ms, .. } = watched;
+/// One line per metric.
+pub(crate) fn table(result: &SteadyResult) -> String {
+    let SteadyResult { minutes, changes, unprotected, answers, longest_wait_ms, .. } = result;
     format!(
         "watched for             {minutes:.0} min\nchanges of its nodes    {changes}\nseen without protection {unprotected}\n\
          answers to a client     {answers}\nlongest wait for one    {longest_wait_ms:.0} ms"

@@ -1,14 +1,14 @@
-//! `storage-move`: the disk of a guest that writes to it, moved to another node by each system in turn while the guest runs on.
+//! `storage-move`: migrates the disk of a running, writing guest to another node with each system.
 //!
-//! The disk is large and holds data in a quarter of it, in pieces with holes between them. The guest rewrites blocks at its beginning all
-//! the while, and tells what its writes took. Every move has a guest, an image and a target of its own. In turn means A B A B, so
-//! that whatever else the machine does hits all alike.
+//! The disk is large and a quarter full, in extents separated by holes. The guest keeps rewriting blocks at its start
+//! and reports the write latency. Every migration has its own guest, image and target. The systems are interleaved (A B
+//! A B), so that background noise affects all equally.
 
-mod figures;
 mod image;
 mod neighbour;
 mod pollux;
 mod qemu;
+mod stats;
 
 use std::{
     thread,
@@ -17,29 +17,30 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use pollux_bench::Cables;
+use pollux_bench::LinkShaping;
 use tokio::runtime::Handle;
 
-pub(crate) use self::figures::{Comparison, Moved, rows, table, verdicts};
-use self::neighbour::Neighbour;
+use self::neighbour::NoisyNeighbour;
+pub(crate) use self::stats::{Comparison, StorageSample, rows, table, verdicts};
 use crate::{
-    stage::{Stage, WorkspaceHandle},
-    wire::Wire,
+    testbed::{BenchTestbed, WorkspaceHandle},
+    traffic_meter::TrafficMeter,
 };
 
 /// The guest writes, flushes and reads back so many blocks of 4 KiB.
 const BLOCKS: u64 = 7_680;
-const _: () = assert!((BLOCKS << 12) + (1 << 20) < image::FIRST_BYTES, "they lie where the image holds nothing");
-/// The guest writes for so long before a move begins.
-const BEFORE: Duration = Duration::from_secs(1);
+const _: () =
+    assert!((BLOCKS << 12) + (1 << 20) < image::DATA_OFFSET, "the guest's blocks must lie in a hole of the image");
+/// How long the guest writes before a migration.
+const WARM_UP: Duration = Duration::from_secs(1);
 /// Longest wait for an answer of the guest's.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
-/// The moves to measure.
+/// The storage migrations to measure.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Wish {
-    /// Moves with each.
+pub(crate) struct StorageOptions {
+    /// Migrations per system.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
     /// The disk's size, in MiB; a quarter of it holds data.
@@ -48,30 +49,31 @@ pub(crate) struct Wish {
     /// The guest's load on it, in requests per second.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
-    /// Pollux copies so many 10^6 bytes per second at most, and the neighbour writes as many [default: no limit; 200].
+    /// Pollux's copy limit and the neighbour's write rate, in MB/s [default: no limit; 200].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     bandwidth_mb: Option<u64>,
     #[command(flatten)]
-    cables: Cables,
+    cables: LinkShaping,
     /// Only this system, to profile it; may be given several times.
     #[arg(long = "system", value_enum)]
-    systems: Vec<System>,
+    systems: Vec<StorageSystem>,
 }
 
-/// A system that moves disks.
+/// A system that migrates disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum System {
+pub(crate) enum StorageSystem {
     /// Pollux: `volume move`.
     Pollux,
-    /// QEMU's `blockdev-mirror` to a `qemu-nbd` over plain TCP, as it comes: in the background.
+    /// QEMU's `blockdev-mirror` to a `qemu-nbd` over plain TCP, in its default background mode.
     QemuMirror,
     /// The same with `copy-mode=write-blocking`: what is written meanwhile goes to both at once, as with Pollux.
     QemuMirrorBlocking,
-    /// No move: a guest in QEMU alone, beside a program that writes as much to another file. Only by `--system`.
+    /// No migration: a guest in plain QEMU, while a program writes as much to another file. Runs only if named with
+    /// `--system`.
     Neighbour,
 }
 
-impl System {
+impl StorageSystem {
     const ALL: [Self; 3] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorBlocking];
     const PEERS: [Self; 3] = [Self::QemuMirror, Self::QemuMirrorBlocking, Self::Neighbour];
 
@@ -86,105 +88,111 @@ impl System {
 }
 
 /// A guest with its disk.
-trait Guest {
-    /// Moves the disk from source to target: from the wish to the answer that it is done. How long it took until both held the same.
-    fn move_disk(&mut self) -> Result<Duration>;
+trait DiskMigrator {
+    /// Migrates the disk from source to target and waits for completion. Returns the time until both were in sync.
+    fn migrate_disk(&mut self) -> Result<Duration>;
 
-    /// True if its move sends anything to the target.
-    fn uses_the_cable(&self) -> bool {
+    /// True if it sends data to the target.
+    fn uses_network(&self) -> bool {
         true
     }
 
-    /// Ends the guest, and removes what there is of its disk.
-    fn end(self: Box<Self>) -> Result<()>;
+    /// Stops the guest and removes its disk.
+    fn destroy(self: Box<Self>) -> Result<()>;
 }
 
-/// Measures; the lab is left for its owner to take down.
-pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, wish: &Wish) -> Result<Vec<Comparison>> {
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, options: &StorageOptions) -> Result<Vec<Comparison>> {
     eprintln!("bench: bringing up three nodes");
-    let stage = Stage::set_up(workspace)?;
-    wish.cables.lay(&stage.lab, &stage.nodes())?;
-    let image = stage.files.join("image");
-    image::make(&image, wish.size * MIB).context("cannot make the image")?;
-    crate::vm::make_pools(&stage, [&stage.source, &stage.target])?;
-    let systems = if wish.systems.is_empty() { System::ALL.to_vec() } else { wish.systems.clone() };
-    let mut moves = Vec::new();
-    for run in 1..=wish.runs {
+    let testbed = BenchTestbed::set_up(workspace)?;
+    options.cables.apply(&testbed.lab, &testbed.nodes())?;
+    let image = testbed.files.join("image");
+    image::create(&image, options.size * MIB).context("cannot create the image")?;
+    crate::vm::create_pools(&testbed, [&testbed.source, &testbed.target])?;
+    let systems = if options.systems.is_empty() { StorageSystem::ALL.to_vec() } else { options.systems.clone() };
+    let mut samples = Vec::new();
+    for run in 1..=options.runs {
         for system in &systems {
-            let what = format!("{run}/{} {:20}", wish.runs, system.name());
-            let guest: Box<dyn Guest + '_> = match system {
-                System::Pollux => Box::new(pollux::Vm::start(&stage, &image, wish.bandwidth_mb)?),
-                System::QemuMirror => Box::new(qemu::Vm::start(&stage, runtime, &image, "background")?),
-                System::QemuMirrorBlocking => Box::new(qemu::Vm::start(&stage, runtime, &image, "write-blocking")?),
-                System::Neighbour => Box::new(Neighbour {
-                    guest: Box::new(qemu::Vm::start(&stage, runtime, &image, "background")?),
-                    file: stage.files.join("neighbour"),
-                    bytes: wish.size * MIB / 4,
-                    mb_per_s: wish.bandwidth_mb.unwrap_or(neighbour::MB_PER_S),
+            let what = format!("{run}/{} {:20}", options.runs, system.name());
+            let guest: Box<dyn DiskMigrator + '_> = match system {
+                StorageSystem::Pollux => Box::new(pollux::PolluxVm::start(&testbed, &image, options.bandwidth_mb)?),
+                StorageSystem::QemuMirror => Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "background")?),
+                StorageSystem::QemuMirrorBlocking => {
+                    Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "write-blocking")?)
+                }
+                StorageSystem::Neighbour => Box::new(NoisyNeighbour {
+                    guest: Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "background")?),
+                    file: testbed.files.join("neighbour"),
+                    bytes: options.size * MIB / 4,
+                    mb_per_s: options.bandwidth_mb.unwrap_or(neighbour::MB_PER_S),
                 }),
             };
-            let moved = measure(&stage, guest, wish).with_context(|| format!("{what} failed"))?;
-            eprintln!("bench: {what} {moved}");
-            moves.push((*system, moved));
+            let sample = measure(&testbed, guest, options).with_context(|| format!("{what} failed"))?;
+            eprintln!("bench: {what} {sample}");
+            samples.push((*system, sample));
         }
     }
-    Ok(figures::compare(&moves))
+    Ok(stats::compare(&samples))
 }
 
-/// One guest: booted, its disk moved and checked, ended.
-fn measure(stage: &Stage, mut guest: Box<dyn Guest + '_>, wish: &Wish) -> Result<Moved> {
-    stage.booted()?;
-    ask(stage, &format!("DISK /dev/vda {BLOCKS} {}", wish.rate))?;
-    thread::sleep(BEFORE);
-    let idle = Worked::of(&ask(stage, "DISK")?)?;
+/// Boots one guest, migrates and checks its disk, and destroys it.
+fn measure(
+    testbed: &BenchTestbed,
+    mut guest: Box<dyn DiskMigrator + '_>,
+    options: &StorageOptions,
+) -> Result<StorageSample> {
+    testbed.wait_booted()?;
+    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
+    thread::sleep(WARM_UP);
+    let idle = GuestDiskStats::parse(&request_ok(testbed, "DISK")?)?;
     ensure!(idle.writes > 0, "the guest writes nothing: {idle:?}");
-    // What writes take is counted anew.
-    ask(stage, &format!("DISK /dev/vda {BLOCKS} {}", wish.rate))?;
+    // Resets the latency statistics.
+    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
 
-    let wire = Wire::watch(&stage.source);
-    let begun = Instant::now();
-    let equal = guest.move_disk()?;
-    let total = begun.elapsed();
-    let worked = Worked::of(&ask(stage, "DISK")?)?;
-    let traffic = wire.end();
-    let wire_bytes = if guest.uses_the_cable() { traffic?.bytes } else { 0 };
+    let meter = TrafficMeter::start(&testbed.source);
+    let started = Instant::now();
+    let synced = guest.migrate_disk()?;
+    let total = started.elapsed();
+    let disk_stats = GuestDiskStats::parse(&request_ok(testbed, "DISK")?)?;
+    let traffic = meter.finish();
+    let wire_bytes = if guest.uses_network() { traffic?.bytes } else { 0 };
 
-    ensure!(worked.errors == 0 && worked.writes > idle.writes, "the guest could not write: {worked:?}");
-    ask(stage, &format!("DISK /dev/vda {BLOCKS} 0"))?;
-    ask(stage, "DISKCHECK").context("after the move")?;
-    guest.end()?;
-    Ok(Moved {
+    ensure!(disk_stats.errors == 0 && disk_stats.writes > idle.writes, "the guest could not write: {disk_stats:?}");
+    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} 0"))?;
+    request_ok(testbed, "DISKCHECK").context("after the migration")?;
+    guest.destroy()?;
+    Ok(StorageSample {
         total,
-        equal,
+        synced,
         wire_bytes,
         idle_p99_us: idle.p99_us,
-        p99_us: worked.p99_us,
-        longest_ms: worked.longest_ms,
+        p99_us: disk_stats.p99_us,
+        longest_ms: disk_stats.longest_ms,
     })
 }
 
-fn ask(stage: &Stage, request: &str) -> Result<String> {
-    let answer = stage.talk(ANSWER_MAX)?.ask(request);
-    let answer = answer.with_context(|| format!("the guest did not answer {request}"))?;
-    ensure!(answer.starts_with("OK"), "the guest answered {request} by {answer:?}");
-    Ok(answer)
+fn request_ok(testbed: &BenchTestbed, request: &str) -> Result<String> {
+    let response = testbed.connect(RESPONSE_TIMEOUT)?.request(request);
+    let response = response.with_context(|| format!("the guest did not answer {request}"))?;
+    ensure!(response.starts_with("OK"), "unexpected guest response to {request}: {response:?}");
+    Ok(response)
 }
 
-/// The guest's report of its work.
+/// The guest's disk statistics.
 #[derive(Debug, Clone, Copy)]
-struct Worked {
+struct GuestDiskStats {
     writes: u64,
     errors: u64,
     longest_ms: u64,
     p99_us: u64,
 }
 
-impl Worked {
-    fn of(told: &str) -> Result<Self> {
-        let words: Vec<&str> = told.split_whitespace().collect();
+impl GuestDiskStats {
+    fn parse(line: &str) -> Result<Self> {
+        let words: Vec<&str> = line.split_whitespace().collect();
         let number = |name: &str| {
-            let at = words.iter().position(|word| *word == name).with_context(|| format!("no {name} in {told:?}"))?;
-            words.get(at + 1).and_then(|word| word.parse().ok()).with_context(|| format!("no number in {told:?}"))
+            let at = words.iter().position(|word| *word == name).with_context(|| format!("no {name} in {line:?}"))?;
+            words.get(at + 1).and_then(|word| word.parse().ok()).with_context(|| format!("no number in {line:?}"))
         };
         let (writes, errors) = (number("writes")?, number("errors")?);
         Ok(Self { writes, errors, longest_ms: number("longest_ms")?, p99_us: number("p99_us")? })
@@ -196,10 +204,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_guest_says_is_read_by_name() {
-        let told = "OK writes 7 reads 2 flushes 1 errors 0 longest_ms 12 p99_us 345";
-        let worked = Worked::of(told).unwrap();
-        assert_eq!((worked.writes, worked.errors, worked.longest_ms, worked.p99_us), (7, 0, 12, 345));
-        assert!(Worked::of("OK writes 7").is_err());
+    fn guest_stats_are_parsed_by_name() {
+        let line = "OK writes 7 reads 2 flushes 1 errors 0 longest_ms 12 p99_us 345";
+        let disk_stats = GuestDiskStats::parse(line).unwrap();
+        assert_eq!((disk_stats.writes, disk_stats.errors, disk_stats.longest_ms, disk_stats.p99_us), (7, 0, 12, 345));
+        assert!(GuestDiskStats::parse("OK writes 7").is_err());
     }
 }

@@ -3,11 +3,11 @@
 use std::fs;
 
 use anyhow::Result;
-use pollux_lab::Host;
+use pollux_lab::LabHost;
 
 use crate::{
-    mover::{CPU, MACHINE, VCPUS},
-    stage::{MAC, Stage},
+    migrator::{CPU, MACHINE, VCPUS},
+    testbed::{BenchTestbed, MAC},
 };
 
 pub(crate) const NAME: &str = "bench";
@@ -16,37 +16,37 @@ const POOL: &str = "bench";
 /// The memory of a guest that does little, in MiB.
 pub(crate) const MEMORY_MIB: u32 = 256;
 
-/// Makes a pool on each of these nodes.
-pub(crate) fn make_pools<'a>(stage: &Stage, nodes: impl IntoIterator<Item = &'a Host>) -> Result<()> {
+/// Creates a pool on each of these nodes.
+pub(crate) fn create_pools<'a>(testbed: &BenchTestbed, nodes: impl IntoIterator<Item = &'a LabHost>) -> Result<()> {
     for node in nodes {
-        let directory = stage.files.join(format!("pool-{}", node.name()));
+        let directory = testbed.files.join(format!("pool-{}", node.name()));
         fs::create_dir(&directory)?;
-        let program = stage.programs.pollux.to_string_lossy();
-        Stage::on(node, &[&*program, "pool", "add", POOL, &directory.to_string_lossy()])?;
+        let program = testbed.programs.pollux.to_string_lossy();
+        BenchTestbed::run_on(node, &[&*program, "pool", "add", POOL, &directory.to_string_lossy()])?;
     }
     Ok(())
 }
 
 /// The pool of a node.
-pub(crate) fn place(node: &str) -> String {
+pub(crate) fn pool_on(node: &str) -> String {
     format!("{node}:{POOL}")
 }
 
 /// Starts the VM, whose volume exists.
-pub(crate) fn start(stage: &Stage, memory_mib: u32) -> Result<()> {
+pub(crate) fn start(testbed: &BenchTestbed, memory_mib: u32) -> Result<()> {
     let memory = memory_mib.to_string();
-    let (kernel, initrd) = (stage.programs.kernel.to_string_lossy(), stage.programs.initrd.to_string_lossy());
-    let agent = if stage.with_agent { "" } else { " pollux.agent=off" };
-    let (append, nic) = (Stage::append() + agent, format!("br0,mac={MAC}"));
-    let mut words = vec!["vm", "create", NAME, "--node", stage.source.name(), "--memory", &memory, "--nic", &nic];
-    words.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", DISK]);
-    words.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
-    stage.pollux(&words).map(drop)
+    let (kernel, initrd) = (testbed.programs.kernel.to_string_lossy(), testbed.programs.initrd.to_string_lossy());
+    let agent = if testbed.with_agent { "" } else { " pollux.agent=off" };
+    let (append, nic) = (BenchTestbed::kernel_cmdline() + agent, format!("br0,mac={MAC}"));
+    let mut args = vec!["vm", "create", NAME, "--node", testbed.source.name(), "--memory", &memory, "--nic", &nic];
+    args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", DISK]);
+    args.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
+    testbed.pollux(&args).map(drop)
 }
 
-/// Ends it, and deletes its volume.
-pub(crate) fn end(stage: &Stage) -> Result<()> {
-    stage.pollux(&["vm", "stop", NAME, "--force"])?;
-    stage.pollux(&["vm", "delete", NAME])?;
-    stage.pollux(&["volume", "delete", DISK, "--yes"]).map(drop)
+/// Deletes the VM and its volume.
+pub(crate) fn destroy(testbed: &BenchTestbed) -> Result<()> {
+    testbed.pollux(&["vm", "stop", NAME, "--force"])?;
+    testbed.pollux(&["vm", "delete", NAME])?;
+    testbed.pollux(&["volume", "delete", DISK, "--yes"]).map(drop)
 }

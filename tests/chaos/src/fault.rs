@@ -1,4 +1,4 @@
-//! Faults, one a round. All of them end by themselves.
+//! The faults of a lab, one per round. All are time-limited.
 
 use std::time::Duration;
 
@@ -7,51 +7,51 @@ use pollux_state::chaos::FaultKind;
 
 use crate::guests::{GUESTS, node};
 
-/// Something that is done to the cluster.
+/// A fault to inject into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A node's daemon is killed, and its guests with it; it is started again after a while.
     Kill {
         /// The daemon's node.
         node: u8,
-        /// For how long it stays away.
-        away: Duration,
+        /// How long it stays down.
+        duration: Duration,
     },
-    /// A node's daemon stands still for a while.
+    /// A node's daemon is paused for a while.
     Pause {
         /// The daemon's node.
         node: u8,
-        /// Its guests stand still, too, as on a host that has stopped in its tracks.
+        /// Its guests are paused too, as on a frozen host.
         with_guests: bool,
         /// For how long.
-        away: Duration,
+        duration: Duration,
     },
-    /// Nodes do not hear each other for a while.
+    /// A temporary network partition.
     Cut {
         /// The cable, and the direction.
         cable: Cable,
         /// For how long.
-        away: Duration,
+        duration: Duration,
     },
     /// A guest's QEMU is killed.
     KillVm {
         /// The guest's number, from 0.
         guest: usize,
-        /// It is that of the copy on the second node, and not the guest's own.
+        /// Kill the standby on the secondary instead of the primary's QEMU.
         copy: bool,
     },
-    /// A node's daemon does this to itself for a while. Nobody else could.
-    Itself {
+    /// A temporary fault that only the daemon itself can inject.
+    Internal {
         /// The daemon's node.
         node: u8,
         /// The kind.
         kind: FaultKind,
-        /// A fault of disks is one of its log, and not of its pools.
+        /// A storage fault targets the log instead of the pools.
         of_log: bool,
         /// For how long.
-        away: Duration,
+        duration: Duration,
     },
-    /// A node's daemon is restarted in order under its guests, as by an upgrade.
+    /// A node's daemon restarts gracefully and keeps its guests, as in an upgrade.
     Restart {
         /// The daemon's node.
         node: u8,
@@ -67,7 +67,7 @@ impl Fault {
             Self::Pause { .. } => FaultKind::Pause,
             Self::Cut { .. } => FaultKind::Cut,
             Self::KillVm { .. } => FaultKind::KillVm,
-            Self::Itself { kind, .. } => *kind,
+            Self::Internal { kind, .. } => *kind,
             Self::Restart { .. } => FaultKind::Restart,
         }
     }
@@ -77,95 +77,97 @@ impl Fault {
     pub fn kind(&self) -> &'static str {
         match *self {
             Self::Pause { with_guests: true, .. } => "freeze",
-            Self::Itself { kind: FaultKind::Full, of_log: true, .. } => "log-full",
-            Self::Itself { kind: FaultKind::IoError, of_log: true, .. } => "log-error",
-            Self::Itself { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
+            Self::Internal { kind: FaultKind::Full, of_log: true, .. } => "log-full",
+            Self::Internal { kind: FaultKind::IoError, of_log: true, .. } => "log-error",
+            Self::Internal { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
             Self::Kill { .. }
             | Self::Pause { .. }
             | Self::Cut { .. }
             | Self::KillVm { .. }
-            | Self::Itself { .. }
+            | Self::Internal { .. }
             | Self::Restart { .. } => self.nearest_kind().name(),
         }
     }
 
-    /// Its duration; zero: it is over at once.
+    /// Its duration; zero if it is instantaneous.
     #[must_use]
-    pub const fn lasts(&self) -> Duration {
+    pub const fn duration(&self) -> Duration {
         match self {
-            Self::Kill { away, .. } | Self::Pause { away, .. } | Self::Cut { away, .. } | Self::Itself { away, .. } => {
-                *away
-            }
+            Self::Kill { duration, .. }
+            | Self::Pause { duration, .. }
+            | Self::Cut { duration, .. }
+            | Self::Internal { duration, .. } => *duration,
             Self::KillVm { .. } | Self::Restart { .. } => Duration::ZERO,
         }
     }
 
-    /// A host is silent for a while, and its guests live.
+    /// True if a host is unreachable for a while but its guests survive.
     #[must_use]
-    pub const fn is_silence(&self) -> bool {
+    pub const fn isolates_node(&self) -> bool {
         match self {
             Self::Pause { .. } | Self::Cut { .. } => true,
-            Self::Kill { .. } | Self::KillVm { .. } | Self::Restart { .. } | Self::Itself { .. } => false,
+            Self::Kill { .. } | Self::KillVm { .. } | Self::Restart { .. } | Self::Internal { .. } => false,
         }
     }
 
-    /// The same for another node; of a cable, for one of its ends.
+    /// Retargets the fault, or one end of its link, to another node.
     #[must_use]
-    pub const fn at(self, number: u8) -> Self {
+    pub const fn with_node(self, number: u8) -> Self {
         match self {
-            Self::Kill { away, .. } => Self::Kill { node: number, away },
-            Self::Pause { with_guests, away, .. } => Self::Pause { node: number, with_guests, away },
-            Self::Cut { cable, away } => {
+            Self::Kill { duration, .. } => Self::Kill { node: number, duration },
+            Self::Pause { with_guests, duration, .. } => Self::Pause { node: number, with_guests, duration },
+            Self::Cut { cable, duration } => {
                 let cable = match cable {
-                    Cable::Of(_) => Cable::Of(number),
+                    Cable::All(_) => Cable::All(number),
                     Cable::Between(one, other) if other == number => Cable::Between(number, one),
                     Cable::Between(_, other) => Cable::Between(number, other),
-                    Cable::Towards { from, to } if to == number => Cable::Towards { from: number, to: from },
-                    Cable::Towards { to, .. } => Cable::Towards { from: number, to },
+                    Cable::OneWay { from, to } if to == number => Cable::OneWay { from: number, to: from },
+                    Cable::OneWay { to, .. } => Cable::OneWay { from: number, to },
                 };
-                Self::Cut { cable, away }
+                Self::Cut { cable, duration }
             }
             Self::KillVm { .. } => self,
-            Self::Itself { kind, of_log, away, .. } => Self::Itself { node: number, kind, of_log, away },
+            Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
             Self::Restart { .. } => Self::Restart { node: number },
         }
     }
 
-    /// As the report has it: `cut n1>n2 4s`.
+    /// The report form: `cut n1>n2 4s`.
     #[must_use]
     pub fn text(&self) -> String {
         let kind = self.kind();
         match self {
-            Self::Kill { node: of, away }
-            | Self::Pause { node: of, away, .. }
-            | Self::Itself { node: of, away, .. } => {
-                format!("{kind} {} {}s", node(*of), away.as_secs())
+            Self::Kill { node: of, duration }
+            | Self::Pause { node: of, duration, .. }
+            | Self::Internal { node: of, duration, .. } => {
+                format!("{kind} {} {}s", node(*of), duration.as_secs())
             }
-            Self::Cut { cable, away } => format!("{kind} {cable} {}s", away.as_secs()),
+            Self::Cut { cable, duration } => format!("{kind} {cable} {}s", duration.as_secs()),
             Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
             Self::Restart { node: of } => format!("{kind} {}", node(*of)),
         }
     }
 
-    /// It is done to the guest with this number, or to the node that runs it.
+    /// True if it targets this guest or the node that runs it.
     #[must_use]
     pub fn hits(&self, guest: usize, node: &str) -> bool {
         self.touches(node) || *self == Self::KillVm { guest, copy: false }
     }
 
-    /// It is done to this node's daemon, or to one of its cables.
+    /// True if it targets this node's daemon or one of its links.
     #[must_use]
     pub fn touches(&self, name: &str) -> bool {
         let is = |number: u8| node(number) == name;
         match *self {
-            Self::Kill { node, .. } | Self::Pause { node, .. } | Self::Restart { node } | Self::Itself { node, .. } => {
-                is(node)
-            }
+            Self::Kill { node, .. }
+            | Self::Pause { node, .. }
+            | Self::Restart { node }
+            | Self::Internal { node, .. } => is(node),
             Self::Cut { cable, .. } => match cable {
-                Cable::Of(of) => is(of),
+                Cable::All(of) => is(of),
                 Cable::Between(one, other) => is(one) || is(other),
-                Cable::Towards { from, to } => is(from) || is(to),
+                Cable::OneWay { from, to } => is(from) || is(to),
             },
             Self::KillVm { .. } => false,
         }
@@ -177,25 +179,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_told_as_users_write_it() {
-        let away = Duration::from_secs(4);
-        assert_eq!(Fault::Cut { cable: Cable::Towards { from: 1, to: 2 }, away }.text(), "cut n1>n2 4s");
-        assert_eq!(Fault::Pause { node: 3, with_guests: true, away }.text(), "freeze n3 4s");
+    fn fault_text_matches_scenario_syntax() {
+        let duration = Duration::from_secs(4);
+        assert_eq!(Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration }.text(), "cut n1>n2 4s");
+        assert_eq!(Fault::Pause { node: 3, with_guests: true, duration }.text(), "freeze n3 4s");
         assert_eq!(Fault::KillVm { guest: 0, copy: false }.text(), "kill-vm c-lockstep");
     }
 
     #[test]
     fn a_fault_can_be_aimed_at_another_node() {
-        let away = Duration::from_secs(4);
-        let cut = |cable| Fault::Cut { cable, away }.at(7).text();
-        assert_eq!(Fault::Kill { node: 1, away }.at(7).text(), "kill n7 4s");
+        let duration = Duration::from_secs(4);
+        let cut = |cable| Fault::Cut { cable, duration }.with_node(7).text();
+        assert_eq!(Fault::Kill { node: 1, duration }.with_node(7).text(), "kill n7 4s");
         assert_eq!(cut(Cable::Between(1, 2)), "cut n7:n2 4s");
-        assert_eq!(cut(Cable::Towards { from: 1, to: 7 }), "cut n7>n1 4s", "no cable leads from a node to itself");
+        assert_eq!(cut(Cable::OneWay { from: 1, to: 7 }), "cut n7>n1 4s", "no cable leads from a node to itself");
     }
 
     #[test]
-    fn a_cable_has_two_ends() {
-        let cut = Fault::Cut { cable: Cable::Towards { from: 1, to: 2 }, away: Duration::ZERO };
+    fn cut_affects_both_link_ends() {
+        let cut = Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration: Duration::ZERO };
         assert_eq!(["n1", "n2", "n3"].map(|node| cut.touches(node)), [true, true, false]);
     }
 }

@@ -9,11 +9,11 @@ pub const MEMORY: &str = "224M";
 /// Options of its kernel. The kernel's tests of its own cryptography would take a sixth of the boot's time under emulation.
 pub const KERNEL_OPTIONS: &str = "console=ttyS0 quiet cryptomgr.notests";
 
-/// A VM's protection from the death of its host.
+/// A VM's protection against host failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protection {
-    /// A second node goes on with it.
+    /// A secondary takes over.
     Lockstep,
     /// Another node starts it.
     Restart,
@@ -24,7 +24,7 @@ pub enum Protection {
 impl Protection {
     /// As `pollux vm protect` takes it.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lockstep => "lockstep",
             Self::Restart => "restart",
@@ -35,7 +35,7 @@ impl Protection {
 
 /// A VM, with one volume.
 #[derive(Clone, Copy, Debug)]
-pub struct Guest {
+pub struct LabGuest {
     /// Its name.
     pub name: &'static str,
     /// Its protection, which an operator may change for a while.
@@ -45,25 +45,25 @@ pub struct Guest {
 }
 
 /// All of them.
-pub const GUESTS: [Guest; 5] = [
-    Guest { name: "c-lockstep", protection: Protection::Lockstep, nodes: &[1, 2, 3] },
-    Guest { name: "c-restart1", protection: Protection::Restart, nodes: &[2, 3] },
-    Guest { name: "c-restart2", protection: Protection::Restart, nodes: &[3, 1, 2] },
-    Guest { name: "c-none1", protection: Protection::None, nodes: &[3, 1] },
-    Guest { name: "c-none2", protection: Protection::None, nodes: &[1, 2] },
+pub const GUESTS: [LabGuest; 5] = [
+    LabGuest { name: "c-lockstep", protection: Protection::Lockstep, nodes: &[1, 2, 3] },
+    LabGuest { name: "c-restart1", protection: Protection::Restart, nodes: &[2, 3] },
+    LabGuest { name: "c-restart2", protection: Protection::Restart, nodes: &[3, 1, 2] },
+    LabGuest { name: "c-none1", protection: Protection::None, nodes: &[3, 1] },
+    LabGuest { name: "c-none2", protection: Protection::None, nodes: &[1, 2] },
 ];
 
-/// Those of a lab without an operator: one for each kind of protection that there is.
-pub const PROTECTED: usize = 2;
+/// Number of guests in a lab without an operator: one per protection mode.
+pub const PROTECTED_GUESTS: usize = 2;
 
-/// The guests of a lab that has so many: the first of all.
+/// The first `count` guests.
 #[must_use]
-pub fn guests(count: usize) -> &'static [Guest] {
-    static ALL: [Guest; GUESTS.len()] = GUESTS;
+pub fn guests(count: usize) -> &'static [LabGuest] {
+    static ALL: [LabGuest; GUESTS.len()] = GUESTS;
     &ALL[..count.min(ALL.len())]
 }
 
-impl Guest {
+impl LabGuest {
     /// The name of its volume.
     #[must_use]
     pub fn volume(&self) -> String {

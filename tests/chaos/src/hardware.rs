@@ -1,14 +1,14 @@
-//! The ways in which the guests of a lab differ, as users' VMs do. Pure.
+//! Hardware variations of the lab guests, to resemble users' VMs. Pure.
 
 use std::collections::BTreeSet;
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use crate::guests::{Guest, Protection};
+use crate::guests::{LabGuest, Protection};
 
 /// A difference from the plain guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Feature {
+pub enum GuestFeature {
     /// It runs no guest agent.
     NoAgent,
     /// It has two vCPUs.
@@ -26,30 +26,31 @@ pub enum Feature {
 }
 
 /// The features of one guest.
-pub type Hardware = BTreeSet<Feature>;
+pub type Hardware = BTreeSet<GuestFeature>;
 
-const ALL: [Feature; 7] = [
-    Feature::NoAgent,
-    Feature::TwoVcpus,
-    Feature::ExtraDisk,
-    Feature::Uefi,
-    Feature::Tpm,
-    Feature::Screen,
-    Feature::Viewer,
+const ALL: [GuestFeature; 7] = [
+    GuestFeature::NoAgent,
+    GuestFeature::TwoVcpus,
+    GuestFeature::ExtraDisk,
+    GuestFeature::Uefi,
+    GuestFeature::Tpm,
+    GuestFeature::Screen,
+    GuestFeature::Viewer,
 ];
 
 /// The hardware of each guest. At least one of them has each feature.
 #[must_use]
-pub fn choose(seed: u64, guests: &[Guest]) -> Vec<Hardware> {
+pub fn choose(seed: u64, guests: &[LabGuest]) -> Vec<Hardware> {
     let (mut random, mut all) = (StdRng::seed_from_u64(seed), vec![Hardware::new(); guests.len()]);
     for feature in ALL {
-        let can_have = |guest: &usize| feature != Feature::Tpm || guests[*guest].protection != Protection::Lockstep;
+        let can_have =
+            |guest: &usize| feature != GuestFeature::Tpm || guests[*guest].protection != Protection::Lockstep;
         let able: Vec<usize> = (0..guests.len()).filter(can_have).collect();
         let certain = able.choose(&mut random).copied();
         for guest in able.into_iter().filter(|guest| Some(*guest) == certain || random.gen_ratio(1, 4)) {
             all[guest].insert(feature);
-            all[guest].extend((feature == Feature::Tpm).then_some(Feature::Uefi));
-            all[guest].extend((feature == Feature::Viewer).then_some(Feature::Screen));
+            all[guest].extend((feature == GuestFeature::Tpm).then_some(GuestFeature::Uefi));
+            all[guest].extend((feature == GuestFeature::Viewer).then_some(GuestFeature::Screen));
         }
     }
     all
@@ -61,11 +62,11 @@ mod tests {
     use crate::guests::GUESTS;
 
     #[test]
-    fn every_lab_has_every_feature_and_lockstep_meets_all_but_the_tpm() {
+    fn labs_cover_all_features_except_lockstep_tpm() {
         let labs: Vec<Vec<Hardware>> = (0..20).map(|seed| choose(seed, &GUESTS)).collect();
         assert!(labs.iter().all(|lab| ALL.iter().all(|feature| lab.iter().any(|guest| guest.contains(feature)))));
         for feature in ALL {
-            assert_eq!(labs.iter().any(|lab| lab[0].contains(&feature)), feature != Feature::Tpm, "{feature:?}");
+            assert_eq!(labs.iter().any(|lab| lab[0].contains(&feature)), feature != GuestFeature::Tpm, "{feature:?}");
         }
     }
 }

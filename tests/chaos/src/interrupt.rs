@@ -1,4 +1,4 @@
-//! The wish to end early, which everything that waits looks at.
+//! A cancellation flag that every wait checks.
 
 use std::{
     sync::{
@@ -22,13 +22,13 @@ impl Interrupt {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Somebody wants an end.
+    /// True if cancellation was requested.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Waits for so long, or until somebody wants an end.
+    /// Sleeps for `time`, or until interrupted.
     pub fn sleep(&self, time: Duration) {
         let end = Instant::now() + time;
         while !self.is_set() {

@@ -1,4 +1,4 @@
-//! Everything that was done in a lab, and when.
+//! A timestamped log of all actions in a lab.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -8,27 +8,27 @@ use std::{
 /// Lines, each with the time since the beginning of the run. Several threads write them.
 #[derive(Debug)]
 pub struct Journal {
-    began: Instant,
+    started: Instant,
     lines: Mutex<Vec<String>>,
 }
 
 impl Journal {
-    /// An empty one of a run that began then.
+    /// An empty journal for a run with this start time.
     #[must_use]
-    pub fn new(began: Instant) -> Self {
-        Self { began, lines: Mutex::default() }
+    pub fn new(started: Instant) -> Self {
+        Self { started, lines: Mutex::default() }
     }
 
     /// Time since the beginning of the run.
     #[must_use]
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
-    /// Something was done.
+    /// Appends an entry.
     pub fn note(&self, what: &str) {
         let now = self.now();
-        let line = format!("{}.{}  {what}", clock(now), now.subsec_millis() / 100);
+        let line = format!("{}.{}  {what}", format_elapsed(now), now.subsec_millis() / 100);
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
     }
 
@@ -38,7 +38,7 @@ impl Journal {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Nothing was done.
+    /// True if there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -54,7 +54,7 @@ impl Journal {
 
 /// A time as `1:02:07` or `2:07`.
 #[must_use]
-pub fn clock(time: Duration) -> String {
+pub fn format_elapsed(time: Duration) -> String {
     let (hours, minutes, seconds) = (time.as_secs() / 3600, time.as_secs() / 60 % 60, time.as_secs() % 60);
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_short() {
-        assert_eq!([41, 127, 3727].map(|s| clock(Duration::from_secs(s))), ["0:41", "2:07", "1:02:07"]);
+    fn elapsed_time_is_formatted_compactly() {
+        assert_eq!([41, 127, 3727].map(|s| format_elapsed(Duration::from_secs(s))), ["0:41", "2:07", "1:02:07"]);
     }
 
     #[test]

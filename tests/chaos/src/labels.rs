@@ -1,6 +1,7 @@
-//! Users on all nodes of a lab who write and read the same labels, while nodes fail: whoever is asked, the answers have to fit one order.
+//! Checks that the cluster state is linearizable: clients on all lab nodes write and read the same labels while nodes
+//! fail.
 //!
-//! Each node has a user of its own, who asks its daemon. A refused change must not happen, and one whose outcome is unknown may.
+//! Each node has a client that uses its daemon. A refused change must not take effect; one with an unknown outcome may.
 
 use std::{
     io,
@@ -12,92 +13,92 @@ use std::{
 
 use pollux_api::{ErrorKind, LabelNode};
 use pollux_http::client::Client;
-use pollux_lab::Host;
-use pollux_probe::order::Histories;
+use pollux_lab::LabHost;
+use pollux_probe::linearizability::RegisterHistories;
 use tokio::{runtime, task::JoinSet, time};
 
-use crate::{interrupt::Interrupt, record::Order};
+use crate::{interrupt::Interrupt, record::OrderCheck};
 
 /// Nodes whose labels they write.
 const LABELLED: [&str; 2] = ["n1", "n2"];
 /// Time between two requests of all of them together. Each change is an entry of the log.
-const ASK_EVERY: Duration = Duration::from_millis(300);
-/// Every so many requests of a user one writes.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
+/// One in this many requests is a write.
 const WRITES_EVERY: usize = 3;
 /// Each value is a label of its own.
 const PREFIX: &str = "order-";
 
-/// All users, until this is dropped.
+/// The clients of all nodes, stopped on drop.
 #[derive(Debug)]
-pub struct Users {
-    histories: Arc<Mutex<Histories>>,
+pub struct LabelClients {
+    histories: Arc<Mutex<RegisterHistories>>,
     stop: Interrupt,
 }
 
 /// One of them.
-struct User {
+struct LabelClient {
     number: usize,
     client: Client,
     pause: Duration,
-    histories: Arc<Mutex<Histories>>,
+    histories: Arc<Mutex<RegisterHistories>>,
     /// Times count from here.
-    began: Instant,
+    started: Instant,
 }
 
-impl Users {
-    /// Has somebody on each of these nodes begin. The run began at `began`.
+impl LabelClients {
+    /// Starts a client on each node. `started` is the start of the run.
     ///
     /// # Errors
-    /// The thread's timers cannot be had.
-    pub fn start(hosts: &[Host], began: Instant) -> io::Result<Self> {
+    /// The runtime cannot be created.
+    pub fn start(hosts: &[LabHost], started: Instant) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let users = Self { histories: Arc::default(), stop: Interrupt::default() };
-        let sockets: Vec<PathBuf> = hosts.iter().filter_map(Host::socket).collect();
-        let pause = ASK_EVERY * u32::try_from(sockets.len()).unwrap_or(u32::MAX);
-        let user = |(number, socket): (usize, PathBuf)| User {
+        let sockets: Vec<PathBuf> = hosts.iter().filter_map(LabHost::socket).collect();
+        let pause = REQUEST_INTERVAL * u32::try_from(sockets.len()).unwrap_or(u32::MAX);
+        let user = |(number, socket): (usize, PathBuf)| LabelClient {
             number,
             client: Client::new(socket),
             pause,
             histories: Arc::clone(&users.histories),
-            began,
+            started,
         };
-        let all: Vec<User> = sockets.into_iter().enumerate().map(user).collect();
+        let all: Vec<LabelClient> = sockets.into_iter().enumerate().map(user).collect();
         let stop = users.stop.clone();
         thread::spawn(move || {
             runtime.block_on(async {
                 let mut tasks = JoinSet::new();
                 for user in all {
-                    tasks.spawn(user.work());
+                    tasks.spawn(user.run());
                 }
                 while !stop.is_set() {
-                    time::sleep(ASK_EVERY).await;
+                    time::sleep(REQUEST_INTERVAL).await;
                 }
-                // Whatever is asked right now ends with the set.
+                // Dropping the set cancels the requests in flight.
             });
         });
         Ok(users)
     }
 
-    /// Answers since the last look, and those that fit no order.
+    /// The response count and linearizability violations since the last check.
     #[must_use]
-    pub fn look(&self) -> Order {
-        let (answers, misfits) = lock(&self.histories).look();
-        Order { answers, misfits }
+    pub fn check(&self) -> OrderCheck {
+        let (answers, misfits) = lock(&self.histories).check();
+        OrderCheck { answers, misfits }
     }
 }
 
-impl Drop for Users {
+impl Drop for LabelClients {
     fn drop(&mut self) {
         self.stop.set();
     }
 }
 
-fn lock(histories: &Mutex<Histories>) -> MutexGuard<'_, Histories> {
+fn lock(histories: &Mutex<RegisterHistories>) -> MutexGuard<'_, RegisterHistories> {
     histories.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl User {
-    async fn work(self) {
+impl LabelClient {
+    async fn run(self) {
         for round in self.number.. {
             let node = LABELLED[round / WRITES_EVERY % LABELLED.len()];
             if round.is_multiple_of(WRITES_EVERY) {
@@ -111,12 +112,12 @@ impl User {
 
     async fn write(&self, node: &str) {
         let register = format!("the labels of {node}");
-        let value = lock(&self.histories).of(&register).write(self.began.elapsed());
+        let value = lock(&self.histories).register(&register).write(self.started.elapsed());
         let labels = LabelNode { labels: vec![format!("{PREFIX}{value}")] };
         let outcome = self.client.label_node(node, &labels).await;
-        let (now, mut histories) = (self.began.elapsed(), lock(&self.histories));
+        let (now, mut histories) = (self.started.elapsed(), lock(&self.histories));
         match outcome.map_err(|error| error.kind) {
-            Ok(_) => histories.of(&register).written(value, now),
+            Ok(_) => histories.register(&register).ack_write(value, now),
             Err(
                 ErrorKind::Invalid
                 | ErrorKind::NotFound
@@ -125,21 +126,21 @@ impl User {
                 | ErrorKind::Unauthorized
                 | ErrorKind::Forbidden,
             ) => {
-                histories.of(&register).refused(value);
+                histories.register(&register).refuse_write(value);
             }
             Err(ErrorKind::Unknown | ErrorKind::Internal) => {}
         }
     }
 
     async fn read(&self, node: &str) {
-        let sent = self.began.elapsed();
-        // A node that cannot tell what is current says nothing.
+        let sent = self.started.elapsed();
+        // A node that cannot confirm that it is up to date returns an error.
         let Ok(nodes) = self.client.nodes().await else { return };
-        let now = self.began.elapsed();
+        let now = self.started.elapsed();
         let labels = nodes.into_iter().find(|view| view.name == node).map(|view| view.labels).unwrap_or_default();
         let value = labels.first().map_or(Some(0), |label| label.strip_prefix(PREFIX)?.parse().ok());
         if let Some(value) = value {
-            lock(&self.histories).of(&format!("the labels of {node}")).read(value, sent, now);
+            lock(&self.histories).register(&format!("the labels of {node}")).read(value, sent, now);
         }
     }
 }

@@ -1,103 +1,105 @@
-//! Faults on purpose, and a verdict on what became of the VMs. `pollux chaos run` is in front of it.
+//! Injects faults and judges their effect on the VMs. This is the engine behind `pollux chaos run`.
 //!
 //! ```text
-//!   options --> course --- fault ---> round ---> gate: is the cluster well again? --> record --> verdict --> page, junit, report
-//!            (file, chance)             |                                               ^
-//!                                       '--- standing, deeds, watching, heard, effects -'
+//!   options --> schedule --> round: inject, observe --> wait for recovery --> record --> verdict --> reports
 //! ```
 //!
-//! Choices; pure:
-//! - [`file`](mod@file) is a scenario as users write it, and decides what that leaves to chance. Its [`victims`]
-//!   are found by their part in a cluster, and [`aim`] makes faults of a lab of them.
-//! - [`scenario`] chooses a [`fault`] for each round, and the [`job`]s of an operator at the same time, on the VMs of [`guests`] with their [`hardware`].
-//! - [`course`] is either of them, round after round.
+//! Choosing faults (pure):
+//! - `scenario_file` parses a user's scenario and randomizes what it omits. `victims` resolves targets by their role in
+//!   the cluster, and `targeting` turns them into lab faults.
+//! - `generator` picks a random fault and concurrent operator jobs for each round, on the VMs of `guests` with their
+//!   `hardware`.
+//! - `schedule` yields rounds from either source.
 //!
-//! The cluster's state; pure:
-//! - [`views`] is the JSON of `pollux`, and [`facts`] a look at all of it. [`amiss`] is what is not as it is in a cluster that is well, and
-//!   [`chores`] what the operator has to tidy up.
+//! Cluster state (pure):
+//! - `views` is the JSON of `pollux`, and `inventory` a snapshot of all of it. `health` finds problems, and `cleanup`
+//!   lists what the operator must tidy up.
 //!
-//! Doing it:
-//! - [`stage`] is a lab, by [`own_lab`], with its pools on [`disks`] that outlive the daemons. A `sweeper` takes it down if this process is killed.
-//!   [`nodes`] are asked there, each [`command`] with a limit.
-//! - [`strike`] does a fault, by an [`injector`]: the [`daemons`] themselves, as on real hosts, or the lab. The [`operator`] carries the jobs out;
-//!   [`outcome`] tells what no command may do.
-//! - [`gate`] waits until the cluster is well again.
+//! Execution:
+//! - `testbed` is a `temp_lab` with pools on `disks` that outlive the daemons. A `sweeper` tears it down if this
+//!   process is killed. `nodes` runs commands there, each with a timeout.
+//! - `injection` applies a fault through an `injector`: the daemons themselves, as on real hosts, or the lab. The
+//!   `operator` runs the jobs, and `outcome` detects violations of the CLI contract.
+//! - `recovery` waits until the cluster is healthy.
 //!
-//! Seeing what becomes of it:
-//! - [`watching`] holds each guest to what it acknowledged; a [`workload`] in it keeps the guest's disk busy and knows what was flushed.
-//! - Users write [`labels`] through all nodes, and what they read has to fit.
-//! - [`heard`] knows from which node a guest speaks, and [`census`] which QEMUs there are.
-//! - On real hosts, a [`tunnel`] leads to each daemon. [`asking`] asks users' own VMs, and [`silence`] tells outages from the watcher's own blindness; that is pure.
+//! Observation:
+//! - `guest_monitor` checks that each guest retains what it acknowledged. Its `workload` keeps the disk busy and tracks
+//!   flushed blocks.
+//! - `labels` checks that label reads and writes through all nodes are linearizable.
+//! - `fdb_monitor` tracks which node emits a guest's frames, and `processes` finds QEMU processes.
+//! - On real hosts, a `tunnel` leads to each daemon. `prober` probes the user's VMs, and the pure `outage_tracker`
+//!   separates outages from gaps in monitoring.
 //!
-//! Judging; pure:
-//! - [`standing`] is where a guest was right before a fault and what protected it; [`deeds`] may explain what became of it. [`effects`] puts that
-//!   and what was seen into the record, with the parts of each [`outage`].
-//! - [`record`] is all that a run has seen, and [`verdict`] judges it, whoever made it: a new rule goes there. [`page`](mod@page) and [`junit`] make
-//!   reports of it, for people and for CI, and [`report`] is for a terminal, with [`figures`] and a [`tally`].
-//! - [`observed`] is the same verdict for those who make their own faults: system tests, benches and the demo.
+//! Judging (pure):
+//! - `pre_fault` is a guest's node and protection just before a fault; `operator_actions` may explain what happened to
+//!   it. `effects` records these and the observations, with the phases of each outage.
+//! - `record` holds all observations of a run, and `verdict` judges any record; new rules go there. Reports are HTML,
+//!   JUnit for CI, and text for the terminal.
+//! - `probe_verdict` applies the same verdict to system tests, benchmarks and the demo, which inject their own faults.
 //!
-//! The whole:
-//! - [`round`] plays one round, and [`run`] one after the other until its course or the time is over. [`evidence`] is kept of a lab in which a rule
-//!   was broken, and the run goes on in another. The [`journal`] has all that was done, and when. An [`interrupt`] ends it early, by [`ending`].
-//! - An [`exercise`] is the same on real hosts, where users' own VMs are watched. Both keep a `logbook`.
-//! - [`options`] are those of the command line, and [`outputs`] the files that a run leaves.
+//! Orchestration:
+//! - `round` runs one round, and `run` repeats until the schedule or the time runs out. If a rule is violated,
+//!   `evidence` preserves the lab and the run continues in a new one. The `journal` logs all actions. An `interrupt`,
+//!   set by `signals`, ends the run early.
+//! - `live_run` does the same on real hosts, monitoring the user's VMs. Both use a `recorder`.
+//! - `options` are the command-line options, and `outputs` the files that a run writes.
 
-pub mod aim;
-pub mod amiss;
-pub mod asking;
-pub mod census;
-pub mod chores;
+pub mod cleanup;
 pub mod command;
-pub mod course;
-pub mod daemons;
-pub mod deeds;
+pub mod daemon_injector;
 pub mod disks;
 pub mod effects;
-pub mod ending;
 pub mod evidence;
-#[cfg(test)]
-mod example;
-pub mod exercise;
-pub mod facts;
 pub mod fault;
-pub mod figures;
-pub mod file;
-pub mod gate;
+pub mod fdb_monitor;
+#[cfg(test)]
+mod fixtures;
+pub mod formatting;
+pub mod generator;
+pub mod guest_monitor;
 pub mod guests;
 pub mod hardware;
-pub mod heard;
+pub mod health;
+pub mod injection;
 pub mod injector;
 pub mod interrupt;
+pub mod inventory;
 pub mod job;
 pub mod journal;
 pub mod junit;
 pub mod labels;
-mod logbook;
+pub mod live_run;
 pub mod nodes;
-pub mod observed;
 pub mod operator;
+pub mod operator_actions;
 pub mod options;
 pub mod outage;
+pub mod outage_tracker;
 pub mod outcome;
 pub mod outputs;
-pub mod own_lab;
 pub mod page;
+pub mod pre_fault;
+pub mod probe_verdict;
+pub mod prober;
+pub mod processes;
 pub mod record;
+mod recorder;
+pub mod recovery;
 pub mod report;
 pub mod round;
 pub mod run;
-pub mod scenario;
-pub mod silence;
-pub mod stage;
-pub mod standing;
-pub mod strike;
+pub mod scenario_file;
+pub mod schedule;
+pub mod signals;
+pub mod stats;
 mod sweeper;
-pub mod tally;
+pub mod targeting;
+pub mod temp_lab;
+pub mod testbed;
 mod threads;
 pub mod tunnel;
 pub mod verdict;
 pub mod victims;
 mod viewer;
 pub mod views;
-pub mod watching;
 pub mod workload;

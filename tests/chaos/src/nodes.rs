@@ -1,15 +1,15 @@
-//! The nodes of a lab, as whoever types `pollux` there sees them.
+//! Runs `pollux` commands on the nodes of a lab.
 
-use pollux_lab::Host;
+use pollux_lab::LabHost;
 use serde::de::DeserializeOwned;
 
 use crate::{
-    command::{self, End, Ended},
-    facts::{Facts, words},
-    guests::Guest,
+    command::{self, CommandOutput, ExitReason},
+    guests::LabGuest,
     interrupt::Interrupt,
+    inventory::{ClusterInventory, to_args},
     outcome,
-    threads::each,
+    threads::parallel_map,
     views::{Cluster, Failovers, Vm},
 };
 
@@ -20,33 +20,33 @@ pub enum QueryError {
     #[error("`pollux` cannot be started: {0}")]
     Spawn(std::io::Error),
     #[error("{node}# pollux {command}: {end:?}: {stderr}")]
-    BadAnswer { node: String, command: String, end: End, stderr: String },
+    BadResponse { node: String, command: String, end: ExitReason, stderr: String },
 }
 
-/// All of them, by their numbers from 0.
+/// The nodes of a lab, indexed from 0.
 #[derive(Clone, Debug)]
-pub struct Nodes {
-    hosts: Vec<Host>,
-    guests: &'static [Guest],
+pub struct LabNodes {
+    hosts: Vec<LabHost>,
+    guests: &'static [LabGuest],
     interrupt: Interrupt,
 }
 
-impl Nodes {
-    /// Those with these guests. Commands there end when somebody wants an end.
+impl LabNodes {
+    /// Wraps hosts with these guests. Commands are killed on interrupt.
     #[must_use]
-    pub fn new(hosts: Vec<Host>, guests: &'static [Guest], interrupt: &Interrupt) -> Self {
+    pub fn new(hosts: Vec<LabHost>, guests: &'static [LabGuest], interrupt: &Interrupt) -> Self {
         Self { hosts, guests, interrupt: interrupt.clone() }
     }
 
-    /// The same, whose commands go on all the same.
+    /// A copy whose commands ignore interrupts.
     #[must_use]
-    pub fn undisturbed(&self) -> Self {
+    pub fn uninterruptible(&self) -> Self {
         Self::new(self.hosts.clone(), self.guests, &Interrupt::default())
     }
 
     /// The places where commands run.
     #[must_use]
-    pub fn hosts(&self) -> &[Host] {
+    pub fn hosts(&self) -> &[LabHost] {
         &self.hosts
     }
 
@@ -54,54 +54,54 @@ impl Nodes {
     ///
     /// # Errors
     /// It cannot be started; how it ends is in the result.
-    pub fn run(&self, via: usize, words: &[String]) -> Result<Ended, QueryError> {
+    pub fn run(&self, via: usize, args: &[String]) -> Result<CommandOutput, QueryError> {
         let mut argv = vec!["pollux"];
-        argv.extend(words.iter().map(String::as_str));
+        argv.extend(args.iter().map(String::as_str));
         argv.extend(["-o", "json"]);
-        let ended = command::run(&mut self.hosts[via].command(&argv), outcome::limit(words), &self.interrupt);
-        ended.map_err(QueryError::Spawn)
+        let output = command::run(&mut self.hosts[via].command(&argv), outcome::timeout(args), &self.interrupt);
+        output.map_err(QueryError::Spawn)
     }
 
-    /// Asks a node.
+    /// Runs a query on a node and parses its JSON.
     ///
     /// # Errors
-    /// The node gives another answer, or none.
-    pub fn ask<T: DeserializeOwned>(&self, via: usize, asked: &[&str]) -> Result<T, QueryError> {
-        let ended = self.run(via, &words(asked))?;
-        let answer = (ended.end == End::Code(0)).then(|| serde_json::from_str(&ended.stdout).ok()).flatten();
+    /// The response is invalid or missing.
+    pub fn query<T: DeserializeOwned>(&self, via: usize, args: &[&str]) -> Result<T, QueryError> {
+        let output = self.run(via, &to_args(args))?;
+        let answer = (output.end == ExitReason::Code(0)).then(|| serde_json::from_str(&output.stdout).ok()).flatten();
         answer.ok_or_else(|| {
-            let (node, stderr) = (self.hosts[via].name().to_owned(), ended.stderr.trim().to_owned());
-            QueryError::BadAnswer { node, command: asked.join(" "), end: ended.end, stderr }
+            let (node, stderr) = (self.hosts[via].name().to_owned(), output.stderr.trim().to_owned());
+            QueryError::BadResponse { node, command: args.join(" "), end: output.end, stderr }
         })
     }
 
-    /// Looks at everything; each node has to answer.
+    /// Fetches the full cluster state. Every node must respond.
     ///
     /// # Errors
-    /// The first node that does not, and the reason.
-    pub fn look(&self) -> Result<Facts, QueryError> {
-        // All at once: one that waits for a quorum holds up no other.
-        let clusters = each(0..self.hosts.len(), |via| self.ask::<Cluster>(via, &["cluster", "status"]));
-        Ok(Facts {
+    /// The error of the first node that does not.
+    pub fn inventory(&self) -> Result<ClusterInventory, QueryError> {
+        // In parallel, so that a node waiting for a quorum delays no other.
+        let clusters = parallel_map(0..self.hosts.len(), |via| self.query::<Cluster>(via, &["cluster", "status"]));
+        Ok(ClusterInventory {
             guests: self.guests,
             clusters: clusters.into_iter().collect::<Result<_, _>>()?,
-            vms: self.ask(0, &["vm", "list"])?,
-            volumes: self.ask(0, &["volume", "list"])?,
-            operations: self.ask(0, &["op", "list"])?,
-            snapshots: self.ask(0, &["snapshot", "list"])?,
+            vms: self.query(0, &["vm", "list"])?,
+            volumes: self.query(0, &["volume", "list"])?,
+            operations: self.query(0, &["op", "list"])?,
+            snapshots: self.query(0, &["snapshot", "list"])?,
         })
     }
 
-    /// The VMs, as the first node tells them that answers.
+    /// The VMs, from the first node that responds.
     #[must_use]
     pub fn vms(&self) -> Option<Vec<Vm>> {
-        (0..self.hosts.len()).find_map(|via| self.ask(via, &["vm", "list"]).ok())
+        (0..self.hosts.len()).find_map(|via| self.query(via, &["vm", "list"]).ok())
     }
 
-    /// The last failovers, as the first node tells them that answers.
+    /// The last failovers, from the first node that responds.
     #[must_use]
     pub fn failovers(&self) -> Failovers {
-        let told = (0..self.hosts.len()).find_map(|via| self.ask::<Cluster>(via, &["cluster", "status"]).ok());
-        told.map(|cluster| cluster.failovers).unwrap_or_default()
+        let status = (0..self.hosts.len()).find_map(|via| self.query::<Cluster>(via, &["cluster", "status"]).ok());
+        status.map(|cluster| cluster.failovers).unwrap_or_default()
     }
 }

@@ -1,12 +1,12 @@
-//! Carrying an operator's jobs out. Whatever a command does that none may do is told.
+//! Runs operator jobs, and reports commands that violate the CLI contract.
 
 use crate::{
-    deeds::Deed,
     interrupt::Interrupt,
-    job::{Job, Kind},
+    job::{JobKind, OperatorJob},
     journal::Journal,
-    nodes::{Nodes, QueryError},
-    outcome::{self, CommandError, Outcome},
+    nodes::{LabNodes, QueryError},
+    operator_actions::OperatorAction,
+    outcome::{self, CommandError, CommandOutcome},
 };
 
 /// A command line and its failure. Like [`QueryError`], it has no `source`.
@@ -21,63 +21,69 @@ pub enum OperatorError {
 
 /// The outcome of a job.
 #[derive(Clone, Debug)]
-pub struct Worked {
+pub struct JobResult {
     /// The job.
-    pub job: Job,
+    pub job: OperatorJob,
     /// Each of its commands.
-    pub deeds: Vec<Deed>,
-    /// Crashes, hangs and answers that break a promise.
-    pub broken: Vec<String>,
-    /// The size that the guest's volume was said to have now.
-    pub grown: Option<u64>,
+    pub actions: Vec<OperatorAction>,
+    /// Crashes, hangs and invalid responses.
+    pub violations: Vec<String>,
+    /// The reported new size of the guest's volume.
+    pub grown_to: Option<u64>,
 }
 
-/// Does one job by these commands, from one of these nodes.
+/// Runs the commands of one job on one of these nodes.
 #[must_use]
-pub fn work(job: Job, commands: Vec<Vec<String>>, nodes: &Nodes, journal: &Journal, interrupt: &Interrupt) -> Worked {
-    let mut worked = Worked { job, deeds: Vec::new(), broken: Vec::new(), grown: None };
-    let Job { kind, guest, .. } = job;
+pub fn run_job(
+    job: OperatorJob,
+    commands: Vec<Vec<String>>,
+    nodes: &LabNodes,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> JobResult {
+    let mut result = JobResult { job, actions: Vec::new(), violations: Vec::new(), grown_to: None };
+    let OperatorJob { kind, guest, .. } = job;
     interrupt.sleep(job.after);
-    for words in commands {
+    for args in commands {
         if interrupt.is_set() {
             break;
         }
         let from = journal.now();
-        match command(nodes, job.via(nodes.hosts().len()), &words, journal) {
-            Ok((outcome, answer)) => {
-                worked.deeds.push(Deed { kind, guest, from, until: journal.now(), outcome });
-                if kind == Kind::Grow && outcome == Outcome::Done {
-                    worked.grown = answer["size_bytes"].as_u64();
+        match run_command(nodes, job.via(nodes.hosts().len()), &args, journal) {
+            Ok((outcome, response)) => {
+                result.actions.push(OperatorAction { kind, guest, from, until: journal.now(), outcome });
+                if kind == JobKind::Grow && outcome == CommandOutcome::Done {
+                    result.grown_to = response["size_bytes"].as_u64();
                 }
             }
-            Err(why) => worked.broken.push(why.to_string()),
+            Err(reason) => result.violations.push(reason.to_string()),
         }
     }
-    worked
+    result
 }
 
-/// Has a node carry one command out, and notes it. A success has its answer with it.
+/// Runs one command on a node and journals it. A success includes its JSON response.
 ///
 /// # Errors
-/// The command crashed, hung, or gave an answer that breaks a promise.
-pub fn command(
-    nodes: &Nodes,
+/// The command crashed, hung or gave an invalid response.
+pub fn run_command(
+    nodes: &LabNodes,
     via: usize,
-    words: &[String],
+    args: &[String],
     journal: &Journal,
-) -> Result<(Outcome, serde_json::Value), OperatorError> {
-    let asked = format!("{}# pollux {}", nodes.hosts()[via].name(), words.join(" "));
-    journal.note(&asked);
-    let ended = nodes.run(via, words).map_err(|error| OperatorError::Spawn(asked.clone(), error))?;
-    match outcome::judge(words, &ended) {
-        Ok((outcome, why)) => {
-            let why = if why.is_empty() { why } else { format!(": {why}") };
-            journal.note(&format!("{asked} -> {}{why}", outcome.name()));
-            Ok((outcome, serde_json::from_str(&ended.stdout).unwrap_or_default()))
+) -> Result<(CommandOutcome, serde_json::Value), OperatorError> {
+    let line = format!("{}# pollux {}", nodes.hosts()[via].name(), args.join(" "));
+    journal.note(&line);
+    let output = nodes.run(via, args).map_err(|error| OperatorError::Spawn(line.clone(), error))?;
+    match outcome::classify(args, &output) {
+        Ok((outcome, reason)) => {
+            let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
+            journal.note(&format!("{line} -> {}{reason}", outcome.name()));
+            Ok((outcome, serde_json::from_str(&output.stdout).unwrap_or_default()))
         }
-        Err(why) => {
-            journal.note(&format!("{asked} -> BROKEN: {why}"));
-            Err(OperatorError::Command(asked, why))
+        Err(reason) => {
+            journal.note(&format!("{line} -> BROKEN: {reason}"));
+            Err(OperatorError::Command(line, reason))
         }
     }
 }

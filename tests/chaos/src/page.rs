@@ -1,15 +1,15 @@
-//! The report of a run: one HTML file that needs nothing else, and no scripts. Pure.
+//! The report of a run: one self-contained HTML file without scripts. Pure.
 //!
 //! ```text
 //!   FAIL: what happened, and what to do      headline, findings
 //!   VMs, with their outages and limits       tables
 //!   nodes and VMs over time                  timeline
-//!   faults; parts of each outage             tables
-//!   what was and was not looked at; how to repeat it
+//!   faults; phases of each outage            tables
+//!   what was and was not checked; how to repeat the run
 //! ```
 //!
-//! Names and messages come from users and hosts: only the program's own markup gets into the page unescaped.
-//! `examples/report.rs` makes a page of a record, without a run.
+//! Names and messages come from users and hosts, so everything except the program's own markup is escaped.
+//! `examples/report.rs` renders a record without a run.
 
 mod html;
 mod outages;
@@ -22,22 +22,22 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use self::html::Html;
 use crate::{
-    figures::{grouped, span},
-    record::Record,
-    verdict::{Finding, Judgement, Rule, Verdict, judge},
+    formatting::{format_count, format_ms},
+    record::RunRecord,
+    verdict::{Finding, Judgement, Verdict, VerdictRule, judge},
 };
 
 /// Findings that are shown.
 const FINDINGS_SHOWN: usize = 50;
 
-/// The whole file.
+/// Renders the complete report.
 #[must_use]
-pub fn page(record: &Record) -> String {
+pub fn render_html(record: &RunRecord) -> String {
     let judgement = judge(record);
     let mut html = Html::default();
     html.tag("<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n");
     html.tag("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>");
-    html.text(judgement.verdict.word()).text(": ").text(judgement.reason(record)).tag("</title>\n<style>\n");
+    html.text(judgement.verdict.as_str()).text(": ").text(judgement.reason(record)).tag("</title>\n<style>\n");
     html.tag(include_str!("page/style.css")).tag("</style>\n</head>\n<body>\n<main>\n");
     headline(&mut html, record, &judgement);
     tables::vms(&mut html, record);
@@ -45,26 +45,31 @@ pub fn page(record: &Record) -> String {
     tables::faults(&mut html, record);
     outages::parts(&mut html, record);
     outages::distribution(&mut html, record);
-    looked_at(&mut html, record, &judgement);
+    coverage(&mut html, record, &judgement);
     repeat(&mut html, record);
     html.tag("</main>\n</body>\n</html>\n");
     html.into_text()
 }
 
-fn headline(html: &mut Html, record: &Record, judgement: &Judgement) {
+fn headline(html: &mut Html, record: &RunRecord, judgement: &Judgement) {
     html.tag(match judgement.verdict {
         Verdict::Pass => "<header class=\"pass\">\n",
         Verdict::Fail => "<header class=\"fail\">\n",
         Verdict::Inconclusive => "<header class=\"open\">\n",
     });
-    html.tag("<p class=\"verdict\">").text(judgement.verdict.word()).tag("</p>\n<h1>");
+    html.tag("<p class=\"verdict\">").text(judgement.verdict.as_str()).tag("</p>\n<h1>");
     html.text(judgement.findings.first().map_or_else(|| judgement.reason(record), |first| first.what.clone()));
     html.tag("</h1>\n");
     if let Some(first) = judgement.findings.first() {
         html.tag("<p><b>What to do:</b> ").text(&first.todo).tag("</p>\n");
     }
     let began = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(record.began_ms));
-    html.tag("<p class=\"faint\">").text(&record.place).text(", ").text(began).text(", ").text(span(record.took_ms));
+    html.tag("<p class=\"faint\">")
+        .text(&record.place)
+        .text(", ")
+        .text(began)
+        .text(", ")
+        .text(format_ms(record.took_ms));
     html.text(", seed ").text(record.seed).text(", Pollux ").text(&record.version).tag("</p>\n</header>\n");
     if judgement.findings.len() > 1 {
         html.tag("<section>\n<h2>Findings</h2>\n<ol>\n");
@@ -85,26 +90,32 @@ fn item(html: &mut Html, finding: &Finding) {
     html.text(&finding.what).tag(". <span class=\"faint\">").text(&finding.todo).tag("</span></li>\n");
 }
 
-fn looked_at(html: &mut Html, record: &Record, judgement: &Judgement) {
-    html.tag("<section>\n<h2>Looked at</h2>\n<ul>\n");
-    let (seen, unseen) = judgement.looks.iter().copied().partition::<Vec<_>, _>(|(_, times)| *times > 0);
-    for (rule, times) in seen.into_iter().filter(|(rule, _)| rule.is_about_cluster()) {
-        html.tag("<li>").text(rule.text()).text(": ").text(grouped(times)).tag(" times</li>\n");
+fn coverage(html: &mut Html, record: &RunRecord, judgement: &Judgement) {
+    html.tag("<section>\n<h2>Checked</h2>\n<ul>\n");
+    let (checked, unchecked) = judgement.checks.iter().copied().partition::<Vec<_>, _>(|(_, times)| *times > 0);
+    for (rule, times) in checked.into_iter().filter(|(rule, _)| rule.is_about_cluster()) {
+        html.tag("<li>").text(rule.text()).text(": ").text(format_count(times)).tag(" times</li>\n");
     }
-    html.tag("</ul>\n<h2>Not looked at</h2>\n<ul>\n");
-    let rules = unseen.into_iter().map(|(rule, _)| rule).filter(|rule| *rule != Rule::ProtectedHit).map(|it| it.text());
+    html.tag("</ul>\n<h2>Not checked</h2>\n<ul>\n");
+    let rules = unchecked
+        .into_iter()
+        .map(|(rule, _)| rule)
+        .filter(|rule| *rule != VerdictRule::ProtectedHit)
+        .map(|it| it.text());
     let open = record.rounds.iter().flat_map(|round| &round.open).chain(&record.open).map(String::as_str);
     let all: Vec<&str> = rules.chain(record.unseen.iter().map(String::as_str)).chain(open).collect();
     for what in &all {
         html.tag("<li>").text(what).tag("</li>\n");
     }
     if all.is_empty() {
-        html.tag("<li>Nothing that this kind of run looks at</li>\n");
+        html.tag("<li>Nothing that this kind of run checks</li>\n");
     }
     html.tag("</ul>\n</section>\n");
 }
 
-fn repeat(html: &mut Html, record: &Record) {
+fn repeat(html: &mut Html, record: &RunRecord) {
     html.tag("<section>\n<h2>How to repeat it</h2>\n<pre>").text(record.repeat.join("\n")).tag("</pre>\n");
-    html.tag("<p class=\"faint\">The faults are the same then; what happens at the same moment need not be.</p>\n</section>\n");
+    html.tag(
+        "<p class=\"faint\">The faults will be the same; the timing of concurrent events may differ.</p>\n</section>\n",
+    );
 }

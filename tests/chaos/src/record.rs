@@ -1,16 +1,16 @@
-//! The record of a run: everything that the verdict and the reports are made from. Pure.
+//! The record of a run: the input to the verdict and the reports. Pure.
 //!
-//! It is kept as JSON, so that both can be made again without another run. Times count from the beginning of the run unless their doc says
-//! otherwise. A field that an older record lacks has its default.
+//! It is saved as JSON, so that both can be regenerated without another run. Times are relative to the start of the run
+//! unless stated otherwise. Fields missing from an older record take their defaults.
 
 use serde::{Deserialize, Serialize};
 
 use crate::guests::Protection;
 
-/// A run.
+/// All observations of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct RunRecord {
     /// Version of the program.
     pub version: String,
     /// Place of the run, such as `a lab of 3 nodes`.
@@ -24,15 +24,15 @@ pub struct Record {
     /// Duration in milliseconds.
     pub took_ms: u64,
     /// Limits that the verdict applies.
-    pub limits: Limits,
+    pub limits: OutageLimits,
     /// Names of the nodes.
     pub nodes: Vec<String>,
     /// VMs that were watched.
-    pub vms: Vec<Vm>,
-    /// They are users' own: it is heard whether they answer, and only of canaries somebody can tell if an answer is lost.
+    pub vms: Vec<RecordedVm>,
+    /// The VMs are the user's own: only their availability is probed, and only canaries can reveal lost requests.
     pub users_own: bool,
     /// Faults in their order, each with its effects.
-    pub rounds: Vec<Round>,
+    pub rounds: Vec<RoundRecord>,
     /// Reason for an early end.
     pub stopped: Option<String>,
     /// Checks of the whole run that could not be made, a sentence each.
@@ -44,27 +44,27 @@ pub struct Record {
 /// Limits that the verdict applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Limits {
-    /// Longest silence of a VM in lockstep, in milliseconds.
+pub struct OutageLimits {
+    /// Longest outage of a lockstep VM, in milliseconds.
     pub lockstep_ms: u64,
-    /// Longest silence of a VM that is restarted elsewhere, in milliseconds.
+    /// Longest outage of a VM that is restarted elsewhere, in milliseconds.
     pub restart_ms: u64,
     /// Longest time from the end of a fault until every VM is protected again, in milliseconds.
     pub again_ms: u64,
-    /// Rounds for each fault or check that may fail to happen; 0: all have to happen. A long random run has some that do not.
+    /// One missed fault or check is tolerated per this many rounds; 0 tolerates none. Long random runs miss some.
     pub rounds_per_miss: u64,
 }
 
-impl Default for Limits {
+impl Default for OutageLimits {
     fn default() -> Self {
         Self { lockstep_ms: 2_000, restart_ms: 60_000, again_ms: 300_000, rounds_per_miss: 0 }
     }
 }
 
-impl Limits {
-    /// Longest silence under this protection, in milliseconds. A VM without protection waits for its host, however long that takes.
+impl OutageLimits {
+    /// The outage limit for this protection mode, in milliseconds. An unprotected VM waits for its host indefinitely.
     #[must_use]
-    pub const fn silence_ms(&self, protection: Protection) -> Option<u64> {
+    pub const fn outage_ms(&self, protection: Protection) -> Option<u64> {
         match protection {
             Protection::Lockstep => Some(self.lockstep_ms),
             Protection::Restart => Some(self.restart_ms),
@@ -75,24 +75,24 @@ impl Limits {
 
 /// A VM that was watched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vm {
+pub struct RecordedVm {
     /// Its name.
     pub name: String,
-    /// Protection that its owner wants.
+    /// Its configured protection.
     pub protection: Protection,
 }
 
-/// One fault, and the time until the cluster was well again.
+/// One fault and the recovery from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Round {
+pub struct RoundRecord {
     /// Number, from 1.
     pub number: u32,
     /// The fault as the scenario has it, such as `kill leader 12s`.
     pub fault: String,
     /// Its kind in one word; empty: there was none.
     pub kind: String,
-    /// Nodes that it was done to.
+    /// The targeted nodes.
     pub victims: Vec<String>,
     /// Node that led the cluster before it.
     pub leader: Option<String>,
@@ -100,15 +100,15 @@ pub struct Round {
     pub at_ms: u64,
     /// Duration of the fault, in milliseconds.
     pub lasted_ms: u64,
-    /// Reason why it did not take hold.
+    /// Why it did not take effect.
     pub missed: Option<String>,
     /// Recovery of the cluster.
-    pub again: Again,
-    /// Answers of all nodes about labels, which clients write and read meanwhile.
-    pub labels: Order,
+    pub again: RecoveryResult,
+    /// Linearizability of the labels that clients write and read through all nodes.
+    pub labels: OrderCheck,
     /// Effects on the VMs.
-    pub effects: Vec<Effect>,
-    /// Further promises that were broken, a sentence each.
+    pub effects: Vec<VmEffect>,
+    /// Violations of other guarantees, one message each.
     pub broken: Vec<String>,
     /// Checks that could not be made, a sentence each.
     pub open: Vec<String>,
@@ -117,7 +117,7 @@ pub struct Round {
 /// Recovery of the cluster after a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Again {
+pub enum RecoveryResult {
     /// Every VM was protected again so many milliseconds after the end of the fault.
     After(u64),
     /// Something was still wrong when the wait ended.
@@ -129,92 +129,92 @@ pub enum Again {
 
 /// Effects of a fault on one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Effect {
+pub struct VmEffect {
     /// Name of the VM.
     pub vm: String,
-    /// Protection that it really had. One that is moving, for example, is not in lockstep at that moment.
+    /// Its effective protection. A migrating VM, for example, is not in lockstep at that moment.
     pub protection: Protection,
-    /// Reason why it had less than its owner wants.
+    /// Why it had less protection than configured.
     #[serde(default)]
     pub excuse: Option<String>,
-    /// The fault was done to the node that ran it, or to the VM itself.
+    /// The fault targeted the VM or its node.
     pub hit: bool,
     /// Owners, as seen from outside.
     #[serde(default)]
-    pub owners: Owners,
-    /// Nodes from which it was heard, in their order. The first one may be from before the fault.
+    pub owners: OwnerCheck,
+    /// Nodes that emitted its frames, in order. The first may predate the fault.
     #[serde(default)]
-    pub stays: Vec<Stay>,
-    /// Acknowledged answers that a client holds it to; `None`: no client does.
+    pub stays: Vec<VmSighting>,
+    /// Acknowledged requests that a client verifies; `None` if there is no such client.
     #[serde(default)]
     pub answers: Option<u64>,
-    /// Acknowledged answers and flushed blocks that it has lost, a sentence for each kind.
+    /// Lost acknowledged requests and flushed blocks, one message per kind.
     #[serde(default)]
     pub lost: Vec<String>,
-    /// Its answers about values that several clients write and read at once.
+    /// Linearizability of values that several clients write and read concurrently.
     #[serde(default)]
-    pub order: Order,
-    /// Number of times that it booted anew.
+    pub order: OrderCheck,
+    /// Number of reboots.
     #[serde(default)]
     pub boots: u32,
-    /// The fault, or an operator, is a reason for a new boot.
+    /// The fault or an operator justifies a reboot.
     #[serde(default)]
     pub may_boot: bool,
-    /// Its longest silence; `None`: nobody listened.
+    /// Its longest outage; `None` if not measured.
     #[serde(default)]
-    pub silence: Option<Silence>,
+    pub silence: Option<ObservedOutage>,
 }
 
-/// Answers that have to fit one order.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Order {
-    /// Number of answers that were held against each other; 0: nobody asked.
+pub struct OrderCheck {
+    /// Number of responses checked; 0 if there were no requests.
     pub answers: u64,
-    /// Answers that fit none, a sentence for each value.
+    /// Violations, one message per register.
     pub misfits: Vec<String>,
 }
 
 /// Owners of a VM, as seen from outside.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Owners {
+pub enum OwnerCheck {
     /// There was never more than one.
     One,
     /// There were two at once, with the times and nodes.
     Two(String),
-    /// Nobody looked.
+    /// Not checked.
     #[default]
     Unseen,
 }
 
-/// Beginning of a VM's stay on a node.
+/// The first sighting of a VM on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stay {
+pub struct VmSighting {
     /// Its first sign of life there, in milliseconds.
     pub at_ms: u64,
     /// Name of the node.
     pub node: String,
 }
 
-/// Time without an answer.
+/// A period without responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Silence {
+pub struct ObservedOutage {
     /// The last answer before it, in milliseconds.
     pub at_ms: u64,
     /// Its length in milliseconds.
     pub ms: u64,
-    /// Time in which the watcher did not ask, in milliseconds. The VM is to blame for the rest alone.
+    /// Time in which the prober did not probe, in milliseconds. Only the rest counts against the VM.
     #[serde(default)]
     pub blind_ms: u64,
-    /// Its parts in their order, as far as the new owner has recorded them.
+    /// Its phases in order, if the new owner recorded them.
     #[serde(default)]
-    pub parts: Vec<Part>,
+    pub parts: Vec<OutagePhase>,
 }
 
-/// A part of an outage.
+/// A phase of an outage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct OutagePhase {
     /// Name, such as `noticed`.
     pub name: String,
     /// Length in milliseconds.

@@ -1,4 +1,4 @@
-//! Taking a lab down although whoever made it was killed: nothing of it runs then, so another process waits for its end.
+//! A watchdog process that tears a lab down if its creator is killed.
 
 use std::{
     io,
@@ -8,7 +8,7 @@ use std::{
 
 use pollux_lab::LabName;
 
-/// Sweeps when its standard input ends, which is when nobody holds the other end any more.
+/// Cleans up when its standard input closes.
 const SWEEP: &str = r#"cat > /dev/null; exec "$0" lab down --name "$1""#;
 
 /// A process that takes the lab down once this one is gone without having [dismissed](Self::dismiss) it.
@@ -16,11 +16,11 @@ const SWEEP: &str = r#"cat > /dev/null; exec "$0" lab down --name "$1""#;
 pub(crate) struct Sweeper(Child);
 
 impl Sweeper {
-    /// Starts it in a session of its own, so that what ends this process's group does not end it.
+    /// Starts it in its own session, so that it survives signals to our process group.
     ///
     /// # Errors
     /// It cannot be started.
-    pub(crate) fn wait_for(pollux: &Path, lab: &LabName) -> io::Result<Self> {
+    pub(crate) fn spawn(pollux: &Path, lab: &LabName) -> io::Result<Self> {
         let mut command = Command::new("setsid");
         command.args(["sh", "-c", SWEEP]).arg(pollux).arg(lab.as_str());
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)

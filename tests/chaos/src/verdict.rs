@@ -1,32 +1,32 @@
-//! The verdict on a run, by its record. Pure.
+//! Derives the verdict on a run from its record. Pure.
 //!
 //! ```text
-//!   record --> each rule looks at it --> findings --> FAIL          a rule about the cluster was broken
-//!                                                 --> INCONCLUSIVE  none was, but a rule about the run itself
-//!                                                 --> PASS          every rule was looked at, and none was broken
+//!   record --> check each rule --> findings --> FAIL          a cluster rule was violated
+//!                                           --> INCONCLUSIVE  only a rule about the run itself was
+//!                                           --> PASS          every rule was checked, and none was violated
 //! ```
 //!
-//! One more rule is one more variant of [`Rule`], with a line in its methods and one in the tests, which also show that nothing else finds the
-//! same defect.
+//! To add a rule, add a variant of [`VerdictRule`], an arm in its methods and a case in the tests, which also show that
+//! no other rule finds the same defect.
 
 mod rules;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    figures::grouped,
-    record::{Record, Round},
+    formatting::format_count,
+    record::{RoundRecord, RunRecord},
 };
 
-pub use rules::Rule;
+pub use rules::VerdictRule;
 
 /// The verdict on a run. The worst of several is the greatest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Every rule was looked at, and none was broken.
+    /// Every rule was checked, and none was violated.
     Pass,
-    /// It broke none, but too little was looked at.
+    /// The cluster violated no rule, but too little was checked.
     Inconclusive,
     /// The cluster broke a rule.
     Fail,
@@ -35,7 +35,7 @@ pub enum Verdict {
 impl Verdict {
     /// In one word.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Pass => "PASS",
             Self::Fail => "FAIL",
@@ -58,7 +58,7 @@ impl Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The rule.
-    pub rule: Rule,
+    pub rule: VerdictRule,
     /// Number of the round; `None`: it is about the whole run.
     pub round: Option<u32>,
     /// Name of the VM, if it is about one.
@@ -76,30 +76,30 @@ pub struct Judgement {
     pub verdict: Verdict,
     /// Broken rules: those about the cluster first, each kind in the order of the run.
     pub findings: Vec<Finding>,
-    /// Each rule, with the number of times that it was looked at.
-    pub looks: Vec<(Rule, u64)>,
+    /// Each rule, with the number of times that it was checked.
+    pub checks: Vec<(VerdictRule, u64)>,
 }
 
 /// Judges a run by all rules.
 #[must_use]
-pub fn judge(record: &Record) -> Judgement {
-    judge_by(&Rule::ALL, record)
+pub fn judge(record: &RunRecord) -> Judgement {
+    judge_by(&VerdictRule::ALL, record)
 }
 
 /// Judges one round, as if the run had no other.
 #[must_use]
-pub fn judge_round(record: &Record, round: &Round) -> Judgement {
-    let Record { limits, users_own, .. } = *record;
-    judge(&Record { limits, users_own, rounds: vec![round.clone()], ..Record::default() })
+pub fn judge_round(record: &RunRecord, round: &RoundRecord) -> Judgement {
+    let RunRecord { limits, users_own, .. } = *record;
+    judge(&RunRecord { limits, users_own, rounds: vec![round.clone()], ..RunRecord::default() })
 }
 
 /// Judges a run by some rules.
-pub(crate) fn judge_by(rules: &[Rule], record: &Record) -> Judgement {
-    let (mut findings, mut looks) = (Vec::new(), Vec::new());
+pub(crate) fn judge_by(rules: &[VerdictRule], record: &RunRecord) -> Judgement {
+    let (mut findings, mut checks) = (Vec::new(), Vec::new());
     for rule in rules {
-        let looked = rule.look(record);
-        looks.push((*rule, looked.times));
-        findings.extend(looked.findings);
+        let checked = rule.check(record);
+        checks.push((*rule, checked.times));
+        findings.extend(checked.findings);
     }
     let verdict = if findings.iter().any(|finding| finding.rule.is_about_cluster()) {
         Verdict::Fail
@@ -108,13 +108,13 @@ pub(crate) fn judge_by(rules: &[Rule], record: &Record) -> Judgement {
     } else {
         Verdict::Inconclusive
     };
-    Judgement { verdict, findings, looks }
+    Judgement { verdict, findings, checks }
 }
 
 impl Judgement {
     /// The reason in one line: the first broken rule, or the figures of a run that passed.
     #[must_use]
-    pub fn reason(&self, record: &Record) -> String {
+    pub fn reason(&self, record: &RunRecord) -> String {
         if let Some(first) = self.findings.first() {
             let more = match self.findings.len() - 1 {
                 0 => String::new(),
@@ -123,19 +123,19 @@ impl Judgement {
             return format!("{}{more}", first.what);
         }
         let held = record.rounds.iter().filter(|round| round.missed.is_none()).count();
-        let answers = if Rule::NothingLost.is_for(record) {
-            format!("{} answers, none lost", grouped(self.times(Rule::NothingLost)))
+        let answers = if VerdictRule::NothingLost.applies_to(record) {
+            format!("{} acknowledged requests, none lost", format_count(self.check_count(VerdictRule::NothingLost)))
         } else {
-            "each VM answered in time".to_owned()
+            "each VM responded in time".to_owned()
         };
         let faults = record.rounds.len();
-        format!("{held} of {faults} faults took hold; {answers}; one owner; protected again each time")
+        format!("{held} of {faults} faults took effect; {answers}; one owner; protected again each time")
     }
 
-    /// Number of times that a rule was looked at.
+    /// Number of times that a rule was checked.
     #[must_use]
-    pub fn times(&self, rule: Rule) -> u64 {
-        self.looks.iter().find(|(looked, _)| *looked == rule).map_or(0, |(_, times)| *times)
+    pub fn check_count(&self, rule: VerdictRule) -> u64 {
+        self.checks.iter().find(|(checked, _)| *checked == rule).map_or(0, |(_, times)| *times)
     }
 }
 

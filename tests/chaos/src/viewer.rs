@@ -1,4 +1,4 @@
-//! A VNC viewer that stays at a guest's screen, through whichever node is alive.
+//! A VNC viewer that stays connected to a guest's screen, through whichever node is alive.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -44,9 +44,9 @@ impl Drop for Viewer {
 
 async fn watch(client: &Client, vm: &str, seen: impl Fn()) -> io::Result<()> {
     let stream = client.screen(vm).await.map_err(io::Error::other)?;
-    let mut viewer = timeout(TIMEOUT, pollux_screen::Viewer::new(stream)).await??;
+    let mut viewer = timeout(TIMEOUT, pollux_screen::HeadlessViewer::new(stream)).await??;
     loop {
-        timeout(TIMEOUT, viewer.picture()).await??;
+        timeout(TIMEOUT, viewer.screenshot()).await??;
         seen();
         sleep(INTERVAL).await;
     }

@@ -1,7 +1,7 @@
 //! The JSON of `pollux -o json`, for fault injection and the system tests.
 //!
 //! Most types are those of the API. [`Vm`], [`Cluster`] and [`Node`] are subsets with a default, since a scenario is checked against
-//! placeholders before its lab or its canaries exist. [`Ended`] and [`Complaint`] are formats of the CLI alone.
+//! placeholders before its lab or its canaries exist. [`OperationOutput`] and [`CliErrorOutput`] are formats of the CLI alone.
 
 use std::collections::BTreeSet;
 
@@ -20,23 +20,23 @@ pub struct Vm {
     pub name: String,
     /// `running` or `stopped`: what the user wants.
     pub desired: String,
-    /// `stopped`, `running`, `moving` or `arriving`: who has the right to run it.
+    /// `stopped`, `running`, `moving` or `arriving`: its ownership state.
     pub phase: String,
-    /// The node that has.
+    /// The owner node.
     pub node: Option<String>,
     /// The time at which `phase` last changed, in milliseconds since 1970.
     pub since: u64,
     /// The node on which it is started.
     pub home: String,
-    /// The fencing number.
+    /// The fencing token.
     pub generation: u64,
     /// The owning node's activity.
     pub runtime: String,
-    /// The reason why it stands still although it may run, if it does.
+    /// Why it is paused although it may run, if so.
     pub trouble: Option<String>,
     /// The reason why its firmware's variables are not saved, if they are not.
     pub unsaved: Option<String>,
-    /// The reason why its network cards are cut off, if any are.
+    /// Why its NICs are disconnected, if any are.
     pub cut_off: Option<String>,
     /// The volume with its firmware's variables.
     pub firmware: Option<String>,
@@ -50,41 +50,41 @@ pub struct Vm {
     pub restarting: bool,
     /// `none`, `restart` or `lockstep`.
     pub protection: String,
-    /// It is to survive the loss of its host, and would not now.
+    /// It is protected, but would not currently survive a host failure.
     #[serde(default)]
     pub at_risk: bool,
-    /// Its second node in lockstep.
+    /// Its lockstep secondary.
     pub secondary: Option<Secondary>,
-    /// Its addresses, as its own agent tells them.
+    /// Its addresses, as reported by the guest agent.
     #[serde(default)]
     pub addresses: Option<Vec<String>>,
-    /// Its network cards.
+    /// Its NICs.
     pub nics: Vec<Nic>,
     /// Its disks.
     pub disks: Vec<Disk>,
 }
 
 impl Vm {
-    /// The node that has the right to run it.
+    /// The owner node.
     ///
     /// # Panics
-    /// If none has.
+    /// If there is none.
     #[must_use]
-    pub fn on(&self) -> &str {
-        self.node.as_deref().unwrap_or_else(|| panic!("no node has the right to run {}: {self:?}", self.name))
+    pub fn owner(&self) -> &str {
+        self.node.as_deref().unwrap_or_else(|| panic!("{} has no owner: {self:?}", self.name))
     }
 }
 
 /// The result at the end of `vm migrate`, `op watch` and `op cancel`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Ended {
+pub struct OperationOutput {
     /// The operation's id.
     pub operation: String,
     /// The operation's result.
     pub result: Option<String>,
     /// The reason why it failed.
     pub reason: Option<String>,
-    /// Its cost.
+    /// Its statistics.
     pub report: Option<Report>,
 }
 
@@ -93,7 +93,7 @@ pub struct Ended {
 pub struct Cluster {
     /// Its identity.
     pub id: String,
-    /// The node that says so.
+    /// The responding node.
     pub answered_by: String,
     /// Nothing is wrong.
     pub healthy: bool,
@@ -121,13 +121,13 @@ pub struct Node {
     pub name: String,
     /// The address on which its daemon listens.
     pub address: String,
-    /// The number of its daemon's life.
+    /// The incarnation of its daemon.
     pub incarnation: u64,
     /// `alive`, `suspect`, `down` or `unknown`.
     pub health: String,
     /// `ok`, `low`, `failed` or `unknown`: its log.
     pub log: String,
-    /// It is being emptied, or is to stay empty.
+    /// It is draining or drained.
     pub drain: Option<serde_json::Value>,
     /// Its labels.
     #[serde(default)]
@@ -136,12 +136,12 @@ pub struct Node {
 
 /// The message that every failure leaves on standard error.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Complaint {
+pub struct CliErrorOutput {
     /// The failure.
     pub error: String,
     /// The remedy.
     pub todo: String,
-    /// The same number the process ended with.
+    /// The exit code of the process.
     pub exit_code: i32,
 }
 

@@ -1,7 +1,7 @@
-//! Keeps one guest's disk and memory busy, and holds it to every block that it flushed.
+//! Keeps one guest's disk and memory busy, and checks that no flushed block is lost.
 //!
-//! A thread asks the guest each second for the number of each block that is on stable storage; such a number never falls. When another boot of the
-//! guest answers, it has to find at least those numbers on the disk; then the work begins anew.
+//! Every second a thread fetches the sequence number of each block on stable storage; these never decrease. After a
+//! reboot the guest must find at least those numbers on the disk, and the workload restarts.
 
 use std::{
     io,
@@ -14,52 +14,52 @@ use std::{
     time::Duration,
 };
 
-use pollux_probe::guest::Guest;
+use pollux_probe::guest::GuestClient;
 
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
 const BLOCKS: u32 = 512;
 const RATE: u32 = 8;
 /// Time between two of these steps.
-pub(crate) const STEP_EVERY: Duration = Duration::from_millis(1_000 / RATE as u64);
+pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(1_000 / RATE as u64);
 /// MiB of memory that are rewritten all the time, and how many of them in a second.
 const MEMORY_MIB: u32 = 8;
 const MEMORY_RATE: u32 = 1;
-/// Time between two questions.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Longest wait for an answer; then it is asked for on another connection.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Response timeout, after which it reconnects.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The guest's fate since the last look.
+/// What happened to the guest since the last check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct WorkloadFindings {
     /// New boots, in order.
     pub boots: Vec<String>,
     /// Defects of its disk or of its boots.
-    pub wrong: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
-    /// All boots that were met, in order. The last one works.
+struct WorkloadState {
+    /// All boot IDs seen, in order. The last is current.
     boots: Vec<String>,
     /// The highest number of each block that the guest said is on stable storage.
     flushed: Vec<u64>,
-    findings: Findings,
+    findings: WorkloadFindings,
 }
 
-impl Notes {
-    /// Said once, however often it is seen.
-    fn complain(&mut self, what: String) {
-        if !self.findings.wrong.contains(&what) {
-            self.findings.wrong.push(what);
+impl WorkloadState {
+    /// Adds an error unless it is a duplicate.
+    fn add_error(&mut self, what: String) {
+        if !self.findings.errors.contains(&what) {
+            self.findings.errors.push(what);
         }
     }
 }
 
-/// The thread. Dropping this ends it, once it has its next answer or has waited for it in vain.
+/// The workload thread. After a drop it exits at its next response or timeout.
 #[derive(Debug)]
 pub struct Workload {
-    notes: Arc<Mutex<Notes>>,
+    state: Arc<Mutex<WorkloadState>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -67,28 +67,28 @@ impl Workload {
     /// Starts it for the guest at this address, in the network of the calling thread.
     #[must_use]
     pub fn start(guest: SocketAddr, disk: &'static str) -> Self {
-        let workload = Self { notes: Arc::default(), stop: Arc::default() };
-        let (notes, stop) = (Arc::clone(&workload.notes), Arc::clone(&workload.stop));
+        let workload = Self { state: Arc::default(), stop: Arc::default() };
+        let (state, stop) = (Arc::clone(&workload.state), Arc::clone(&workload.stop));
         thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
-                // A guest that does not answer now is asked again: whether it may be silent is for others to judge.
-                let _ = talk(guest, disk, &notes, &stop);
-                thread::sleep(ASK_EVERY);
+                // Retry an unresponsive guest; outages are judged elsewhere.
+                let _ = run_session(guest, disk, &state, &stop);
+                thread::sleep(POLL_INTERVAL);
             }
         });
         workload
     }
 
-    /// All boots with which it has worked, in order. It works with the last one.
+    /// All boot IDs seen, in order. The last is current.
     #[must_use]
     pub fn boots(&self) -> Vec<String> {
-        lock(&self.notes).boots.clone()
+        lock(&self.state).boots.clone()
     }
 
-    /// The guest's fate since this was asked last.
+    /// The findings since the last call.
     #[must_use]
-    pub fn take(&self) -> Findings {
-        std::mem::take(&mut lock(&self.notes).findings)
+    pub fn take(&self) -> WorkloadFindings {
+        std::mem::take(&mut lock(&self.state).findings)
     }
 }
 
@@ -98,51 +98,51 @@ impl Drop for Workload {
     }
 }
 
-fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
-    notes.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(state: &Mutex<WorkloadState>) -> MutexGuard<'_, WorkloadState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One connection, for as long as it lasts.
-fn talk(address: SocketAddr, disk: &str, notes: &Mutex<Notes>, stop: &AtomicBool) -> io::Result<()> {
-    let mut guest = Guest::connect(address, PATIENCE)?;
+fn run_session(address: SocketAddr, disk: &str, state: &Mutex<WorkloadState>, stop: &AtomicBool) -> io::Result<()> {
+    let mut guest = GuestClient::connect(address, RESPONSE_TIMEOUT)?;
     let boot = guest.hello()?.boot;
-    let boots = lock(notes).boots.clone();
+    let boots = lock(state).boots.clone();
     if boots.last() != Some(&boot) {
         if boots.contains(&boot) {
-            // That is no new boot, and its disk is another's by now.
-            lock(notes).complain(format!("its earlier boot {boot} answers again"));
+            // This is not a reboot, and a later boot owns the disk by now.
+            lock(state).add_error(format!("its earlier boot {boot} responds again"));
             return Ok(());
         }
-        let flushed = lock(notes).flushed.clone();
-        let (found, wrong) = begin(&mut guest, disk, &flushed)?;
-        let mut notes = lock(notes);
-        wrong.into_iter().for_each(|wrong| notes.complain(wrong));
-        notes.flushed = found;
-        notes.findings.boots.push(boot.clone());
-        notes.boots.push(boot);
+        let flushed = lock(state).flushed.clone();
+        let (found, error) = start_in_guest(&mut guest, disk, &flushed)?;
+        let mut state = lock(state);
+        error.into_iter().for_each(|error| state.add_error(error));
+        state.flushed = found;
+        state.findings.boots.push(boot.clone());
+        state.boots.push(boot);
     }
     while !stop.load(Ordering::Relaxed) {
-        let answer = guest.ask("DISKFLUSH each")?;
-        let Some(flushed) = numbers(&answer) else {
-            lock(notes).complain(format!("it could not flush its disk: {answer}"));
+        let response = guest.request("DISKFLUSH each")?;
+        let Some(flushed) = numbers(&response) else {
+            lock(state).add_error(format!("it could not flush its disk: {response}"));
             return Ok(());
         };
-        lock(notes).flushed = flushed;
-        thread::sleep(ASK_EVERY);
+        lock(state).flushed = flushed;
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// The guest looks at its disk, and begins to work. What it found, and what is wrong with that.
-fn begin(guest: &mut Guest, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<String>)> {
-    let adopted = guest.ask(&format!("DISKADOPT /dev/{disk} {BLOCKS}"))?;
-    let answer = if adopted.starts_with("OK ") { guest.ask("DISKFLUSH each")? } else { adopted };
-    let (found, wrong) = match numbers(&answer) {
+/// Has the guest scan its disk and start the workload. Returns the block numbers found, and any error.
+fn start_in_guest(guest: &mut GuestClient, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>, Option<String>)> {
+    let adopted = guest.request(&format!("DISKADOPT /dev/{disk} {BLOCKS}"))?;
+    let response = if adopted.starts_with("OK ") { guest.request("DISKFLUSH each")? } else { adopted };
+    let (found, error) = match numbers(&response) {
         Some(found) => {
-            let wrong = lost(flushed, &found);
-            (found, wrong)
+            let error = find_lost_blocks(flushed, &found);
+            (found, error)
         }
-        None => (Vec::new(), Some(format!("its disk is damaged after a boot: {answer}"))),
+        None => (Vec::new(), Some(format!("its disk is damaged after a boot: {response}"))),
     };
     let work = [
         format!("DISK /dev/{disk} {BLOCKS} {RATE}"),
@@ -150,21 +150,21 @@ fn begin(guest: &mut Guest, disk: &str, flushed: &[u64]) -> io::Result<(Vec<u64>
         format!("DIRTY {MEMORY_MIB} {MEMORY_RATE}"),
     ];
     for request in work {
-        let answer = guest.ask(&request)?;
-        if !answer.starts_with("OK ") {
+        let response = guest.request(&request)?;
+        if !response.starts_with("OK ") {
             return Err(io::ErrorKind::InvalidData.into());
         }
     }
-    Ok((found, wrong))
+    Ok((found, error))
 }
 
 /// The numbers in `OK 4 7 ...`.
-fn numbers(answer: &str) -> Option<Vec<u64>> {
-    answer.strip_prefix("OK ")?.split(' ').map(|number| number.parse().ok()).collect()
+fn numbers(response: &str) -> Option<Vec<u64>> {
+    response.strip_prefix("OK ")?.split(' ').map(|number| number.parse().ok()).collect()
 }
 
 /// The blocks that hold less than what was flushed to them.
-fn lost(flushed: &[u64], found: &[u64]) -> Option<String> {
+fn find_lost_blocks(flushed: &[u64], found: &[u64]) -> Option<String> {
     let holds = |block: usize| found.get(block).copied().unwrap_or_default();
     let lost: Vec<usize> = (0..flushed.len()).filter(|block| holds(*block) < flushed[*block]).collect();
     let first = *lost.first()?;
@@ -191,46 +191,46 @@ mod tests {
         thread::spawn(move || {
             let (mut stream, _) = listener.accept().expect("a client");
             let lines = BufReader::new(stream.try_clone().expect("a handle")).lines();
-            let mut looks = 0;
+            let mut flushes = 0;
             for line in lines.map_while(Result::ok) {
-                let answer = match line.as_str() {
+                let response = match line.as_str() {
                     "HELLO" => format!("boot {boot} counter 0"),
                     "DISKFLUSH each" => format!("OK {disk}"),
                     _ => "OK 1".to_owned(),
                 };
-                looks += u32::from(line == "DISKFLUSH each");
-                if looks > 1 {
+                flushes += u32::from(line == "DISKFLUSH each");
+                if flushes > 1 {
                     // The connection ends here.
                     return;
                 }
-                stream.write_all(format!("{answer}\n").as_bytes()).expect("a client that reads");
+                stream.write_all(format!("{response}\n").as_bytes()).expect("a client that reads");
             }
         });
         address
     }
 
     #[test]
-    fn a_boot_that_lacks_a_flushed_block_is_told_of_though_others_were_written_since() {
-        let notes = Mutex::new(Notes { flushed: vec![5, 5], ..Notes::default() });
+    fn lost_block_is_reported_despite_newer_blocks() {
+        let state = Mutex::new(WorkloadState { flushed: vec![5, 5], ..WorkloadState::default() });
         let stop = AtomicBool::new(false);
-        assert!(talk(guest("b1", "5 6"), "vda", &notes, &stop).is_err(), "the connection ended");
-        assert_eq!(lock(&notes).findings, Findings { boots: vec!["b1".into()], wrong: Vec::new() });
+        assert!(run_session(guest("b1", "5 6"), "vda", &state, &stop).is_err(), "the connection ended");
+        assert_eq!(lock(&state).findings, WorkloadFindings { boots: vec!["b1".into()], errors: Vec::new() });
 
-        lock(&notes).flushed = vec![5, 6];
-        assert!(talk(guest("b2", "99 5"), "vda", &notes, &stop).is_err(), "the connection ended");
-        let findings = lock(&notes).findings.clone();
+        lock(&state).flushed = vec![5, 6];
+        assert!(run_session(guest("b2", "99 5"), "vda", &state, &stop).is_err(), "the connection ended");
+        let findings = lock(&state).findings.clone();
         assert_eq!(findings.boots, ["b1", "b2"]);
         assert!(
-            findings.wrong.len() == 1 && findings.wrong[0].contains("flushed to block 1, which holds 5"),
+            findings.errors.len() == 1 && findings.errors[0].contains("flushed to block 1, which holds 5"),
             "{findings:?}"
         );
     }
 
     #[test]
-    fn an_earlier_boot_is_no_new_one() {
-        let notes = Mutex::new(Notes { boots: vec!["b1".into(), "b2".into()], ..Notes::default() });
-        assert!(talk(guest("b1", "1"), "vda", &notes, &AtomicBool::new(false)).is_ok());
-        let findings = lock(&notes).findings.clone();
-        assert!(findings.boots.is_empty() && findings.wrong[0].contains("earlier boot b1"), "{findings:?}");
+    fn earlier_boot_is_not_a_reboot() {
+        let state = Mutex::new(WorkloadState { boots: vec!["b1".into(), "b2".into()], ..WorkloadState::default() });
+        assert!(run_session(guest("b1", "1"), "vda", &state, &AtomicBool::new(false)).is_ok());
+        let findings = lock(&state).findings.clone();
+        assert!(findings.boots.is_empty() && findings.errors[0].contains("earlier boot b1"), "{findings:?}");
     }
 }

@@ -1,7 +1,6 @@
-//! Objects of a healthy cluster, for unit tests of any package that reads them. A test changes what its case is about.
+//! Fixtures of a healthy cluster, for any package's unit tests. A test overrides the fields that it is about.
 //!
-//! It knows the types of the state and of the API, and must depend on nothing else of ours: whoever tests with it would
-//! depend on that, too.
+//! It must depend only on the state and API types, because every test that uses it inherits its dependencies.
 
 pub mod state;
 pub mod views;

@@ -1,4 +1,4 @@
-//! Objects of the cluster's state.
+//! Cluster state fixtures.
 
 use pollux_state::{
     id::{Generation, PoolId, ReplicaId, VolumeId},
@@ -9,7 +9,7 @@ use pollux_state::{
 /// is the authority.
 #[must_use]
 pub fn volume(pools: &[u64], set: &[u64]) -> Volume {
-    let replica = |pool: &u64| (ReplicaId(*pool), Replica { made: true, ..Replica::to_be_made(PoolId(*pool)) });
+    let replica = |pool: &u64| (ReplicaId(*pool), Replica { made: true, ..Replica::pending(PoolId(*pool)) });
     Volume {
         id: VolumeId(1),
         name: "data".into(),

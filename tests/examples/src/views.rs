@@ -1,4 +1,4 @@
-//! Views as a healthy cluster answers them, for tests of what is made of them.
+//! API view fixtures of a healthy cluster.
 
 use pollux_api::{
     Desired, Health, LogState, NicView, NodeRole, NodeView, Phase, PoolState, PoolView, Priority, Protection,
@@ -8,7 +8,7 @@ use pollux_api::{
 /// The id of an operation.
 pub const OPERATION: &str = "0123456789abcdef0123456789abcdef";
 
-/// A node that is well.
+/// A healthy node.
 #[must_use]
 pub fn node() -> NodeView {
     NodeView {
@@ -62,7 +62,7 @@ pub fn pool(node: &str, name: &str) -> PoolView {
     }
 }
 
-/// A replica that was made and is in sync.
+/// An in-sync replica.
 #[must_use]
 pub fn replica(id: u64, place: &str) -> ReplicaView {
     ReplicaView {
@@ -78,7 +78,7 @@ pub fn replica(id: u64, place: &str) -> ReplicaView {
     }
 }
 
-/// A volume that is well, in these pools.
+/// A healthy volume in these pools.
 #[must_use]
 pub fn volume(name: &str, pools: &[&str]) -> VolumeView {
     VolumeView {

@@ -1,10 +1,9 @@
-//! Made-up bytes for everything that takes bytes from outside: a target for each parser, and the inputs that are kept.
+//! Fuzz targets for every parser of external input, and their corpus.
 //!
-//! A target tries some bytes and panics when the parser is wrong about them. Two things feed the targets:
+//! A target panics if the parser mishandles its input. There are two drivers:
 //!
-//! - `tests/replay.rs`, an ordinary test: every input in `corpus`, and variations of it that a seed decides.
-//! - The program `pollux-fuzz` (`deploy/fuzz`): libFuzzer, which watches which branches are taken and looks for inputs that take others.
-//!   What it finds is worth keeping in `corpus`.
+//! - `tests/replay.rs`, an ordinary test, runs every input in `corpus` plus seeded mutations.
+//! - `pollux-fuzz` (`deploy/fuzz`) runs coverage-guided libFuzzer. Add what it finds to `corpus`.
 
 /// Hands the names of all targets to a macro.
 #[macro_export]
@@ -36,20 +35,20 @@ pub use targets::TARGETS;
 
 /// A parser under test.
 #[derive(Clone, Copy, Debug)]
-pub struct Target {
+pub struct FuzzTarget {
     /// Name, also that of its directory in `corpus`.
     pub name: &'static str,
-    /// Tries some bytes.
+    /// Runs one input.
     ///
     /// # Panics
-    /// The parser is wrong about them.
+    /// If the parser mishandles it.
     pub run: fn(&[u8]),
 }
 
-impl Target {
+impl FuzzTarget {
     /// The target of this name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn by_name(name: &str) -> Option<Self> {
         TARGETS.iter().copied().find(|target| target.name == name)
     }
 }

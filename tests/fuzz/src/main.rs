@@ -1,16 +1,16 @@
-//! libFuzzer with one of the targets: the one that `POLLUX_FUZZ_TARGET` names. `deploy/fuzz` builds and runs this.
+//! Runs libFuzzer on the target named by `POLLUX_FUZZ_TARGET`. Built and run by `deploy/fuzz`.
 #![no_main]
 #![allow(unsafe_code, reason = "libFuzzer calls a function by its name in C")]
 
 use std::{env, process, sync::LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use pollux_fuzz::Target;
+use pollux_fuzz::FuzzTarget;
 
-static TARGET: LazyLock<Target> = LazyLock::new(|| {
+static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = env::var("POLLUX_FUZZ_TARGET").unwrap_or_default();
-    Target::named(&name).unwrap_or_else(|| {
-        eprintln!("pollux-fuzz: POLLUX_FUZZ_TARGET names no target ({name:?}); `deploy/fuzz --list` has them all");
+    FuzzTarget::by_name(&name).unwrap_or_else(|| {
+        eprintln!("pollux-fuzz: unknown target {name:?} in POLLUX_FUZZ_TARGET; see `deploy/fuzz --list`");
         process::exit(64);
     })
 });

@@ -1,5 +1,4 @@
-//! Every input that is kept in `corpus`, and variations of it. The seed decides these, so that each run tries the same ones:
-//! `POLLUX_FUZZ_SEED` sets another.
+//! Replays every input in `corpus`, plus seeded mutations. `POLLUX_FUZZ_SEED` overrides the fixed seed.
 
 use std::{
     env, fs,
@@ -7,57 +6,57 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_fuzz::{TARGETS, Target, for_each_target};
+use pollux_fuzz::{FuzzTarget, TARGETS, for_each_target};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-/// Variations of each input.
-const VARIATIONS: usize = 50;
-/// Most changes that make a variation.
+/// Mutations per input.
+const MUTATIONS: usize = 50;
+/// Maximum number of edits per mutation.
 const CHANGES_MAX: usize = 4;
 /// Longest piece that is cut out, repeated or taken from another input, in bytes.
 const PIECE_BYTES_MAX: usize = 32;
-/// Bytes that numbers have at their limits.
-const LIMITS: [u8; 5] = [0, 1, 0x7f, 0x80, 0xff];
+/// Boundary values of integer bytes.
+const BOUNDARY_BYTES: [u8; 5] = [0, 1, 0x7f, 0x80, 0xff];
 
 fn corpus(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target)
 }
 
 fn replay(name: &str) {
-    let target = Target::named(name).expect("it is in the list");
+    let target = FuzzTarget::by_name(name).expect("it is in the list");
     let files = fs::read_dir(corpus(name)).expect("it has inputs").map(|entry| entry.expect("an entry").path());
     let mut files: Vec<PathBuf> = files.collect();
     files.sort();
     let inputs: Vec<Vec<u8>> = files.iter().map(|file| fs::read(file).expect("it can be read")).collect();
-    assert!(!inputs.is_empty(), "nothing would be tried");
+    assert!(!inputs.is_empty(), "the corpus is empty");
 
     let seed = env::var("POLLUX_FUZZ_SEED").map_or(0, |seed| seed.parse().expect("POLLUX_FUZZ_SEED is a number"));
     let mut random = StdRng::seed_from_u64(seed);
     for input in &inputs {
         try_one(target, input);
-        for _ in 0..VARIATIONS {
-            try_one(target, &varied(input, &inputs, &mut random));
+        for _ in 0..MUTATIONS {
+            try_one(target, &mutate(input, &inputs, &mut random));
         }
     }
 }
 
-/// Keeps the bytes if the target panics: a variation is in no file.
-fn try_one(target: Target, bytes: &[u8]) {
+/// Saves the input if the target panics, since mutations exist only in memory.
+fn try_one(target: FuzzTarget, bytes: &[u8]) {
     let Err(panic) = catch_unwind(AssertUnwindSafe(|| (target.run)(bytes))) else { return };
     let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fuzz-{}", target.name));
     fs::write(&kept, bytes).expect("the bytes can be kept");
-    eprintln!("once more with the same bytes: deploy/fuzz --try {} {}", kept.display(), target.name);
+    eprintln!("to reproduce: deploy/fuzz --try {} {}", kept.display(), target.name);
     std::panic::resume_unwind(panic);
 }
 
-fn varied(input: &[u8], others: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
+fn mutate(input: &[u8], others: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for _ in 0..random.gen_range(1..=CHANGES_MAX) {
         let at = random.gen_range(0..=bytes.len());
         let piece = at..(at + random.gen_range(0..=PIECE_BYTES_MAX)).min(bytes.len());
         match random.gen_range(0..6) {
             0 if at < bytes.len() => bytes[at] ^= 1 << random.gen_range(0..8),
-            1 if at < bytes.len() => bytes[at] = LIMITS[random.gen_range(0..LIMITS.len())],
+            1 if at < bytes.len() => bytes[at] = BOUNDARY_BYTES[random.gen_range(0..BOUNDARY_BYTES.len())],
             2 => drop(bytes.drain(piece)),
             3 => bytes.truncate(at),
             4 => {
@@ -92,6 +91,6 @@ for_each_target!(tests);
 fn every_directory_of_inputs_has_a_target() {
     for entry in fs::read_dir(corpus("")).expect("there are inputs") {
         let name = entry.expect("an entry").file_name().to_string_lossy().into_owned();
-        assert!(TARGETS.iter().any(|target| target.name == name), "corpus/{name} is fed to nothing");
+        assert!(TARGETS.iter().any(|target| target.name == name), "corpus/{name} has no target");
     }
 }

@@ -1,7 +1,8 @@
-//! Reads how the packages of this repository, and the modules of a package, use each other. The tests hold them to one direction.
+//! Analyses the dependencies between this repository's packages and between their modules. The tests enforce the
+//! layering.
 
 mod modules;
 mod packages;
 
-pub use modules::{Findings, inspect};
+pub use modules::{ModuleViolations, inspect};
 pub use packages::{Package, packages};

@@ -18,16 +18,16 @@ pub struct Package {
     pub name: String,
     /// The folder of its source.
     pub src: PathBuf,
-    /// The packages of ours that it is built with. Those for its tests do not count.
+    /// Its workspace dependencies, excluding dev-dependencies.
     pub uses: BTreeSet<String>,
     /// Lines of its source, without tests.
     pub lines: usize,
 }
 
-/// Packages of tests that the command line has, too.
-const IN_THE_PRODUCT: [&str; 3] = ["tests/chaos", "tests/lab", "tests/probe"];
+/// Test packages that are also linked into the CLI.
+const SHIPPED_TEST_PACKAGES: [&str; 3] = ["tests/chaos", "tests/lab", "tests/probe"];
 
-/// All packages of the product: those that are no tests, and those of the tests that the command line has.
+/// All packages of the product, including test packages linked into the CLI.
 ///
 /// # Panics
 /// If a manifest cannot be read.
@@ -38,7 +38,7 @@ pub fn packages() -> Vec<Package> {
     let members = workspace["workspace"]["members"].as_array().expect("the workspace has members");
     let members = members.iter().filter_map(Value::as_str);
     let product = members.filter(|member| {
-        IN_THE_PRODUCT.contains(member) || !member.starts_with("tests/") && !member.starts_with("deploy/")
+        SHIPPED_TEST_PACKAGES.contains(member) || !member.starts_with("tests/") && !member.starts_with("deploy/")
     });
     product.map(|member| package(&root.join(member))).collect()
 }
@@ -61,11 +61,11 @@ fn manifest(dir: &Path) -> Table {
 fn lines(dir: &Path) -> usize {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let paths = entries.map(|entry| entry.expect("a folder can be listed").path());
-    let of = |path: PathBuf| match path.extension() {
+    let count = |path: PathBuf| match path.extension() {
         _ if path.file_stem().is_some_and(|name| name == "tests") => 0,
         _ if path.is_dir() => lines(&path),
         Some(kind) if kind == "rs" => fs::read_to_string(&path).expect("a source file can be read").lines().count(),
         _ => 0,
     };
-    paths.map(of).sum()
+    paths.map(count).sum()
 }

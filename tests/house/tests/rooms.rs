@@ -1,11 +1,12 @@
-//! The packages and modules that may use each other. A change of these tables is a decision: `docs/architecture.md` shows the layers.
+//! Allowed dependencies between packages and modules. Change these tables deliberately; `docs/architecture.md` shows
+//! the layers.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
 use pollux_house::{inspect, packages};
 
-/// The packages that each package is built with. Cargo refuses circles; this refuses everything else that nobody has thought about.
-const MAY_USE: &str = "
+/// Each package's dependencies. Cargo rejects cycles; this rejects any other unplanned dependency.
+const ALLOWED_DEPS: &str = "
 wire:
 link: wire
 state: wire
@@ -40,28 +41,28 @@ cli: api chaos home http lab link screen seed state trust wire words
 pollux: api cli daemon home wire
 ";
 
-/// Modules that use each other in a circle, by package: they do one job together. The list may only become shorter.
-const CIRCLES: &str = "
-state: apply command level refusal spec volume
-state: ports vm
-raft: consensus elections engine knowledge leader leases liveness log_care members propose read removal store
-link: admit dial endpoint explain greet serve streams
-link: congestion transport
+/// Known module cycles by package; each group does one job together. The list may only shrink.
+const KNOWN_CYCLES: &str = "
+state: apply command level refusal validation volume
+state: hotplug_ports vm
+raft: consensus election_state engine leader leases liveness log_monitor membership pre_vote propose read removal store
+link: dial dial_errors dispatch endpoint hello join_server listener
+link: congestion quic_config
 vm: core role
 qemu: boot launch
-qemu: checkpoint machine state
-qemu: execute spawner
+qemu: checkpoint device_state machine
+qemu: exec spawner
 agent: actor console registry worker
-agent: fitness qemu
-replication: comparing guest
+agent: host_check qemu
+replication: guest verify
 replication: connection source
 net: bridge netlink
-net: plug port pump
-image: archive changes complete convert file header info kind part source
+net: forwarder port tap_monitor
+image: archive convert detect file file_slice header incremental info source truncation
 lab: error name
 ";
 
-/// Most of the product's source that one package may hold, in percent.
+/// Maximum share of the product's source in one package, in percent.
 const SHARE_MAX: usize = 17;
 
 /// A name and the words after it, for each line.
@@ -70,29 +71,29 @@ fn table(text: &str) -> BTreeSet<(String, Vec<String>)> {
     text.lines().filter_map(|text| text.split_once(':')).map(line).collect()
 }
 
-/// Compares what there is with a table.
+/// Asserts that the findings equal a table.
 #[track_caller]
-fn hold(found: &BTreeSet<(String, Vec<String>)>, table: &BTreeSet<(String, Vec<String>)>, rule: &str) {
+fn assert_matches_table(found: &BTreeSet<(String, Vec<String>)>, table: &BTreeSet<(String, Vec<String>)>, rule: &str) {
     let new: Vec<_> = found.difference(table).collect();
     let gone: Vec<_> = table.difference(found).collect();
     assert!(new.is_empty() && gone.is_empty(), "{rule}\nnot in the table: {new:?}\nonly in the table: {gone:?}");
 }
 
 #[test]
-fn a_package_uses_those_that_the_table_has() {
+fn package_dependencies_match_the_table() {
     let found: BTreeSet<_> = packages().into_iter().map(|it| (it.name, it.uses.into_iter().collect())).collect();
-    hold(
+    assert_matches_table(
         &found,
-        &table(MAY_USE),
+        &table(ALLOWED_DEPS),
         "a package may use what its module doc allows; if that has to change, change the table, too",
     );
 }
 
 #[test]
-fn the_manual_shows_each_package_above_those_that_it_uses() {
-    let house = include_str!("../../../docs/architecture.md").split("```").nth(1).unwrap();
-    let line_of = |package: &str| house.lines().position(|line| line.starts_with(&format!("  {package} ")));
-    for (package, uses) in table(MAY_USE) {
+fn architecture_doc_lists_packages_in_dependency_order() {
+    let layout = include_str!("../../../docs/architecture.md").split("```").nth(1).unwrap();
+    let line_of = |package: &str| layout.lines().position(|line| line.starts_with(&format!("  {package} ")));
+    for (package, uses) in table(ALLOWED_DEPS) {
         assert!(line_of(&package).is_some(), "docs/architecture.md does not show {package}");
         // The lab and its faults are tests, and tests use whatever they like.
         for used in uses.iter().filter(|_| !["lab", "chaos", "probe"].contains(&package.as_str())) {
@@ -112,21 +113,25 @@ fn modules_have_no_new_cycles_and_no_string_errors() {
         assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
         found.cycles.into_iter().map(move |cycle| (package.name.clone(), cycle))
     });
-    hold(&found.collect(), &table(CIRCLES), "move what both sides of a circle need into a module below them");
+    assert_matches_table(
+        &found.collect(),
+        &table(KNOWN_CYCLES),
+        "move what both sides of a cycle need into a module below them",
+    );
 }
 
 #[test]
-fn no_package_holds_most_of_the_house() {
+fn no_package_exceeds_its_size_share() {
     let packages = packages();
     let all: usize = packages.iter().map(|it| it.lines).sum();
     for it in &packages {
         let share = it.lines * 100 / all;
-        assert!(share <= SHARE_MAX, "{} holds {share} % of the product's source: make two packages of it", it.name);
+        assert!(share <= SHARE_MAX, "{} holds {share} % of the product's source: split it", it.name);
     }
 }
 
 #[test]
-fn a_circle_is_found_wherever_it_hides_and_tests_make_none() {
+fn indirect_cycles_are_found_outside_tests() {
     let package = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(package.path().join(name), text).unwrap();
     fs::create_dir(package.path().join("low")).unwrap();
@@ -137,7 +142,7 @@ fn a_circle_is_found_wherever_it_hides_and_tests_make_none() {
     write("other.rs", "use super::low::deep::Deep;\npub struct Other;\n");
     assert!(inspect(package.path()).cycles.is_empty());
 
-    // By the name that the root has from another module, and from a module further down.
+    // Through a re-export of the root, and from a nested module.
     write("low/deep.rs", "pub struct Deep(super::super::Thing);\n");
     assert_eq!(inspect(package.path()).cycles, BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
 }
@@ -176,7 +181,8 @@ fn every_file_of_integration_tests_is_a_module() {
 #[test]
 fn every_release_is_recorded_and_tested() {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases");
-    let (changelog, tests) = (include_str!("../../../CHANGELOG.md"), include_str!("../../system/tests/released.rs"));
+    let (changelog, tests) =
+        (include_str!("../../../CHANGELOG.md"), include_str!("../../system/tests/release_compatibility.rs"));
     let mut versions = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
 
     let current = env!("CARGO_PKG_VERSION");
@@ -185,6 +191,9 @@ fn every_release_is_recorded_and_tested() {
         for file in ["commit", "found.json", "state.tar.xz"] {
             assert!(releases.join(version).join(file).exists(), "tests/releases/{version} lacks {file}");
         }
-        assert!(tests.contains(&format!("({version:?})")), "released.rs does not open the state of {version}");
+        assert!(
+            tests.contains(&format!("({version:?})")),
+            "release_compatibility.rs does not open the state of {version}"
+        );
     }
 }

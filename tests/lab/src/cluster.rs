@@ -1,4 +1,4 @@
-//! Making a cluster of a lab's nodes with Pollux's own commands, as a user would, and running their daemons.
+//! Forms a cluster from a lab's nodes with the regular CLI, and runs their daemons.
 
 use std::{
     fs::File,
@@ -10,58 +10,58 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::{error::LabError, host::Host, name, process::Process, state::Daemon, tool};
+use crate::{command, error::LabError, host::LabHost, name, process::ProcessId, state::LabDaemon};
 
-/// Longest time for a daemon to answer on its socket.
-const READY_MAX: Duration = Duration::from_secs(30);
-/// Longest time for a cluster to see all of its nodes, and how much more each of them may take. They share the machine's processors.
-const FORMED_MAX: Duration = Duration::from_secs(60);
-const FORMED_EACH_MAX: Duration = Duration::from_secs(3);
-/// Most nodes of a cluster that vote.
+/// Timeout for a daemon to listen on its socket.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a cluster to see all its nodes, and the extra time per node, since they share the CPUs.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
+const FORMATION_PER_NODE: Duration = Duration::from_secs(3);
+/// Maximum number of voters.
 const VOTERS_MAX: usize = 5;
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Lines of a log that an error shows.
 const TAIL_LINES: usize = 20;
 
 #[derive(Deserialize)]
-struct TokenAnswer {
+struct TokenOutput {
     token: String,
 }
 
 #[derive(Deserialize)]
-struct NodeAnswer {
+struct NodeOutput {
     name: String,
     health: String,
     role: String,
     incarnation: u64,
 }
 
-/// Makes a new cluster's first node of `host`.
-pub(crate) fn found(host: &Host, number: u8) -> Result<(), LabError> {
+/// Bootstraps a new cluster on `host`.
+pub(crate) fn bootstrap(host: &LabHost, number: u8) -> Result<(), LabError> {
     let listen = name::address(number).to_string();
     pollux(host, &["cluster", "init", "--name", &host.name, "--listen", &listen, "--dir", &dir(host)], "").map(drop)
 }
 
-/// Makes `host` a node of the cluster that `member` is of.
-pub(crate) fn join(host: &Host, number: u8, member: &Host) -> Result<(), LabError> {
-    let words = ["cluster", "token", "--node", &host.name, "--ttl", "1h", "-o", "json"];
-    let answer = pollux(member, &words, "")?;
-    let token: TokenAnswer = understood(&words, &answer)?;
+/// Joins `host` to the cluster of `member`.
+pub(crate) fn join(host: &LabHost, number: u8, member: &LabHost) -> Result<(), LabError> {
+    let args = ["cluster", "token", "--node", &host.name, "--ttl", "1h", "-o", "json"];
+    let output = pollux(member, &args, "")?;
+    let token: TokenOutput = parse_output(&args, &output)?;
     let listen = name::address(number).to_string();
-    // The token by standard input: what is on a command line is everybody's to read.
+    // Pass the token on standard input, since command lines are world-readable.
     pollux(host, &["node", "join", "--token", "-", "--listen", &listen, "--dir", &dir(host)], &token.token).map(drop)
 }
 
 /// Starts the daemon of `host`; it may not be ready yet.
-pub(crate) fn start(host: &Host) -> Result<Process, LabError> {
+pub(crate) fn start(host: &LabHost) -> Result<ProcessId, LabError> {
     let argv = match &host.daemon {
-        Daemon::Pollux(binary) => {
+        LabDaemon::Pollux(binary) => {
             let binary = binary.to_string_lossy().into_owned();
             let mut argv = vec![binary, "node".to_owned(), "run".to_owned(), "--dir".to_owned(), dir(host)];
-            argv.extend(host.more_words());
+            argv.extend(host.extra_args());
             argv
         }
-        Daemon::Command(argv) => argv.clone(),
+        LabDaemon::Command(argv) => argv.clone(),
     };
     let log = host.log();
     let failed = || LabError::io(format!("opening {}", log.display()));
@@ -72,105 +72,115 @@ pub(crate) fn start(host: &Host) -> Result<Process, LabError> {
         command.current_dir(dir);
     }
     let child = command.stdin(Stdio::null()).stdout(out).stderr(err).spawn();
-    // `setsid` and `ip netns exec` become what they start, so this is the daemon's process id.
-    let child = child.map_err(|error| tool::not_started(&command, error))?;
-    let process = i32::try_from(child.id()).ok().and_then(Process::of);
-    process.ok_or_else(|| ended(host))
+    // `setsid` and `ip netns exec` both exec their command, so this is the daemon's PID.
+    let child = child.map_err(|error| command::spawn_error(&command, error))?;
+    let process = i32::try_from(child.id()).ok().and_then(ProcessId::from_pid);
+    process.ok_or_else(|| exited_error(host))
 }
 
 /// Waits until the daemon answers on its socket. A command that is not Pollux is ready when it runs.
-pub(crate) fn wait_ready(host: &Host, process: Process) -> Result<(), LabError> {
-    let Some(socket) = host.socket().filter(|_| matches!(host.daemon, Daemon::Pollux(_))) else { return Ok(()) };
+pub(crate) fn wait_ready(host: &LabHost, process: ProcessId) -> Result<(), LabError> {
+    let Some(socket) = host.socket().filter(|_| matches!(host.daemon, LabDaemon::Pollux(_))) else { return Ok(()) };
     let since = Instant::now();
     while UnixStream::connect(&socket).is_err() {
         if !process.is_alive() {
             process.reap();
-            return Err(ended(host));
+            return Err(exited_error(host));
         }
-        if since.elapsed() > READY_MAX {
-            return Err(late(host, READY_MAX, format!("an answer of {}'s daemon on {}", host.name, socket.display())));
+        if since.elapsed() > READY_TIMEOUT {
+            return Err(timeout_error(
+                host,
+                READY_TIMEOUT,
+                format!("a response from {}'s daemon on {}", host.name, socket.display()),
+            ));
         }
-        thread::sleep(ASK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Waits until `host` says that all of `names` are alive.
-pub(crate) fn wait_alive(host: &Host, names: &[String], within: Duration) -> Result<(), LabError> {
-    let alive = |node: &NodeAnswer| node.health == "alive";
+pub(crate) fn wait_alive(host: &LabHost, names: &[String], within: Duration) -> Result<(), LabError> {
+    let alive = |node: &NodeOutput| node.health == "alive";
     wait_until(host, within, &format!("{} alive", names.join(", ")), |nodes| {
         names.iter().all(|name| nodes.iter().any(|node| node.name == *name && alive(node)))
     })
 }
 
-/// Longest time for a new cluster of so many nodes to see all of them.
+/// Timeout for a new cluster of this size to see all its nodes.
 #[must_use]
-pub fn formed_within(nodes: usize) -> Duration {
-    FORMED_MAX + FORMED_EACH_MAX * u32::try_from(nodes).unwrap_or(u32::MAX)
+pub fn formation_timeout(nodes: usize) -> Duration {
+    FORMATION_TIMEOUT + FORMATION_PER_NODE * u32::try_from(nodes).unwrap_or(u32::MAX)
 }
 
-/// Waits until `host` says that so many nodes have formed a cluster: they live, have told what they are, and as many of
-/// them vote as may.
-pub(crate) fn wait_formed(host: &Host, size: usize) -> Result<(), LabError> {
-    let ready = |node: &&NodeAnswer| node.health == "alive" && node.incarnation > 0;
-    wait_until(host, formed_within(size), &format!("a cluster of {size}"), |nodes| {
+/// Waits until `host` reports `size` nodes that are alive and have started, with the full number of voters.
+pub(crate) fn wait_formed(host: &LabHost, size: usize) -> Result<(), LabError> {
+    let ready = |node: &&NodeOutput| node.health == "alive" && node.incarnation > 0;
+    wait_until(host, formation_timeout(size), &format!("a cluster of {size}"), |nodes| {
         let voters = nodes.iter().filter(|node| node.role == "voter").count();
-        nodes.iter().filter(ready).count() == size && voters == voters_of(size)
+        nodes.iter().filter(ready).count() == size && voters == voter_count(size)
     })
 }
 
-fn wait_until(host: &Host, within: Duration, what: &str, good: impl Fn(&[NodeAnswer]) -> bool) -> Result<(), LabError> {
+fn wait_until(
+    host: &LabHost,
+    within: Duration,
+    what: &str,
+    good: impl Fn(&[NodeOutput]) -> bool,
+) -> Result<(), LabError> {
     let since = Instant::now();
     loop {
         let last = match health(host) {
             Ok(nodes) if good(&nodes) => return Ok(()),
             Ok(nodes) => {
-                let tell = |node: &NodeAnswer| format!("{} {} {}", node.name, node.health, node.role);
-                let seen: Vec<String> = nodes.iter().map(tell).collect();
+                let describe = |node: &NodeOutput| format!("{} {} {}", node.name, node.health, node.role);
+                let seen: Vec<String> = nodes.iter().map(describe).collect();
                 format!("it sees {}", if seen.is_empty() { "none".to_owned() } else { seen.join(", ") })
             }
             Err(error) => error.to_string(),
         };
         if since.elapsed() > within {
-            return Err(late(host, within, format!("{what} as {} sees it ({last})", host.name)));
+            return Err(timeout_error(host, within, format!("{what} as {} sees it ({last})", host.name)));
         }
-        thread::sleep(ASK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn health(host: &Host) -> Result<Vec<NodeAnswer>, LabError> {
-    let words = ["node", "list", "-o", "json"];
-    understood(&words, &pollux(host, &words, "")?)
+fn health(host: &LabHost) -> Result<Vec<NodeOutput>, LabError> {
+    let args = ["node", "list", "-o", "json"];
+    parse_output(&args, &pollux(host, &args, "")?)
 }
 
-fn pollux(host: &Host, words: &[&str], input: &str) -> Result<String, LabError> {
+fn pollux(host: &LabHost, args: &[&str], input: &str) -> Result<String, LabError> {
     let binary = match &host.daemon {
-        Daemon::Pollux(binary) => binary.to_string_lossy().into_owned(),
-        Daemon::Command(_) => "pollux".to_owned(),
+        LabDaemon::Pollux(binary) => binary.to_string_lossy().into_owned(),
+        LabDaemon::Command(_) => "pollux".to_owned(),
     };
-    let argv: Vec<&str> = [binary.as_str()].into_iter().chain(words.iter().copied()).collect();
-    tool::run_with_input(&mut host.command(&argv), input)
+    let argv: Vec<&str> = [binary.as_str()].into_iter().chain(args.iter().copied()).collect();
+    command::run_with_input(&mut host.command(&argv), input)
 }
 
-fn understood<'a, T: Deserialize<'a>>(words: &[&str], answer: &'a str) -> Result<T, LabError> {
-    serde_json::from_str(answer)
-        .map_err(|_| LabError::Answer { command: format!("pollux {}", words.join(" ")), answer: tool::excerpt(answer) })
+fn parse_output<'a, T: Deserialize<'a>>(args: &[&str], output: &'a str) -> Result<T, LabError> {
+    serde_json::from_str(output).map_err(|_| LabError::BadOutput {
+        command: format!("pollux {}", args.join(" ")),
+        output: command::excerpt(output),
+    })
 }
 
-fn dir(host: &Host) -> String {
+fn dir(host: &LabHost) -> String {
     host.dir.as_deref().unwrap_or_else(|| "".as_ref()).to_string_lossy().into_owned()
 }
 
-fn ended(host: &Host) -> LabError {
-    LabError::DaemonEnded { node: host.name.clone(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
+fn exited_error(host: &LabHost) -> LabError {
+    LabError::DaemonExited { node: host.name.clone(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
 }
 
-fn late(host: &Host, waited: Duration, what: String) -> LabError {
-    LabError::Deadline { what, waited_s: waited.as_secs(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
+fn timeout_error(host: &LabHost, waited: Duration, what: String) -> LabError {
+    LabError::Timeout { what, waited_s: waited.as_secs(), log: host.log(), tail: host.log_tail(TAIL_LINES) }
 }
 
 /// The number of voters in a cluster of this size: an odd number.
-fn voters_of(size: usize) -> usize {
+fn voter_count(size: usize) -> usize {
     let most = size.min(VOTERS_MAX);
     most - (most + 1) % 2
 }

@@ -1,19 +1,19 @@
-//! Errors of a lab, in words for the person at the terminal.
+//! Lab errors, worded for the user.
 
 use std::{io, path::PathBuf};
 
 use crate::name::NODES_MAX;
 
-/// A verb failed. What it had begun is either undone or found by `down`.
+/// A lab operation failed. Its partial work is either undone or cleaned up by `down`.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// Not a name for a lab.
-    #[error("'{0}' cannot name a lab: a letter, then up to 11 letters or digits, all lower case")]
+    /// Invalid lab name.
+    #[error("'{0}' is not a valid lab name: a letter, then up to 11 letters or digits, all lower case")]
     BadName(String),
-    /// Not a size for a lab.
+    /// Invalid number of nodes.
     #[error("a lab has 1 to {max} nodes, not {0}", max = NODES_MAX)]
     BadSize(u8),
-    /// Not a directory for a lab.
+    /// Unsuitable directory.
     #[error("the lab's directory {dir} {why}")]
     BadDir {
         /// The directory.
@@ -21,20 +21,20 @@ pub enum LabError {
         /// The fault, and its remedy.
         why: &'static str,
     },
-    /// Not a cable.
-    #[error("'{0}' is no cable of this lab; write n1 (all of its cables), n1:n2 (both ways) or 'n1>n2' (one way)")]
+    /// Invalid link.
+    #[error("'{0}' is not a link of this lab; write n1 (all its links), n1:n2 (both ways) or 'n1>n2' (one way)")]
     BadCable(String),
-    /// There is one already.
+    /// The lab already exists.
     #[error(
         "the lab '{0}' is running already, or was not removed completely; remove it first: `pollux lab down --name {0}`"
     )]
     Exists(String),
-    /// There is none.
-    #[error("there is no lab '{name}'{}; make one: `pollux lab up --name {name}`", known(.labs))]
+    /// The lab does not exist.
+    #[error("there is no lab '{name}'{}; create it: `pollux lab up --name {name}`", existing_labs(.labs))]
     NotUp {
         /// The name asked for.
         name: String,
-        /// The labs there are.
+        /// The existing labs.
         labs: Vec<String>,
     },
     /// No such node or namespace in it.
@@ -47,16 +47,16 @@ pub enum LabError {
         /// Its nodes and namespaces.
         hosts: Vec<String>,
     },
-    /// Another process works on it.
-    #[error("the lab '{name}' is being changed by another process for {waited_s} s; wait for it, or end it")]
+    /// Another process holds the lock.
+    #[error("the lab '{name}' has been locked by another process for {waited_s} s; wait for it, or stop it")]
     Locked {
         /// The lab.
         name: String,
         /// Time for which we waited, in seconds.
         waited_s: u64,
     },
-    /// The daemon runs already.
-    #[error("the daemon of {node} runs already, as process {pid}")]
+    /// The daemon is already running.
+    #[error("the daemon of {node} is already running, as process {pid}")]
     Running {
         /// The node.
         node: String,
@@ -65,21 +65,21 @@ pub enum LabError {
     },
     /// Something is mounted where files are about to be removed.
     #[error(
-        "nothing was ended or removed: {at} has a file system of its own, whose files would go; `umount {at}` first"
+        "nothing was stopped or removed: {at} is a mount point, and its files would be deleted; `umount {at}` first"
     )]
     Mounted {
         /// The mount point.
         at: PathBuf,
     },
     /// The daemon does not run.
-    #[error("the daemon of {node} does not run; start it: `pollux lab start {node}`")]
+    #[error("the daemon of {node} is not running; start it: `pollux lab start {node}`")]
     NotRunning {
         /// The node.
         node: String,
     },
-    /// The daemon ended by itself.
-    #[error("the daemon of {node} ended by itself; {log} ends with:\n{tail}")]
-    DaemonEnded {
+    /// The daemon exited unexpectedly.
+    #[error("the daemon of {node} exited unexpectedly; {log} ends with:\n{tail}")]
+    DaemonExited {
         /// The node.
         node: String,
         /// Its log.
@@ -87,9 +87,9 @@ pub enum LabError {
         /// The log's last lines.
         tail: String,
     },
-    /// Something did not come about in time.
+    /// A wait timed out.
     #[error("{what} did not happen within {waited_s} s; {log} ends with:\n{tail}")]
-    Deadline {
+    Timeout {
         /// The event that was waited for, and how far it got.
         what: String,
         /// Length of the wait, in seconds.
@@ -99,12 +99,12 @@ pub enum LabError {
         /// The log's last lines.
         tail: String,
     },
-    /// Processes that do not end.
-    #[error("processes {0:?} of the lab do not end, not even when killed; they may hang in the kernel")]
-    Stubborn(Vec<i32>),
+    /// Processes that cannot be killed.
+    #[error("processes {0:?} of the lab do not exit even when killed; they may be stuck in the kernel")]
+    Unkillable(Vec<i32>),
     /// A program is missing.
     #[error("`{program}` is needed and not installed; install the package {package}")]
-    Missing {
+    MissingProgram {
         /// The program.
         program: String,
         /// The Debian package that has it.
@@ -113,31 +113,31 @@ pub enum LabError {
     /// A program failed.
     #[error("`{command}` failed ({status}): {stderr}")]
     Command {
-        /// As it would be typed.
+        /// The command line.
         command: String,
         /// Its exit status.
         status: String,
-        /// Its complaint.
+        /// Its standard error.
         stderr: String,
     },
-    /// A program answered something else than agreed.
-    #[error("`{command}` answered something unexpected: {answer}")]
-    Answer {
-        /// As it would be typed.
+    /// A program printed unexpected output.
+    #[error("`{command}` printed unexpected output: {output}")]
+    BadOutput {
+        /// The command line.
         command: String,
-        /// The beginning of the answer.
-        answer: String,
+        /// The start of the output.
+        output: String,
     },
     /// The lab's state file is from another version or broken.
     #[error("{path} is not the state of a lab this version knows; `pollux lab down` cleans up without it")]
     BadState {
         /// The file.
         path: PathBuf,
-        /// The fault in it.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// A file, a namespace or a process could not be had.
+    /// An operation on a file, namespace or process failed.
     #[error("{what} failed")]
     Io {
         /// The operation, with its object.
@@ -148,8 +148,8 @@ pub enum LabError {
     },
 }
 
-fn known(labs: &[String]) -> String {
-    if labs.is_empty() { String::new() } else { format!(" (there are: {})", labs.join(", ")) }
+fn existing_labs(labs: &[String]) -> String {
+    if labs.is_empty() { String::new() } else { format!(" (existing labs: {})", labs.join(", ")) }
 }
 
 impl LabError {

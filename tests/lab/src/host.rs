@@ -1,4 +1,4 @@
-//! A place in a lab to run things: a node, or the clients' side of the network.
+//! A host in a lab on which commands run: a node, or the client side of the network.
 
 use std::{
     env, fs,
@@ -12,24 +12,23 @@ use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    cgroups, command,
     error::LabError,
-    groups,
     name::{LabName, MARKER, NAMESPACES_DIR},
-    state::Daemon,
-    tool,
+    state::LabDaemon,
 };
 
-/// The file with words more for a node's daemon, one a line.
-const WORDS: &str = "run.words";
+/// File with extra arguments for a node's daemon, one per line.
+const EXTRA_ARGS_FILE: &str = "run.words";
 
 /// A node of a lab, or its `lan` for clients.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub struct LabHost {
     pub(crate) lab: LabName,
     pub(crate) name: String,
     /// A node's directory; clients have none.
     pub(crate) dir: Option<PathBuf>,
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: LabDaemon,
 }
 
 /// The output of a command and its exit code.
@@ -43,15 +42,15 @@ pub struct HostOutput {
     pub stderr: String,
 }
 
-/// Enters the network namespace `$0` and runs the rest of its words there. Entering gives `/sys` anew, without the control groups
-/// that were mounted in it: they are kept at `$1` meanwhile. The mounts are in a namespace of their own, and end with it.
+/// Runs its arguments in the network namespace `$0`. Entering it remounts `/sys` without the cgroups, so they are
+/// bind-mounted via `$1`. The mounts are in a private namespace and disappear with it.
 const WITH_CONTROL_GROUPS: &str = r#"
 keep=$1; shift
 mkdir -p "$keep" && mount --rbind /sys/fs/cgroup "$keep"
 exec ip netns exec "$0" sh -c 'mount --rbind "$0" /sys/fs/cgroup; exec "$@"' "$keep" "$@"
 "#;
 
-impl Host {
+impl LabHost {
     /// Its name: `n1`, or `lan`.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -80,19 +79,19 @@ impl Host {
         self.dir.as_ref().map(|dir| dir.join("daemon.log")).unwrap_or_default()
     }
 
-    /// Lets the node's daemon run with these words more, from its next start on.
+    /// Sets extra arguments for the node's daemon, from its next start.
     ///
     /// # Errors
-    /// The words cannot be written down.
-    pub fn run_with(&self, words: &[&str]) -> Result<(), LabError> {
+    /// They cannot be saved.
+    pub fn set_daemon_args(&self, args: &[&str]) -> Result<(), LabError> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        let path = dir.join(WORDS);
-        fs::write(&path, words.join("\n")).map_err(LabError::io(format!("writing {}", path.display())))
+        let path = dir.join(EXTRA_ARGS_FILE);
+        fs::write(&path, args.join("\n")).map_err(LabError::io(format!("writing {}", path.display())))
     }
 
-    /// The words that were given so; none, if there were none.
-    pub(crate) fn more_words(&self) -> Vec<String> {
-        let written = self.dir.as_ref().and_then(|dir| fs::read_to_string(dir.join(WORDS)).ok());
+    /// The daemon's extra arguments, if any.
+    pub(crate) fn extra_args(&self) -> Vec<String> {
+        let written = self.dir.as_ref().and_then(|dir| fs::read_to_string(dir.join(EXTRA_ARGS_FILE)).ok());
         written.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
@@ -102,53 +101,54 @@ impl Host {
     pub fn command(&self, argv: &[impl AsRef<std::ffi::OsStr>]) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace()]).args(argv);
-        self.dress(&mut command);
+        self.set_env(&mut command);
         command
     }
 
-    /// A command that will run here and not end with the terminal it was started from. It sees the machine's control groups,
-    /// as a daemon on a host of its own would.
+    /// A command that runs here, detached from the terminal. It sees the machine's cgroups, like a daemon on a real
+    /// host.
     pub(crate) fn detached(&self, argv: &[impl AsRef<std::ffi::OsStr>]) -> Command {
         let mut command = Command::new("setsid");
         command.args(["unshare", "--mount", "sh", "-c", WITH_CONTROL_GROUPS, &self.namespace()]);
         command.arg(self.dir.as_deref().unwrap_or_else(|| Path::new("/run")).join("cgroup")).args(argv);
-        self.dress(&mut command);
+        self.set_env(&mut command);
         command
     }
 
-    fn dress(&self, command: &mut Command) {
+    fn set_env(&self, command: &mut Command) {
         command.env(MARKER, self.lab.as_str()).env("POLLUX_LAB_HOST", &self.name);
-        command.env("POLLUX_CGROUP", format!("{}{}", groups::prefix(&self.lab), self.name));
-        // Its kernel is that of this machine.
+        command.env("POLLUX_CGROUP", format!("{}{}", cgroups::prefix(&self.lab), self.name));
+        // It shares this machine's kernel, so it must not be able to reset it.
         command.env_remove("POLLUX_RESET_BY").env_remove("POLLUX_DIR").env_remove("POLLUX_SOCKET");
         if let (Some(dir), Some(socket)) = (&self.dir, self.socket()) {
             command.env("POLLUX_DIR", dir).env("POLLUX_SOCKET", socket);
         }
-        if let Daemon::Pollux(binary) = &self.daemon
-            && let Some(place) = binary.parent()
-            && let Ok(path) = env::join_paths([place.to_owned()].into_iter().chain(env::split_paths(&inherited_path())))
+        if let LabDaemon::Pollux(binary) = &self.daemon
+            && let Some(bin_dir) = binary.parent()
+            && let Ok(path) =
+                env::join_paths([bin_dir.to_owned()].into_iter().chain(env::split_paths(&inherited_path())))
         {
             command.env("PATH", path);
         }
     }
 
-    /// Runs a command here to its end.
+    /// Runs a command here to completion.
     ///
     /// # Errors
-    /// The command cannot be started; its end is in the result.
+    /// The command cannot be started. Its exit code is part of the result.
     pub fn exec(&self, argv: &[impl AsRef<std::ffi::OsStr>]) -> Result<HostOutput, LabError> {
         let mut command = self.command(argv);
-        let Output { status, stdout, stderr } = command.output().map_err(|error| tool::not_started(&command, error))?;
+        let Output { status, stdout, stderr } =
+            command.output().map_err(|error| command::spawn_error(&command, error))?;
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Ok(HostOutput { code: status.code(), stdout: text(stdout), stderr: text(stderr) })
     }
 
-    /// Runs `work` on a thread of this process that is in this host's network: sockets it opens are there, and stay there
-    /// when they are handed out.
+    /// Runs `work` on a thread in this host's network namespace. Sockets that it opens stay in that namespace.
     ///
     /// # Errors
     /// The namespace cannot be entered.
-    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
+    pub fn in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
         let namespace = self.namespace();
         let failed = || LabError::io(format!("entering the network namespace {namespace}"));
         let file = File::open(Path::new(NAMESPACES_DIR).join(&namespace)).map_err(failed())?;

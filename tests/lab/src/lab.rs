@@ -1,4 +1,4 @@
-//! The verbs of a lab.
+//! Lab operations: setup, teardown, and daemon and network faults.
 
 use std::{
     fs, io,
@@ -13,35 +13,34 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster,
+    cgroups, cleanup, cluster,
     error::LabError,
-    fault::{Cable, Cut, node_number},
-    groups,
-    host::Host,
-    lock::Lock,
+    host::LabHost,
+    lock::LabLock,
     name::{self, CLIENTS, LabName, NODES_MAX, names},
-    network, ownership,
-    process::{self, DaemonState, Process},
-    state::{Daemon, LabConfig, State},
+    network,
+    partition::{Cable, LinkCut, node_number},
+    process::{self, DaemonState, ProcessId},
+    state::{LabConfig, LabDaemon, LabState},
 };
 
 /// Longest path of a lab's directory, in bytes: the path of a Unix socket in it has to fit 107.
 const DIR_BYTES_MAX: usize = 90;
-/// Longest time for a killed daemon to be gone.
-const KILL_MAX: Duration = Duration::from_secs(10);
-/// Longest time for a daemon to end when it is told to: more than its own limits add up to.
-const STOP_MAX: Duration = Duration::from_secs(60);
-/// Longest time for a daemon to stand still once it was told to. It is told so by the kernel, which does not ask it.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Timeout for a killed daemon to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a graceful stop; longer than the sum of the daemon's own timeouts.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for SIGSTOP to take effect, which needs no cooperation from the daemon.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A lab that is up. A handle: dropping it leaves the lab as it is.
+/// Handle to a running lab. Dropping it leaves the lab up.
 #[derive(Debug, Clone)]
 pub struct Lab {
     name: LabName,
     dir: PathBuf,
 }
 
-/// A lab that goes down when this is dropped, also by a panic. For tests.
+/// Tears the lab down on drop, even during a panic. For tests.
 #[derive(Debug)]
 pub struct LabGuard(Lab);
 
@@ -74,73 +73,76 @@ pub struct NodeStatus {
 }
 
 impl Lab {
-    /// Makes a lab, and, of Pollux's daemons, a cluster whose nodes all see each other. A lab that cannot be made whole is
-    /// taken down again before this returns.
+    /// Creates a lab and, with Pollux daemons, a cluster whose nodes all see each other. A partial lab is torn down
+    /// before this returns.
     ///
     /// # Errors
-    /// A lab of that name exists already, or anything on the way fails: the error names the step.
+    /// A lab of that name exists, or a step fails, which the error names.
     pub fn up(config: &LabConfig) -> Result<Self, LabError> {
-        Self::make(config, Self::begin)
+        Self::create(config, Self::start_daemons)
     }
 
-    /// Makes a lab whose daemons are all off, for nodes that have a state directory from elsewhere: put it in place of the empty
-    /// one, which [`Host::dir`] names, and [`start`](Self::start) the daemon.
+    /// Creates a lab with all daemons off, for nodes with existing state: replace the empty [`LabHost::dir`] with it,
+    /// then [`start`](Self::start) the daemon.
     ///
     /// # Errors
     /// As with [`Lab::up`].
     pub fn prepare(config: &LabConfig) -> Result<Self, LabError> {
-        Self::make(config, |_, _| Ok(()))
+        Self::create(config, |_, _| Ok(()))
     }
 
-    fn make(config: &LabConfig, begin: impl FnOnce(&Self, State) -> Result<(), LabError>) -> Result<Self, LabError> {
-        let dir = config.dir.clone().unwrap_or_else(|| config.name.place());
+    fn create(
+        config: &LabConfig,
+        begin: impl FnOnce(&Self, LabState) -> Result<(), LabError>,
+    ) -> Result<Self, LabError> {
+        let dir = config.dir.clone().unwrap_or_else(|| config.name.path());
         let lab = Self { name: config.name.clone(), dir };
         if !(1..=NODES_MAX).contains(&config.nodes) {
             return Err(LabError::BadSize(config.nodes));
         }
-        let lock = Lock::take(&lab.name)?;
-        if lab.name.place().symlink_metadata().is_ok() || !network::namespaces(&lab.name).is_empty() {
+        let lock = LabLock::acquire(&lab.name)?;
+        if lab.name.path().symlink_metadata().is_ok() || !network::namespaces(&lab.name).is_empty() {
             return Err(LabError::Exists(lab.name.to_string()));
         }
-        // Before anything is made: what is in a directory that is refused must not be taken for the lab's.
+        // Check first, so that the contents of a rejected directory are never cleaned up as the lab's.
         if let Err(error) = lab.check_dir() {
             lock.remove();
             return Err(error);
         }
-        match lab.lay_out(config).and_then(|state| begin(&lab, state)) {
+        match lab.set_up(config).and_then(|state| begin(&lab, state)) {
             Ok(()) => Ok(lab),
             Err(error) => {
-                // The first error is the one to tell of; what cannot be undone here either is found by `down`.
-                if let Err(also) = lab.unmake(lock) {
-                    tracing::warn!(error = %also, "the half-made lab could not be taken down");
+                // Return the first error; `down` finds whatever cannot be undone here.
+                if let Err(also) = lab.tear_down(lock) {
+                    tracing::warn!(error = %also, "could not tear down the partial lab");
                 }
                 Err(error)
             }
         }
     }
 
-    /// The lab `name` that was made earlier, perhaps by another process.
+    /// Opens an existing lab, possibly created by another process.
     ///
     /// # Errors
     /// There is no such lab.
     pub fn open(name: &LabName) -> Result<Self, LabError> {
         let missing =
             || LabError::NotUp { name: name.to_string(), labs: names().iter().map(LabName::to_string).collect() };
-        let dir = fs::canonicalize(name.place()).map_err(|_| missing())?;
-        State::load(&dir)?.ok_or_else(missing)?;
+        let dir = fs::canonicalize(name.path()).map_err(|_| missing())?;
+        LabState::load(&dir)?.ok_or_else(missing)?;
         Ok(Self { name: name.clone(), dir })
     }
 
-    /// Ends everything of the lab `name` that there is, in whatever state it is; nothing, if there is nothing.
+    /// Removes whatever exists of the lab `name`, in any state. Idempotent.
     ///
     /// # Errors
-    /// Some part of it does not end. Calling this again goes on from there.
+    /// Some part cannot be removed. Another call continues from there.
     pub fn down(name: &LabName) -> Result<(), LabError> {
-        let dir = fs::canonicalize(name.place()).unwrap_or_else(|_| name.place());
-        Self { name: name.clone(), dir }.unmake(Lock::take(name)?)
+        let dir = fs::canonicalize(name.path()).unwrap_or_else(|_| name.path());
+        Self { name: name.clone(), dir }.tear_down(LabLock::acquire(name)?)
     }
 
-    /// Has the lab go down when the result is dropped.
+    /// Tears the lab down when the result is dropped.
     #[must_use]
     pub fn guard(self) -> LabGuard {
         LabGuard(self)
@@ -158,15 +160,15 @@ impl Lab {
         &self.dir
     }
 
-    /// A place in it: a node, or `lan` for clients.
+    /// A host of the lab: a node, or `lan` for clients.
     ///
     /// # Errors
-    /// The lab has no such place.
-    pub fn host(&self, name: &str) -> Result<Host, LabError> {
+    /// The lab has no such host.
+    pub fn host(&self, name: &str) -> Result<LabHost, LabError> {
         let state = self.state()?;
         let nodes: Vec<String> = state.nodes.iter().map(|node| name::node(node.number)).collect();
         if name == CLIENTS || nodes.iter().any(|node| node == name) {
-            return Ok(self.place(name, state.daemon_of(name)));
+            return Ok(self.new_host(name, state.daemon_of(name)));
         }
         let hosts = nodes.into_iter().chain([CLIENTS.to_owned()]).collect();
         Err(LabError::NoHost { lab: self.name.to_string(), host: name.to_owned(), hosts })
@@ -174,11 +176,11 @@ impl Lab {
 
     /// The network namespace with the two switches. On the one of the guests' network, the port `lan-NODE` leads to each node.
     #[must_use]
-    pub fn switches(&self) -> String {
+    pub fn switch_namespace(&self) -> String {
         self.name.namespace(name::SWITCH)
     }
 
-    /// Cuts cables of the cluster network. The guests' network stays whole. Cutting what is cut changes nothing.
+    /// Cuts links of the cluster network, but not of the guests' network. Idempotent.
     ///
     /// # Errors
     /// The lab has no such node, or the kernel refuses.
@@ -190,79 +192,79 @@ impl Lab {
         })
     }
 
-    /// Mends cables, or all of them. Mending what is whole changes nothing.
+    /// Restores the given links, or all. Idempotent.
     ///
     /// # Errors
     /// The lab has no such node, or the kernel refuses.
     pub fn heal(&self, cable: Option<Cable>) -> Result<LabStatus, LabError> {
         self.rewire(|state| {
-            let mended = cable.map(|cable| cable.cuts(state.size())).transpose()?;
-            state.cuts.retain(|cut| mended.as_ref().is_some_and(|mended| !mended.contains(cut)));
+            let healed = cable.map(|cable| cable.cuts(state.size())).transpose()?;
+            state.cuts.retain(|cut| healed.as_ref().is_some_and(|healed| !healed.contains(cut)));
             Ok(())
         })
     }
 
-    /// Kills the daemon of `node` with no warning, and waits until it is gone. What becomes of its guests is its affair.
+    /// Kills the daemon of `node` and waits for it to exit. Its guests are not signalled.
     ///
     /// # Errors
-    /// The daemon does not run, or does not end.
+    /// The daemon is not running, or does not exit.
     pub fn kill(&self, node: &str) -> Result<(), LabError> {
-        self.end(node, Signal::KILL, KILL_MAX)
+        self.terminate(node, Signal::KILL, KILL_TIMEOUT)
     }
 
-    /// Tells the daemon of `node` to end, as an orderly shutdown of its host does, and waits until it is gone.
+    /// Stops the daemon of `node` gracefully, as in a host shutdown, and waits for it to exit.
     ///
     /// # Errors
-    /// The daemon does not run, or does not end.
+    /// The daemon is not running, or does not exit.
     pub fn stop(&self, node: &str) -> Result<(), LabError> {
-        self.end(node, Signal::TERM, STOP_MAX)
+        self.terminate(node, Signal::TERM, STOP_TIMEOUT)
     }
 
-    /// Restarts the daemon of `node` under its guests, as its systemd unit does: the daemon leaves them paused, and the next one
-    /// resumes them. Returns when that one answers.
+    /// Restarts the daemon of `node` like its systemd unit: guests stay paused until the next daemon resumes them.
+    /// Returns when that one responds.
     ///
     /// # Errors
-    /// The daemon does not run, or does not end, or the next one does not answer.
+    /// The daemon is not running or does not exit, or the next one does not respond.
     pub fn restart(&self, node: &str) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
-        self.end_now(node, Signal::USR2, STOP_MAX)?;
-        let (host, process) = self.launch_again(node)?;
+        let _lock = LabLock::acquire(&self.name)?;
+        self.terminate_locked(node, Signal::USR2, STOP_TIMEOUT)?;
+        let (host, process) = self.relaunch(node)?;
         cluster::wait_ready(&host, process)
     }
 
-    fn end(&self, node: &str, signal: Signal, within: Duration) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
-        self.end_now(node, signal, within)
+    fn terminate(&self, node: &str, signal: Signal, within: Duration) -> Result<(), LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        self.terminate_locked(node, signal, within)
     }
 
-    fn end_now(&self, node: &str, signal: Signal, within: Duration) -> Result<(), LabError> {
+    fn terminate_locked(&self, node: &str, signal: Signal, within: Duration) -> Result<(), LabError> {
         let process = self.running(node)?;
         process.signal(signal);
-        if process.wait(Instant::now() + within) { Ok(()) } else { Err(LabError::Stubborn(vec![process.pid])) }
+        if process.wait(Instant::now() + within) { Ok(()) } else { Err(LabError::Unkillable(vec![process.pid])) }
     }
 
-    /// Pauses the daemon of `node`, and with `with_vms` everything it started: a host that has stopped in its tracks.
+    /// Pauses the daemon of `node` and, if `with_vms`, all its descendants, like a frozen host.
     ///
     /// # Errors
-    /// The daemon does not run.
+    /// The daemon is not running.
     pub fn pause(&self, node: &str, with_vms: bool) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
+        let _lock = LabLock::acquire(&self.name)?;
         let daemon = self.running(node)?;
         daemon.signal(Signal::STOP);
-        // First the daemon has stopped, so that it starts no more of them meanwhile.
-        daemon.wait_paused(Instant::now() + PAUSE_MAX);
+        // Wait for the daemon to stop first, so that it spawns no more children.
+        daemon.wait_paused(Instant::now() + PAUSE_TIMEOUT);
         for child in process::descendants(daemon.pid).into_iter().filter(|_| with_vms) {
             child.signal(Signal::STOP);
         }
         Ok(())
     }
 
-    /// Lets the daemon of `node`, and everything it started, go on after [`Lab::pause`].
+    /// Resumes the daemon of `node` and its descendants after [`Lab::pause`].
     ///
     /// # Errors
-    /// The daemon does not run.
+    /// The daemon is not running.
     pub fn resume(&self, node: &str) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
+        let _lock = LabLock::acquire(&self.name)?;
         let daemon = self.running(node)?;
         for child in process::descendants(daemon.pid) {
             child.signal(Signal::CONT);
@@ -271,45 +273,44 @@ impl Lab {
         Ok(())
     }
 
-    /// Starts the daemon of `node` again; returns when it answers. Whether it finds its cluster is another question, see
-    /// [`Lab::wait_alive`].
+    /// Starts the daemon of `node` and waits until it responds. To wait until it has rejoined, see [`Lab::wait_alive`].
     ///
     /// # Errors
-    /// The daemon runs already, or ends, or does not answer.
+    /// The daemon is already running, exits or does not respond.
     pub fn start(&self, node: &str) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
-        let (host, process) = self.launch_again(node)?;
+        let _lock = LabLock::acquire(&self.name)?;
+        let (host, process) = self.relaunch(node)?;
         cluster::wait_ready(&host, process)
     }
 
-    /// The same without waiting for an answer, for whoever has something in mind with a daemon that starts.
+    /// The same without waiting, to interfere with a starting daemon.
     ///
     /// # Errors
-    /// The daemon runs already.
+    /// The daemon is already running.
     pub fn launch(&self, node: &str) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
-        self.launch_again(node).map(drop)
+        let _lock = LabLock::acquire(&self.name)?;
+        self.relaunch(node).map(drop)
     }
 
-    /// Gives `node` another `pollux`: commands there find it at once, and its daemon is that one from its next start on.
+    /// Replaces the `pollux` binary of `node`: immediately for commands, and for the daemon at its next start.
     ///
     /// # Errors
-    /// The node or the program does not exist.
+    /// The node or the binary does not exist.
     pub fn install(&self, node: &str, pollux: &Path) -> Result<(), LabError> {
-        let _lock = Lock::take(&self.name)?;
+        let _lock = LabLock::acquire(&self.name)?;
         let number = self.number(node)?;
         let mut state = self.state()?;
-        state.node(number)?.daemon = Some(Daemon::Pollux(pollux.to_owned()).found()?);
+        state.node(number)?.daemon = Some(LabDaemon::Pollux(pollux.to_owned()).canonicalize()?);
         state.save(&self.dir)
     }
 
-    /// Waits until `witness` says that all of `nodes` are alive.
+    /// Waits until `observer` says that all of `nodes` are alive.
     ///
     /// # Errors
     /// The nodes are not all alive `within` that time: the error says what it saw instead.
-    pub fn wait_alive(&self, witness: &str, nodes: &[&str], within: Duration) -> Result<(), LabError> {
+    pub fn wait_alive(&self, observer: &str, nodes: &[&str], within: Duration) -> Result<(), LabError> {
         let nodes: Vec<String> = nodes.iter().map(|node| (*node).to_owned()).collect();
-        cluster::wait_alive(&self.host(witness)?, &nodes, within)
+        cluster::wait_alive(&self.host(observer)?, &nodes, within)
     }
 
     /// The state of the lab.
@@ -327,37 +328,37 @@ impl Lab {
         nodes.into_iter().find(|node| matches!(node.daemon, DaemonState::Running { .. })).map(|node| node.name)
     }
 
-    fn describe(&self, state: &State) -> LabStatus {
+    fn describe(&self, state: &LabState) -> LabStatus {
         let nodes = state.nodes.iter().map(|node| {
             let name = name::node(node.number);
             NodeStatus {
                 address: name::address(node.number),
                 namespace: self.name.namespace(&name),
                 dir: self.dir.join(&name),
-                daemon: node.process.map_or(DaemonState::Stopped, Process::daemon_state),
+                daemon: node.process.map_or(DaemonState::Stopped, ProcessId::daemon_state),
                 name,
             }
         });
-        let cuts = state.cuts.iter().map(|cut| cut.written()).collect();
+        let cuts = state.cuts.iter().map(|cut| cut.notation()).collect();
         LabStatus { name: self.name.clone(), dir: self.dir.clone(), nodes: nodes.collect(), cuts }
     }
 
     /// The directories, with nothing in them yet, and the network.
-    fn lay_out(&self, config: &LabConfig) -> Result<State, LabError> {
-        let state = State::new(config)?;
-        self.make_dir(&state)?;
-        network::make(&self.name, config.nodes)?;
+    fn set_up(&self, config: &LabConfig) -> Result<LabState, LabError> {
+        let state = LabState::new(config)?;
+        self.create_dir(&state)?;
+        network::create(&self.name, config.nodes)?;
         Ok(state)
     }
 
     /// Starts all daemons; those of Pollux as a new cluster.
-    fn begin(&self, mut state: State) -> Result<(), LabError> {
-        let hosts: Vec<Host> =
-            state.nodes.iter().map(|node| self.place(&name::node(node.number), &state.daemon)).collect();
-        let forms_a_cluster = matches!(state.daemon, Daemon::Pollux(_));
+    fn start_daemons(&self, mut state: LabState) -> Result<(), LabError> {
+        let hosts: Vec<LabHost> =
+            state.nodes.iter().map(|node| self.new_host(&name::node(node.number), &state.daemon)).collect();
+        let forms_a_cluster = matches!(state.daemon, LabDaemon::Pollux(_));
         for (host, number) in hosts.iter().zip(1..) {
             if forms_a_cluster && number == 1 {
-                cluster::found(host, number)?;
+                cluster::bootstrap(host, number)?;
             } else if forms_a_cluster {
                 cluster::join(host, number, &hosts[0])?;
             }
@@ -383,12 +384,12 @@ impl Lab {
         }
     }
 
-    /// The directory, with the state in it from the first moment on, and the way to find it by the lab's name.
-    fn make_dir(&self, state: &State) -> Result<(), LabError> {
-        let failed = || LabError::io(format!("making {}", self.dir.display()));
+    /// Creates the directory with its initial state, and links it under the lab's name.
+    fn create_dir(&self, state: &LabState) -> Result<(), LabError> {
+        let failed = || LabError::io(format!("creating {}", self.dir.display()));
         fs::create_dir_all(&self.dir).map_err(failed())?;
-        if self.dir != self.name.place() {
-            symlink(&self.dir, self.name.place()).map_err(failed())?;
+        if self.dir != self.name.path() {
+            symlink(&self.dir, self.name.path()).map_err(failed())?;
         }
         for node in &state.nodes {
             fs::create_dir(self.dir.join(name::node(node.number))).map_err(failed())?;
@@ -396,36 +397,36 @@ impl Lab {
         state.save(&self.dir)
     }
 
-    fn unmake(&self, lock: Lock) -> Result<(), LabError> {
-        // State that cannot be read is no reason to leave the rest.
-        let state = State::load(&self.dir).ok().flatten();
-        let daemons: Vec<Process> = state
+    fn tear_down(&self, lock: LabLock) -> Result<(), LabError> {
+        // Clean up even if the state is unreadable.
+        let state = LabState::load(&self.dir).ok().flatten();
+        let daemons: Vec<ProcessId> = state
             .iter()
             .flat_map(|state| &state.nodes)
             .filter_map(|node| node.process)
             .filter(|it| it.is_alive())
             .collect();
-        if let Some(at) = State::mounted_in(&self.dir) {
+        if let Some(at) = LabState::find_foreign_mount(&self.dir) {
             return Err(LabError::Mounted { at });
         }
-        ownership::end_processes(&self.name, &daemons)?;
+        cleanup::stop_processes(&self.name, &daemons)?;
         network::remove(&self.name)?;
-        groups::remove(&self.name);
-        State::remove_files(&self.dir)?;
-        if self.name.place().is_symlink() {
-            fs::remove_file(self.name.place()).map_err(LabError::io("removing the link to the lab's directory"))?;
+        cgroups::remove(&self.name);
+        LabState::remove_files(&self.dir)?;
+        if self.name.path().is_symlink() {
+            fs::remove_file(self.name.path()).map_err(LabError::io("removing the link to the lab's directory"))?;
         }
         lock.remove();
         Ok(())
     }
 
-    fn rewire(&self, change: impl FnOnce(&mut State) -> Result<(), LabError>) -> Result<LabStatus, LabError> {
-        let _lock = Lock::take(&self.name)?;
+    fn rewire(&self, change: impl FnOnce(&mut LabState) -> Result<(), LabError>) -> Result<LabStatus, LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
         let mut state = self.state()?;
         let before = state.cuts.clone();
         change(&mut state)?;
-        // Only the nodes that something changes for; the others keep even their counters.
-        let mut changed: Vec<u8> = before.symmetric_difference(&state.cuts).map(|Cut { to, .. }| *to).collect();
+        // Touch only affected nodes, so that the others keep their counters.
+        let mut changed: Vec<u8> = before.symmetric_difference(&state.cuts).map(|LinkCut { to, .. }| *to).collect();
         changed.sort_unstable();
         changed.dedup();
         for number in changed {
@@ -435,7 +436,7 @@ impl Lab {
         Ok(self.describe(&state))
     }
 
-    fn launch_again(&self, node: &str) -> Result<(Host, Process), LabError> {
+    fn relaunch(&self, node: &str) -> Result<(LabHost, ProcessId), LabError> {
         let mut state = self.state()?;
         let host = self.host(node)?;
         let number = self.number(node)?;
@@ -447,14 +448,14 @@ impl Lab {
     }
 
     /// Starts a daemon and remembers which process it is.
-    fn run(&self, state: &mut State, host: &Host, number: u8) -> Result<Process, LabError> {
+    fn run(&self, state: &mut LabState, host: &LabHost, number: u8) -> Result<ProcessId, LabError> {
         let process = cluster::start(host)?;
         state.node(number)?.process = Some(process);
         state.save(&self.dir)?;
         Ok(process)
     }
 
-    fn running(&self, node: &str) -> Result<Process, LabError> {
+    fn running(&self, node: &str) -> Result<ProcessId, LabError> {
         let number = self.number(node)?;
         let process = self.state()?.node(number)?.process.filter(|process| process.is_alive());
         process.ok_or_else(|| LabError::NotRunning { node: node.to_owned() })
@@ -468,13 +469,13 @@ impl Lab {
         }
     }
 
-    fn place(&self, name: &str, daemon: &Daemon) -> Host {
+    fn new_host(&self, name: &str, daemon: &LabDaemon) -> LabHost {
         let dir = (name != CLIENTS).then(|| self.dir.join(name));
-        Host { lab: self.name.clone(), name: name.to_owned(), dir, daemon: daemon.clone() }
+        LabHost { lab: self.name.clone(), name: name.to_owned(), dir, daemon: daemon.clone() }
     }
 
-    fn state(&self) -> Result<State, LabError> {
-        State::load(&self.dir)?.ok_or_else(|| LabError::NotUp { name: self.name.to_string(), labs: Vec::new() })
+    fn state(&self) -> Result<LabState, LabError> {
+        LabState::load(&self.dir)?.ok_or_else(|| LabError::NotUp { name: self.name.to_string(), labs: Vec::new() })
     }
 }
 
@@ -489,7 +490,7 @@ impl Deref for LabGuard {
 impl Drop for LabGuard {
     fn drop(&mut self) {
         if let Err(error) = Lab::down(&self.0.name) {
-            tracing::error!(lab = %self.0.name, %error, "the lab did not go down");
+            tracing::error!(lab = %self.0.name, %error, "could not tear down the lab");
         }
     }
 }

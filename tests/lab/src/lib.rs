@@ -1,4 +1,4 @@
-//! A lab: several Pollux nodes on one machine, each in a network namespace of its own, on a network whose cables can be cut.
+//! A lab: several Pollux nodes on one machine, each in its own network namespace, with links that can be cut.
 //!
 //! ```text
 //!        plx-NAME-n1             plx-NAME-n2        ...      plx-NAME-lan
@@ -10,33 +10,33 @@
 //!              '------------------------'--------- cluster            (two bridges in plx-NAME-sw)
 //! ```
 //!
-//! Everything is made inside those namespaces, so the host's own addresses, routes and firewall are never touched. A lab
-//! lives on when the process that made it ends: its state is `lab.json` in its directory, and every verb reads it anew, under
-//! a lock. What belongs to a lab is recognised by its names, its namespaces and the variable `POLLUX_LAB` in the environment
-//! of its processes, so [`Lab::down`] cleans up after a half-made or forgotten one as well, and touches nothing else.
+//! Everything is created inside those namespaces, so the host's addresses, routes and firewall are never touched. A lab
+//! outlives the process that created it: its state is `lab.json` in its directory, which every operation rereads under
+//! a lock. Its resources are recognised by their names, its namespaces and the `POLLUX_LAB` environment variable, so
+//! [`Lab::down`] also cleans up a partial or forgotten lab, and touches nothing else.
 //!
-//! The demo, the system tests and the `pollux lab` verbs stand on this. It calls `ip` and `nft`, and needs root.
+//! The demo, the system tests and `pollux lab` build on this. It calls `ip` and `nft`, and needs root.
 
+mod cgroups;
+mod cleanup;
 mod cluster;
+mod command;
 mod error;
-mod fault;
-mod groups;
 mod host;
 mod lab;
 mod lock;
 mod name;
 mod network;
-mod ownership;
+mod partition;
 mod process;
 mod state;
-mod tool;
 
-pub use cluster::formed_within;
+pub use cleanup::leftovers;
+pub use cluster::formation_timeout;
 pub use error::LabError;
-pub use fault::Cable;
-pub use host::{Host, HostOutput};
+pub use host::{HostOutput, LabHost};
 pub use lab::{Lab, LabGuard, LabStatus, NodeStatus};
 pub use name::{CLIENT_ADDRESS, CLUSTER_PORT, DEFAULT_LAB, LabName, NODES_MAX, names};
-pub use ownership::leftovers;
-pub use process::{DaemonState, Process};
-pub use state::{Daemon, LabConfig};
+pub use partition::Cable;
+pub use process::{DaemonState, ProcessId};
+pub use state::{LabConfig, LabDaemon};

@@ -1,4 +1,4 @@
-//! The names and addresses of the things of a lab. Pure, but for [`names`].
+//! Names and addresses of a lab's resources. Pure, except for [`names`].
 
 use std::{
     fmt, fs,
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::LabError;
 
-/// As many nodes as a lab has at most. The addresses would allow 253, but all nodes share one kernel, and its table of neighbours: with 30 that
-/// has 870 entries, and there is room for 1,024 where nobody has changed that.
+/// Maximum number of nodes. The addresses would allow 253, but all nodes share the kernel's neighbour table: 30 need
+/// 870 entries, and the default limit is 1,024.
 pub const NODES_MAX: u8 = 30;
-/// The lab that the verbs of `pollux lab` mean without a name.
+/// The lab that `pollux lab` uses without `--name`.
 pub const DEFAULT_LAB: &str = "lab";
 /// The port a node's daemon listens on, on the cluster network.
 pub const CLUSTER_PORT: u16 = 7700;
@@ -44,7 +44,7 @@ impl LabName {
         &self.0
     }
 
-    /// The option by which the verbs of `pollux lab` mean this lab, with a blank before it. Nothing for the lab that they mean by themselves.
+    /// The `--name` option for this lab, with a leading space. Empty for the default lab.
     #[must_use]
     pub fn flag(&self) -> String {
         if self.0 == DEFAULT_LAB { String::new() } else { format!(" --name {self}") }
@@ -59,7 +59,7 @@ impl LabName {
     }
 
     /// The path at which this lab is found: its directory, or a link to the one it was given.
-    pub(crate) fn place(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         Path::new(LABS_DIR).join(&self.0)
     }
 
@@ -111,7 +111,7 @@ pub(crate) fn address(number: u8) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, number), CLUSTER_PORT)
 }
 
-/// The names of the labs there are, sorted: those that have a directory, and those of which only namespaces are left.
+/// The sorted names of all labs, including those of which only namespaces remain.
 #[must_use]
 pub fn names() -> Vec<LabName> {
     let entries = |dir: &str| {
@@ -132,10 +132,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_labs_name_leaves_no_doubt_whose_a_namespace_is() {
+    fn ambiguous_lab_names_are_rejected() {
         assert!("demo2".parse::<LabName>().is_ok());
         for bad in ["", "a-n1", "Demo", "2a", "a/b", "..", "thirteenbytes"] {
-            assert!(bad.parse::<LabName>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<LabName>().is_err(), "{bad:?} was accepted");
         }
     }
 }

@@ -1,51 +1,51 @@
-//! The namespaces of a lab and the cables between them.
+//! A lab's network namespaces and the veth pairs between them.
 
 use std::{fs, path::Path};
 
 use crate::{
+    command::{ip, nft},
     error::LabError,
-    fault::Cut,
     name::{self, CLIENT_ADDRESS, CLIENTS, LabName, NAMESPACES_DIR, SWITCH},
-    tool::{ip, nft},
+    partition::LinkCut,
 };
 
-/// The node's end of its cable to the other nodes.
+/// A node's interface on the cluster network.
 const CLUSTER: &str = "cluster0";
-/// The end of the cable to the guests' and clients' network, in a node or with the clients.
+/// The interface on the guest and client network, in a node or the client namespace.
 const LAN: &str = "lan0";
 /// The bridge that the guests of a node are attached to.
 const BRIDGE: &str = "br0";
-/// The largest frame that the guests' and clients' network carries, without its header, in bytes, so that guests with large ones can
-/// be tried. Who is told nothing of it uses Ethernet's own.
+/// MTU of the guest and client network, so that jumbo frames can be tested. Guests use the Ethernet default unless
+/// configured.
 const LAN_MTU: &str = "9000";
 /// The two switches.
 const CLUSTER_SWITCH: &str = "cluster";
 const LAN_SWITCH: &str = "lan";
 
-/// Makes all of it.
-pub(crate) fn make(lab: &LabName, nodes: u8) -> Result<(), LabError> {
+/// Creates the whole network.
+pub(crate) fn create(lab: &LabName, nodes: u8) -> Result<(), LabError> {
     let switch = add_namespace(lab, SWITCH)?;
     for bridge in [CLUSTER_SWITCH, LAN_SWITCH] {
         add_bridge(&switch, bridge)?;
     }
     let clients = add_namespace(lab, CLIENTS)?;
-    add_cable(&clients, LAN, &switch, "clients", LAN_SWITCH)?;
-    wide([(&*switch, LAN_SWITCH), (&switch, "clients"), (&clients, LAN)])?;
+    add_veth(&clients, LAN, &switch, "clients", LAN_SWITCH)?;
+    set_jumbo_mtu([(&*switch, LAN_SWITCH), (&switch, "clients"), (&clients, LAN)])?;
     ip(&["-n", &clients, "address", "add", &format!("{CLIENT_ADDRESS}/24"), "dev", LAN])?;
     for number in 1..=nodes {
         let node = add_namespace(lab, &name::node(number))?;
-        add_cable(&node, CLUSTER, &switch, &format!("cluster-n{number}"), CLUSTER_SWITCH)?;
+        add_veth(&node, CLUSTER, &switch, &format!("cluster-n{number}"), CLUSTER_SWITCH)?;
         let address = format!("{}/24", name::address(number).ip());
         ip(&["-n", &node, "address", "add", &address, "dev", CLUSTER])?;
         add_bridge(&node, BRIDGE)?;
-        add_cable(&node, LAN, &switch, &format!("lan-n{number}"), LAN_SWITCH)?;
+        add_veth(&node, LAN, &switch, &format!("lan-n{number}"), LAN_SWITCH)?;
         ip(&["-n", &node, "link", "set", LAN, "master", BRIDGE])?;
-        wide([(&*node, BRIDGE), (&node, LAN), (&switch, &format!("lan-n{number}"))])?;
+        set_jumbo_mtu([(&*node, BRIDGE), (&node, LAN), (&switch, &format!("lan-n{number}"))])?;
     }
     Ok(())
 }
 
-/// The names of the namespaces of `lab` that there are.
+/// The existing namespaces of `lab`.
 pub(crate) fn namespaces(lab: &LabName) -> Vec<String> {
     let prefix = lab.namespace_prefix();
     let entries = fs::read_dir(NAMESPACES_DIR).into_iter().flatten().flatten();
@@ -57,7 +57,7 @@ pub(crate) fn namespaces(lab: &LabName) -> Vec<String> {
     found
 }
 
-/// Takes the names of all namespaces of `lab` away. With no process in them, that ends them and all their interfaces.
+/// Deletes all namespaces of `lab`. Once they have no processes, they vanish with their interfaces.
 pub(crate) fn remove(lab: &LabName) -> Result<(), LabError> {
     for namespace in namespaces(lab) {
         let removed = ip(&["netns", "delete", &namespace]);
@@ -68,12 +68,16 @@ pub(crate) fn remove(lab: &LabName) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Makes the packets node `number` refuses exactly those that `cuts` say, all at once.
-pub(crate) fn apply_cuts<'a>(lab: &LabName, number: u8, cuts: impl Iterator<Item = &'a Cut>) -> Result<(), LabError> {
+/// Atomically replaces the drop rules of node `number` with those from `cuts`.
+pub(crate) fn apply_cuts<'a>(
+    lab: &LabName,
+    number: u8,
+    cuts: impl Iterator<Item = &'a LinkCut>,
+) -> Result<(), LabError> {
     let cut_off: Vec<String> =
         cuts.filter(|cut| cut.to == number).map(|cut| name::address(cut.from).ip().to_string()).collect();
-    // Refused where they arrive and without a word, as by a cable that is cut. Declaring the table first makes deleting it
-    // succeed whether it was there or not.
+    // Drop silently on arrival, like a cut cable. Declaring the table first lets the delete succeed even if it did not
+    // exist.
     let mut script = "table inet pollux_lab\ndelete table inet pollux_lab\n".to_owned();
     if !cut_off.is_empty() {
         let refused = cut_off.join(", ");
@@ -96,33 +100,33 @@ fn add_namespace(lab: &LabName, host: &str) -> Result<String, LabError> {
     Ok(namespace)
 }
 
-/// A switch that forwards from the first moment, and says nothing itself.
+/// Adds a bridge that forwards immediately and sends no traffic of its own.
 fn add_bridge(namespace: &str, bridge: &str) -> Result<(), LabError> {
     let plain = ["forward_delay", "0", "stp_state", "0", "mcast_snooping", "0"];
     ip(&[&["-n", namespace, "link", "add", bridge, "type", "bridge"], &plain[..]].concat())?;
-    silent_up(namespace, bridge)
+    up_without_ipv6(namespace, bridge)
 }
 
-/// A cable from `end` in `namespace` to `port` of `bridge` in `switch`. Both ends are made where they belong: nothing of
-/// it is ever in the host's own namespace.
-fn add_cable(namespace: &str, end: &str, switch: &str, port: &str, bridge: &str) -> Result<(), LabError> {
+/// Adds a veth pair from `end` in `namespace` to `port` of `bridge` in `switch`. Neither end is ever in the host's
+/// namespace.
+fn add_veth(namespace: &str, end: &str, switch: &str, port: &str, bridge: &str) -> Result<(), LabError> {
     ip(&["-n", namespace, "link", "add", end, "type", "veth", "peer", "name", port, "netns", switch])?;
     ip(&["-n", switch, "link", "set", port, "master", bridge])?;
-    silent_up(switch, port)?;
-    silent_up(namespace, end)
+    up_without_ipv6(switch, port)?;
+    up_without_ipv6(namespace, end)
 }
 
-/// Interfaces, by namespace and name, that carry large frames from here on. Bridges go before their ports: one that has taken the
-/// same MTU from them already would not count as told, and take that of the next guest's card.
-fn wide<const N: usize>(interfaces: [(&str, &str); N]) -> Result<(), LabError> {
+/// Enables jumbo frames on these interfaces. Bridges must precede their ports: an MTU already inherited from a port
+/// does not count as explicit, and the bridge would adopt that of the next guest NIC.
+fn set_jumbo_mtu<const N: usize>(interfaces: [(&str, &str); N]) -> Result<(), LabError> {
     interfaces.iter().try_for_each(|(namespace, interface)| {
         ip(&["-n", namespace, "link", "set", interface, "mtu", LAN_MTU]).map(drop)
     })
 }
 
-/// Up, without an IPv6 address of its own and the traffic that comes with one. In this order: an interface takes its
-/// address when it comes up.
-fn silent_up(namespace: &str, interface: &str) -> Result<(), LabError> {
+/// Brings an interface up without an IPv6 address and its traffic. The order matters: the address is generated on
+/// link-up.
+fn up_without_ipv6(namespace: &str, interface: &str) -> Result<(), LabError> {
     ip(&["-n", namespace, "link", "set", interface, "addrgenmode", "none"])?;
     ip(&["-n", namespace, "link", "set", interface, "up"]).map(drop)
 }

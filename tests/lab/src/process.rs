@@ -1,4 +1,4 @@
-//! Processes, named so that no other is ever meant: a process id and the time it started. An id alone is reused.
+//! Identifies processes by PID and start time, since a PID alone can be reused.
 
 use std::{
     fs,
@@ -15,12 +15,12 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-/// One process, for as long as it lives.
+/// Identifies one process for its lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
+pub struct ProcessId {
     /// Its id.
     pub pid: i32,
-    /// Time at which it started, in clock ticks since the machine did.
+    /// Its start time, in clock ticks since boot.
     pub started_ticks: u64,
 }
 
@@ -30,12 +30,12 @@ pub struct Process {
 pub enum DaemonState {
     /// It runs.
     Running {
-        /// As this process.
+        /// Its PID.
         pid: i32,
     },
     /// It is paused.
     Paused {
-        /// This process.
+        /// Its PID.
         pid: i32,
     },
     /// It ended, was killed, or was never started.
@@ -44,33 +44,33 @@ pub enum DaemonState {
 
 /// Fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stat {
+pub(crate) struct ProcStat {
     pub(crate) state: char,
     pub(crate) parent: i32,
     started_ticks: u64,
 }
 
-impl Process {
+impl ProcessId {
     /// The process with this id now.
-    pub(crate) fn of(pid: i32) -> Option<Self> {
+    pub(crate) fn from_pid(pid: i32) -> Option<Self> {
         stat(pid).map(|stat| Self { pid, started_ticks: stat.started_ticks })
     }
 
-    /// Its state, unless it has ended. One that has ended and that its parent has not noticed has ended.
-    fn alive(self) -> Option<Stat> {
+    /// Its state, unless it has exited. Zombies count as exited.
+    fn live_stat(self) -> Option<ProcStat> {
         stat(self.pid).filter(|stat| stat.started_ticks == self.started_ticks && !matches!(stat.state, 'Z' | 'X'))
     }
 
     pub(crate) fn daemon_state(self) -> DaemonState {
-        match self.alive() {
-            Some(Stat { state: 'T', .. }) => DaemonState::Paused { pid: self.pid },
+        match self.live_stat() {
+            Some(ProcStat { state: 'T', .. }) => DaemonState::Paused { pid: self.pid },
             Some(_) => DaemonState::Running { pid: self.pid },
             None => DaemonState::Stopped,
         }
     }
 
     pub(crate) fn is_alive(self) -> bool {
-        self.alive().is_some()
+        self.live_stat().is_some()
     }
 
     /// Sends it a signal; false when it has ended.
@@ -78,9 +78,9 @@ impl Process {
         self.open().is_some_and(|fd| pidfd_send_signal(fd, signal).is_ok())
     }
 
-    /// Waits until it has ended, its last thread too; false when it has not by `deadline`.
+    /// Waits until all its threads have exited; false if `deadline` passes first.
     pub(crate) fn wait(self, deadline: Instant) -> bool {
-        if let Some(fd) = self.open_even_if_ending() {
+        if let Some(fd) = self.open_even_if_exiting() {
             loop {
                 let left = deadline.saturating_duration_since(Instant::now());
                 let timeout = Timespec::try_from(left).unwrap_or_default();
@@ -105,43 +105,43 @@ impl Process {
         }
     }
 
-    /// If it is a child of this very process, nobody else will ever ask how it ended.
+    /// Reaps it if it is our child, since nobody else will.
     pub(crate) fn reap(self) {
         let _ = waitpid(nix::unistd::Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
     }
 
-    /// The same of a process whose first thread has ended and whose others have not: it still holds its locks and files.
-    fn open_even_if_ending(self) -> Option<OwnedFd> {
+    /// Opens a pidfd even if the main thread has exited: the other threads still hold its locks and files.
+    fn open_even_if_exiting(self) -> Option<OwnedFd> {
         let fd = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
         stat(self.pid).filter(|stat| stat.started_ticks == self.started_ticks).map(|_| fd)
     }
 
-    /// A handle on this process. Checked after it was had: from then on it cannot come to mean another.
+    /// Opens a pidfd, then checks the identity, so that it cannot refer to another process.
     fn open(self) -> Option<OwnedFd> {
         let fd = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
         self.is_alive().then_some(fd)
     }
 }
 
-/// Everything that runs now.
+/// All current PIDs.
 pub(crate) fn all() -> Vec<i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
 /// The processes that `root` has started, directly or not, and that still run.
-pub(crate) fn descendants(root: i32) -> Vec<Process> {
+pub(crate) fn descendants(root: i32) -> Vec<ProcessId> {
     let parents: Vec<(i32, i32)> = all().into_iter().filter_map(|pid| Some((pid, stat(pid)?.parent))).collect();
     let mut family = vec![root];
     let mut next = 0;
     while let Some(parent) = family.get(next).copied() {
-        family.extend(parents.iter().filter(|(_, of)| *of == parent).map(|(pid, _)| *pid));
+        family.extend(parents.iter().filter(|(_, ppid)| *ppid == parent).map(|(pid, _)| *pid));
         next += 1;
     }
-    family.into_iter().skip(1).filter_map(Process::of).filter(|process| process.is_alive()).collect()
+    family.into_iter().skip(1).filter_map(ProcessId::from_pid).filter(|process| process.is_alive()).collect()
 }
 
-/// The calling process and everything it was started by.
+/// The calling process and its ancestors.
 pub(crate) fn self_and_ancestors() -> Vec<i32> {
     let mut line = Vec::new();
     let mut next = i32::try_from(std::process::id()).ok();
@@ -157,15 +157,15 @@ pub(crate) fn proc_file(pid: i32, file: &str) -> PathBuf {
     Path::new("/proc").join(pid.to_string()).join(file)
 }
 
-pub(crate) fn stat(pid: i32) -> Option<Stat> {
+pub(crate) fn stat(pid: i32) -> Option<ProcStat> {
     let text = fs::read_to_string(proc_file(pid, "stat")).ok()?;
     // The second field is the program's name in parentheses, which may hold anything, parentheses and spaces too.
     let mut fields = text[text.rfind(')')? + 1..].split_whitespace();
     let state = fields.next()?.chars().next()?;
     let parent = fields.next()?.parse().ok()?;
-    // Field 22; the two before this point, the state and the parent make four.
+    // Field 22; four have been consumed.
     let started_ticks = fields.nth(17)?.parse().ok()?;
-    Some(Stat { state, parent, started_ticks })
+    Some(ProcStat { state, parent, started_ticks })
 }
 
 #[cfg(test)]
@@ -179,12 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_told_from_another_with_its_id() {
+    fn reused_pid_is_not_signalled() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = Process::of(i32::try_from(child.id()).unwrap()).unwrap();
-        let another = Process { started_ticks: process.started_ticks + 1, ..process };
+        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        let another = ProcessId { started_ticks: process.started_ticks + 1, ..process };
 
-        assert!(!another.signal(Signal::KILL), "a signal went to a process that was not meant");
+        assert!(!another.signal(Signal::KILL), "the wrong process was signalled");
         assert!(process.is_alive());
         assert!(process.signal(Signal::KILL));
 
@@ -194,9 +194,9 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_process_is_seen_to_be_paused() {
+    fn paused_process_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = Process::of(i32::try_from(child.id()).unwrap()).unwrap();
+        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
 
         process.signal(Signal::STOP);
         let since = Instant::now();
@@ -209,9 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_that_passes_is_no_end() {
+    fn wait_times_out_on_live_process() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let process = Process::of(i32::try_from(child.id()).unwrap()).unwrap();
+        let process = ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
 
         assert!(!process.wait(Instant::now() + Duration::from_millis(20)));
 

@@ -1,4 +1,4 @@
-//! The memory of a lab between two invocations: `lab.json` in its directory.
+//! A lab's persistent state: `lab.json` in its directory.
 
 use std::{
     collections::BTreeSet,
@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::LabError,
-    fault::Cut,
     name::{self, LabName},
-    process::Process,
+    partition::LinkCut,
+    process::ProcessId,
 };
 
 const STATE_FILE: &str = "lab.json";
@@ -27,42 +27,42 @@ pub struct LabConfig {
     /// Number of nodes: n1, n2, ...
     pub nodes: u8,
     /// The program on each.
-    pub daemon: Daemon,
-    /// Directory for its files; `/run/pollux-lab/NAME` if not said. Must be empty or not there.
+    pub daemon: LabDaemon,
+    /// Directory for its files, by default `/run/pollux-lab/NAME`. Must be empty or absent.
     pub dir: Option<PathBuf>,
 }
 
 /// The program on each node of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Daemon {
-    /// Pollux, this binary of it: the nodes form a cluster.
+pub enum LabDaemon {
+    /// This Pollux binary; the nodes form a cluster.
     Pollux(PathBuf),
     /// Any other command, the same on each node: hosts on a network and nothing more.
     Command(Vec<String>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct LabState {
     version: u8,
     pub(crate) name: LabName,
-    pub(crate) daemon: Daemon,
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) cuts: BTreeSet<Cut>,
+    pub(crate) daemon: LabDaemon,
+    pub(crate) nodes: Vec<NodeRecord>,
+    pub(crate) cuts: BTreeSet<LinkCut>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Node {
+pub(crate) struct NodeRecord {
     pub(crate) number: u8,
-    pub(crate) process: Option<Process>,
-    /// The program on it in place of the lab's daemon.
+    pub(crate) process: Option<ProcessId>,
+    /// Overrides the lab's daemon on this node.
     #[serde(default)]
-    pub(crate) daemon: Option<Daemon>,
+    pub(crate) daemon: Option<LabDaemon>,
 }
 
-impl Daemon {
-    /// By a path that holds everywhere: daemons run in directories of their own, where a relative one would mean another file.
-    pub(crate) fn found(self) -> Result<Self, LabError> {
+impl LabDaemon {
+    /// Makes the path absolute, since each daemon runs in its own directory.
+    pub(crate) fn canonicalize(self) -> Result<Self, LabError> {
         match self {
             Self::Pollux(binary) => {
                 let found = fs::canonicalize(&binary);
@@ -73,10 +73,10 @@ impl Daemon {
     }
 }
 
-impl State {
+impl LabState {
     pub(crate) fn new(config: &LabConfig) -> Result<Self, LabError> {
-        let nodes = (1..=config.nodes).map(|number| Node { number, process: None, daemon: None }).collect();
-        let daemon = config.daemon.clone().found()?;
+        let nodes = (1..=config.nodes).map(|number| NodeRecord { number, process: None, daemon: None }).collect();
+        let daemon = config.daemon.clone().canonicalize()?;
         Ok(Self { version: VERSION, name: config.name.clone(), daemon, nodes, cuts: BTreeSet::new() })
     }
 
@@ -99,7 +99,7 @@ impl State {
         Err(LabError::BadState { path, source })
     }
 
-    /// Whole or not at all: a reader never sees half of it.
+    /// Saves atomically.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), LabError> {
         let path = dir.join(STATE_FILE);
         let failed = || LabError::io(format!("writing {}", path.display()));
@@ -109,7 +109,7 @@ impl State {
         fs::rename(&draft, &path).map_err(failed())
     }
 
-    pub(crate) fn node(&mut self, number: u8) -> Result<&mut Node, LabError> {
+    pub(crate) fn node(&mut self, number: u8) -> Result<&mut NodeRecord, LabError> {
         let lab = self.name.to_string();
         let hosts = self.nodes.iter().map(|node| name::node(node.number)).collect();
         let missing = LabError::NoHost { lab, host: name::node(number), hosts };
@@ -117,7 +117,7 @@ impl State {
     }
 
     /// The program on the host of this name.
-    pub(crate) fn daemon_of(&self, host: &str) -> &Daemon {
+    pub(crate) fn daemon_of(&self, host: &str) -> &LabDaemon {
         let node = self.nodes.iter().find(|node| name::node(node.number) == host);
         node.and_then(|node| node.daemon.as_ref()).unwrap_or(&self.daemon)
     }
@@ -126,30 +126,30 @@ impl State {
         self.nodes.last().map_or(0, |node| node.number)
     }
 
-    /// A directory of the nodes on which somebody has mounted a file system: it is not the lab's to empty. A daemon mounts its pools for
-    /// itself alone.
-    pub(crate) fn mounted_in(dir: &Path) -> Option<PathBuf> {
+    /// Finds a mount point below a node's directory, which the lab must not empty. Pools that a daemon mounted do not
+    /// count.
+    pub(crate) fn find_foreign_mount(dir: &Path) -> Option<PathBuf> {
         let dir = fs::canonicalize(dir).ok()?;
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-        let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         let ours = |at: &PathBuf| {
             let mut inside = at.strip_prefix(&dir).ok()?.components();
             let node = inside.next()?.as_os_str().to_str()?;
             let pools = inside.next().is_some_and(|part| part.as_os_str() == "pools");
-            crate::fault::node_number(node).filter(|_| !pools)
+            crate::partition::node_number(node).filter(|_| !pools)
         };
-        // Blanks in a path are written as numbers there.
-        places.map(|at| PathBuf::from(at.replace("\\040", " "))).find(|at| ours(at).is_some())
+        // Spaces in paths are octal-escaped there.
+        mount_points.map(|at| PathBuf::from(at.replace("\\040", " "))).find(|at| ours(at).is_some())
     }
 
-    /// Takes away what this package put into `dir`, and `dir` itself if that was all.
+    /// Removes this package's files from `dir`, and `dir` itself if it is then empty.
     pub(crate) fn remove_files(dir: &Path) -> Result<(), LabError> {
         let failed = |path: &Path| LabError::io(format!("removing {}", path.display()));
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             let file_name = entry.file_name();
             let ours = file_name.to_str().unwrap_or_default();
-            if crate::fault::node_number(ours).is_some() {
+            if crate::partition::node_number(ours).is_some() {
                 unmount_pools(&path)?;
                 fs::remove_dir_all(&path).map_err(failed(&path))?;
             } else if ours.starts_with("lab.") {
@@ -159,7 +159,7 @@ impl State {
         match fs::remove_dir(dir) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            // A user's own files in a directory the user named are the user's.
+            // Keep the user's own files.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
             Err(error) => Err(failed(dir)(error)),
         }

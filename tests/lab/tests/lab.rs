@@ -1,4 +1,4 @@
-//! A lab whose nodes run `sleep` in place of a daemon: the network, the faults and the cleaning up. Needs root.
+//! Tests the network, faults and cleanup with labs that run `sleep` instead of a daemon. Needs root.
 #![allow(missing_docs)]
 
 use std::{
@@ -9,7 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_lab::{CLIENT_ADDRESS, Cable, Daemon, DaemonState, Lab, LabConfig, LabError, LabGuard, LabName, leftovers};
+use pollux_lab::{
+    CLIENT_ADDRESS, Cable, DaemonState, Lab, LabConfig, LabDaemon, LabError, LabGuard, LabName, leftovers,
+};
 
 /// A name no other test has, nor any other run at the same time.
 fn unique(letter: char) -> LabName {
@@ -17,7 +19,7 @@ fn unique(letter: char) -> LabName {
 }
 
 fn config(name: &LabName, nodes: u8, daemon: &[&str]) -> LabConfig {
-    let daemon = Daemon::Command(daemon.iter().map(|word| (*word).to_owned()).collect());
+    let daemon = LabDaemon::Command(daemon.iter().map(|word| (*word).to_owned()).collect());
     LabConfig { name: name.clone(), nodes, daemon, dir: None }
 }
 
@@ -29,18 +31,18 @@ fn cable(text: &str) -> Cable {
     text.parse().unwrap()
 }
 
-/// Does a packet of `from` reach `to` on the cluster network? It is sent again and again, as the first may be lost to the
-/// search for an address; what is cut loses them all.
-fn heard(lab: &Lab, from: u8, to: u8) -> bool {
-    const PATIENCE: Duration = Duration::from_millis(500);
+/// True if packets from `from` reach `to` on the cluster network. Retries, since the first may be lost during ARP
+/// resolution.
+fn can_reach(lab: &Lab, from: u8, to: u8) -> bool {
+    const TIMEOUT: Duration = Duration::from_millis(500);
     let address = Ipv4Addr::new(10, 77, 0, to);
-    let ear = lab.host(&format!("n{to}")).unwrap().within(|| UdpSocket::bind((address, 0)).unwrap()).unwrap();
-    let mouth = lab.host(&format!("n{from}")).unwrap().within(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
-    ear.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
+    let receiver = lab.host(&format!("n{to}")).unwrap().in_netns(|| UdpSocket::bind((address, 0)).unwrap()).unwrap();
+    let sender = lab.host(&format!("n{from}")).unwrap().in_netns(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
+    receiver.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     let since = Instant::now();
-    while since.elapsed() < PATIENCE {
-        mouth.send_to(b"hello", ear.local_addr().unwrap()).unwrap();
-        if ear.recv(&mut [0; 16]).is_ok() {
+    while since.elapsed() < TIMEOUT {
+        sender.send_to(b"hello", receiver.local_addr().unwrap()).unwrap();
+        if receiver.recv(&mut [0; 16]).is_ok() {
             return true;
         }
     }
@@ -59,66 +61,66 @@ fn pid(state: DaemonState) -> i32 {
 }
 
 #[test]
-fn nodes_reach_each_other_and_nothing_is_left_when_they_are_gone() {
+fn nodes_connect_and_teardown_leaves_nothing() {
     let addresses = || Command::new("ip").args(["-o", "address"]).output().unwrap().stdout;
     let routes = || Command::new("ip").args(["route"]).output().unwrap().stdout;
     let before = (addresses(), routes());
     let lab = up('a', 3);
 
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 2)] {
-        assert!(heard(&lab, from, to), "n{from} does not reach n{to}");
+        assert!(can_reach(&lab, from, to), "n{from} does not reach n{to}");
     }
     assert_eq!((addresses(), routes()), before, "the host's own network was changed");
-    assert!(!leftovers(lab.name()).is_empty(), "a lab that is up consists of something");
+    assert!(!leftovers(lab.name()).is_empty(), "a running lab has resources");
 
     let (name, daemon) = (lab.name().clone(), pid(daemon(&lab, 1)));
     drop(lab);
     assert_eq!(leftovers(&name), Vec::<String>::new());
     assert!(!Path::new(&format!("/proc/{daemon}")).exists(), "the daemon is still there");
-    Lab::down(&name).expect("taking down what is gone does nothing");
+    Lab::down(&name).expect("teardown is idempotent");
 }
 
 #[test]
-fn a_guests_bridge_reaches_the_clients_and_is_apart_from_the_cluster() {
+fn guest_network_is_isolated_from_cluster_network() {
     let lab = up('b', 2);
     let clients = lab.host("lan").unwrap();
     let node = lab.host("n2").unwrap();
     // Stands in for a guest: an address on the node's bridge.
     assert_eq!(node.exec(&["ip", "address", "add", "10.78.0.50/24", "dev", "br0"]).unwrap().code, Some(0));
 
-    let server = node.within(|| TcpListener::bind("10.78.0.50:0").unwrap()).unwrap();
+    let server = node.in_netns(|| TcpListener::bind("10.78.0.50:0").unwrap()).unwrap();
     let address = server.local_addr().unwrap();
-    let client = clients.within(|| TcpStream::connect_timeout(&address, Duration::from_secs(5))).unwrap().unwrap();
+    let client = clients.in_netns(|| TcpStream::connect_timeout(&address, Duration::from_secs(5))).unwrap().unwrap();
     assert_eq!(client.local_addr().unwrap().ip(), CLIENT_ADDRESS);
 
     let cluster = SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, 2), 7700).into();
-    let crossing = clients.within(|| TcpStream::connect_timeout(&cluster, Duration::from_secs(5))).unwrap();
+    let crossing = clients.in_netns(|| TcpStream::connect_timeout(&cluster, Duration::from_secs(5))).unwrap();
     assert_eq!(crossing.unwrap_err().kind(), io::ErrorKind::NetworkUnreachable);
 }
 
 #[test]
-fn cables_are_cut_and_mended_one_way_or_both() {
+fn links_are_cut_and_healed_per_direction() {
     let lab = up('c', 3);
 
     lab.cut(cable("n1>n2")).unwrap();
-    assert!(!heard(&lab, 1, 2) && heard(&lab, 2, 1), "one way is one way");
+    assert!(!can_reach(&lab, 1, 2) && can_reach(&lab, 2, 1), "only one direction is cut");
 
     assert_eq!(lab.cut(cable("n1:n2")).unwrap().cuts, ["n1>n2", "n2>n1"]);
-    assert!(!heard(&lab, 1, 2) && !heard(&lab, 2, 1) && heard(&lab, 1, 3));
+    assert!(!can_reach(&lab, 1, 2) && !can_reach(&lab, 2, 1) && can_reach(&lab, 1, 3));
 
     lab.heal(Some(cable("n2>n1"))).unwrap();
-    assert!(heard(&lab, 2, 1) && !heard(&lab, 1, 2));
+    assert!(can_reach(&lab, 2, 1) && !can_reach(&lab, 1, 2));
 
     lab.cut(cable("n3")).unwrap();
-    assert!(!heard(&lab, 3, 1) && !heard(&lab, 2, 3) && heard(&lab, 2, 1));
+    assert!(!can_reach(&lab, 3, 1) && !can_reach(&lab, 2, 3) && can_reach(&lab, 2, 1));
 
     assert_eq!(lab.heal(None).unwrap().cuts, Vec::<String>::new());
-    assert!(heard(&lab, 1, 2) && heard(&lab, 3, 1) && heard(&lab, 2, 3));
+    assert!(can_reach(&lab, 1, 2) && can_reach(&lab, 3, 1) && can_reach(&lab, 2, 3));
     assert!(matches!(lab.cut(cable("n4")), Err(LabError::BadCable(_))));
 }
 
 #[test]
-fn daemons_are_killed_paused_and_started_and_another_process_would_see_the_same() {
+fn daemon_state_changes_are_persisted() {
     let lab = up('d', 2);
     let first = pid(daemon(&lab, 1));
 
@@ -150,7 +152,7 @@ fn a_pause_with_vms_stops_what_the_daemon_started_too() {
     let parent = pid(daemon(&lab, 1));
     let child = || {
         let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap();
-        // What brings the daemon to its place has children of its own before that.
+        // The wrapper script spawns other children first.
         let sleeps =
             |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "sleep");
         children.split_whitespace().map(|pid| pid.parse::<i32>().unwrap()).find(sleeps)
@@ -177,7 +179,7 @@ fn a_pause_with_vms_stops_what_the_daemon_started_too() {
 }
 
 #[test]
-fn what_runs_in_a_lab_knows_where_it_is() {
+fn commands_get_the_lab_environment() {
     let lab = up('f', 1);
     let node = lab.host("n1").unwrap();
 
@@ -190,7 +192,7 @@ fn what_runs_in_a_lab_knows_where_it_is() {
 }
 
 #[test]
-fn a_lab_that_cannot_be_made_is_taken_down_and_says_why() {
+fn failed_setup_tears_down_and_reports_cause() {
     let name = unique('g');
     let script = "echo this is why >&2; exit 1";
     let binary = tempfile::tempdir().unwrap();
@@ -198,22 +200,22 @@ fn a_lab_that_cannot_be_made_is_taken_down_and_says_why() {
     fs::write(&pollux, format!("#!/bin/sh\n[ \"$1\" = cluster ] || {{ {script}; }}\n")).unwrap();
     fs::set_permissions(&pollux, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
 
-    let config = LabConfig { name: name.clone(), nodes: 2, daemon: Daemon::Pollux(pollux), dir: None };
+    let config = LabConfig { name: name.clone(), nodes: 2, daemon: LabDaemon::Pollux(pollux), dir: None };
     let error = Lab::up(&config).unwrap_err();
 
     assert!(
-        matches!(&error, LabError::DaemonEnded { node, tail, .. } if node == "n1" && tail.contains("this is why")),
+        matches!(&error, LabError::DaemonExited { node, tail, .. } if node == "n1" && tail.contains("this is why")),
         "{error}"
     );
     assert_eq!(leftovers(&name), Vec::<String>::new());
 }
 
 #[test]
-fn nodes_of_a_prepared_lab_start_on_what_is_put_into_their_directories() {
+fn prepared_nodes_start_from_supplied_state() {
     let sleeps = ["sh", "-c", "read -r seconds < notes && exec sleep $seconds"];
     let lab = Lab::prepare(&config(&unique('m'), 2, &sleeps)).unwrap().guard();
     assert_eq!([1, 2].map(|node| daemon(&lab, node)), [DaemonState::Stopped; 2]);
-    assert!(heard(&lab, 1, 2), "the network is there");
+    assert!(can_reach(&lab, 1, 2), "the network is there");
 
     fs::write(lab.host("n1").unwrap().dir().unwrap().join("notes"), "600\n").unwrap();
     lab.launch("n1").unwrap();
@@ -224,7 +226,7 @@ fn nodes_of_a_prepared_lab_start_on_what_is_put_into_their_directories() {
 }
 
 #[test]
-fn a_node_is_given_another_program_than_the_others() {
+fn install_replaces_binary_on_one_node() {
     let lab = up('n', 2);
     let home = tempfile::tempdir().unwrap();
     let pollux = home.path().join("pollux");
@@ -238,12 +240,12 @@ fn a_node_is_given_another_program_than_the_others() {
     assert_ne!(version("n2"), version("n1"));
     // Its daemon is the old one until it is started again.
     lab.kill("n1").unwrap();
-    assert!(matches!(lab.start("n1"), Err(LabError::DaemonEnded { tail, .. }) if tail.contains("another: node")));
+    assert!(matches!(lab.start("n1"), Err(LabError::DaemonExited { tail, .. }) if tail.contains("another: node")));
     assert!(matches!(lab.install("n1", &home.path().join("none")), Err(LabError::Io { .. })));
 }
 
 #[test]
-fn a_lab_whose_state_is_lost_goes_down_all_the_same() {
+fn teardown_works_without_state_file() {
     let lab = up('h', 2);
     let name = lab.name().clone();
     fs::remove_file(lab.dir().join("lab.json")).unwrap();
@@ -256,7 +258,7 @@ fn a_lab_whose_state_is_lost_goes_down_all_the_same() {
 }
 
 #[test]
-fn half_a_lab_goes_down_too() {
+fn teardown_removes_a_partial_lab() {
     let name = unique('i');
     let status = Command::new("ip").args(["netns", "add", &format!("plx-{name}-n1")]).status().unwrap();
     assert!(status.success());
@@ -267,7 +269,7 @@ fn half_a_lab_goes_down_too() {
 }
 
 #[test]
-fn a_lab_touches_no_other() {
+fn teardown_leaves_other_labs_alone() {
     let (one, other) = (up('j', 1), up('k', 1));
     let survivor = daemon(&other, 1);
 
@@ -278,7 +280,7 @@ fn a_lab_touches_no_other() {
 }
 
 #[test]
-fn a_directory_of_ones_own_keeps_what_is_not_the_labs() {
+fn custom_directory_keeps_foreign_files() {
     let home = tempfile::tempdir().unwrap();
     let name = unique('l');
     let dir = home.path().join("lab");
@@ -297,7 +299,7 @@ fn a_directory_of_ones_own_keeps_what_is_not_the_labs() {
 }
 
 #[test]
-fn a_file_system_that_somebody_mounted_in_a_lab_is_not_emptied() {
+fn teardown_refuses_to_empty_foreign_mount() {
     let lab = up('o', 1);
     let name = lab.name().clone();
     let at = lab.dir().join("n1").join("small disk");

@@ -1,8 +1,8 @@
-//! The silence of the guest: a numbered datagram every millisecond, and the longest gap between two answers.
+//! Measures guest downtime: a numbered datagram every millisecond, and the longest gap between responses.
 //!
-//! A sender and a receiver thread share a [`Tally`]. The sender keeps to its schedule and leaves out what it missed, for a
-//! burst after a pause would measure nothing. What the machine took from the sender itself is told as `longest_send_gap_ms`:
-//! a gap between answers can only be blamed on the guest as far as it is longer than that.
+//! A sender and a receiver thread share a [`BlackoutState`]. The sender skips missed slots, since a burst after a stall
+//! would measure nothing. Its own stalls are reported as `longest_send_gap_ms`; only the excess over that can be blamed
+//! on the guest.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,16 +15,16 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    gaps::{Gaps, milliseconds},
+    gaps::{GapTracker, milliseconds},
     instrument::{Instrument, TOTAL},
-    threads::{Notes, Threads},
+    threads::{ProbeShared, ProbeThreads},
 };
 
-/// Number of past datagrams to which a second answer is recognised as one.
+/// Number of recent datagrams for which duplicates are detected.
 const REMEMBERED_PROBES: usize = 65_536;
 /// Longest time until the receiver notices that it is to stop.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
-/// Longest answer looked at.
+/// Maximum response size.
 const ANSWER_BYTES_MAX: usize = 256;
 
 /// The figures of one window, or of all.
@@ -38,7 +38,7 @@ pub struct BlackoutReport {
     pub answered: u64,
     /// Further answers to a datagram that was answered already, as two copies of one guest would give them.
     pub duplicates: u64,
-    /// Answers of a boot that came after a later boot had answered. They end no silence: that guest is not the one that is there.
+    /// Responses from a boot after a later boot had responded. They come from a stale guest, so they do not end a gap.
     pub late: u64,
     /// Datagrams received that are no answer to a probe.
     pub garbled: u64,
@@ -73,42 +73,42 @@ impl BlackoutReport {
     }
 }
 
-/// The account that sender and receiver keep. It has no socket and no clock of its own.
+/// State shared by the sender and receiver. It has no socket or clock.
 #[derive(Debug)]
-struct Tally {
+struct BlackoutState {
     start: Instant,
     window: BlackoutReport,
     total: BlackoutReport,
-    answers: Gaps,
-    sends: Gaps,
+    answers: GapTracker,
+    sends: GapTracker,
     /// The last answered probe of each slot.
     answered: Vec<u64>,
     /// In the order of their first answers.
     boots: Vec<String>,
-    /// The highest count that the current boot told, and the probe that it answered.
+    /// The highest count reported by the current boot, and the probe that it answered.
     latest: Option<(String, u64, u64)>,
 }
 
-impl Tally {
+impl BlackoutState {
     fn new(start: Instant) -> Self {
         Self {
             start,
             window: BlackoutReport::default(),
             total: BlackoutReport { window: TOTAL.to_owned(), ..BlackoutReport::default() },
-            answers: Gaps::new(start),
-            sends: Gaps::new(start),
+            answers: GapTracker::new(start),
+            sends: GapTracker::new(start),
             answered: vec![0; REMEMBERED_PROBES],
             boots: Vec::new(),
             latest: None,
         }
     }
 
-    fn sent(&mut self, now: Instant) {
+    fn record_send(&mut self, now: Instant) {
         self.window.sent += 1;
         self.sends.event(now);
     }
 
-    fn received(&mut self, datagram: &[u8], now: Instant) {
+    fn record_response(&mut self, datagram: &[u8], now: Instant) {
         let Some((probe, count, boot)) = parse(datagram) else {
             self.window.garbled += 1;
             return;
@@ -158,7 +158,7 @@ impl Tally {
     }
 }
 
-/// Takes `probe <number> <count> <boot>` apart. Probes count from 1, so that an empty slot is none.
+/// Parses `probe <number> <count> <boot>`. Probes count from 1, so that 0 marks an empty slot.
 fn parse(datagram: &[u8]) -> Option<(u64, u64, &str)> {
     let mut words = std::str::from_utf8(datagram).ok()?.split(' ');
     let ("probe", probe, count, boot) = (words.next()?, words.next()?, words.next()?, words.next()?) else {
@@ -171,9 +171,9 @@ fn parse(datagram: &[u8]) -> Option<(u64, u64, &str)> {
 
 /// The running instrument. Dropping it stops its threads, too.
 #[derive(Debug)]
-pub struct Blackout(Threads<Tally>);
+pub struct BlackoutProbe(ProbeThreads<BlackoutState>);
 
-impl Blackout {
+impl BlackoutProbe {
     /// Starts to send a datagram to the guest's UDP port every `interval`.
     pub fn start(target: SocketAddr, interval: Duration) -> io::Result<Self> {
         let local: SocketAddr = if target.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() };
@@ -182,14 +182,14 @@ impl Blackout {
         socket.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
         let receiving = socket.try_clone()?;
 
-        let mut threads = Threads::new(Tally::new(Instant::now()));
-        threads.spawn(move |tally| send(&socket, interval, tally));
-        threads.spawn(move |tally| receive(&receiving, tally));
+        let mut threads = ProbeThreads::new(BlackoutState::new(Instant::now()));
+        threads.spawn(move |state| send(&socket, interval, state));
+        threads.spawn(move |state| receive(&receiving, state));
         Ok(Self(threads))
     }
 }
 
-impl Instrument for Blackout {
+impl Instrument for BlackoutProbe {
     type Report = BlackoutReport;
 
     fn mark(&self, name: &str) -> BlackoutReport {
@@ -197,19 +197,19 @@ impl Instrument for Blackout {
     }
 
     fn finish(self) -> BlackoutReport {
-        let mut tally = self.0.lock();
-        tally.close_window("rest", Instant::now());
-        tally.total.clone()
+        let mut state = self.0.lock();
+        state.close_window("rest", Instant::now());
+        state.total.clone()
     }
 }
 
-fn send(socket: &UdpSocket, interval: Duration, tally: &Notes<Tally>) {
+fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutState>) {
     let mut due = Instant::now();
     for probe in 1_u64.. {
-        if tally.is_over() {
+        if state.is_stopped() {
             return;
         }
-        tally.lock().sent(Instant::now());
+        state.lock().record_send(Instant::now());
         // A datagram that the network refuses is one without an answer.
         let _ = socket.send(format!("probe {probe}").as_bytes());
         due = (due + interval).max(Instant::now());
@@ -217,12 +217,12 @@ fn send(socket: &UdpSocket, interval: Duration, tally: &Notes<Tally>) {
     }
 }
 
-fn receive(socket: &UdpSocket, tally: &Notes<Tally>) {
+fn receive(socket: &UdpSocket, state: &ProbeShared<BlackoutState>) {
     let mut buffer = [0; ANSWER_BYTES_MAX];
-    while !tally.is_over() {
+    while !state.is_stopped() {
         // A timeout, or the echo of a refused datagram: neither is an answer.
         if let Ok(length) = socket.recv(&mut buffer) {
-            tally.lock().received(&buffer[..length], Instant::now());
+            state.lock().record_response(&buffer[..length], Instant::now());
         }
     }
 }
@@ -231,76 +231,76 @@ fn receive(socket: &UdpSocket, tally: &Notes<Tally>) {
 mod tests {
     use super::*;
 
-    fn tally() -> (Tally, Instant) {
+    fn new_state() -> (BlackoutState, Instant) {
         let start = Instant::now();
-        (Tally::new(start), start)
+        (BlackoutState::new(start), start)
     }
 
     #[test]
     fn answers_are_counted_once_and_gaps_measured_between_them() {
-        let (mut tally, start) = tally();
+        let (mut state, start) = new_state();
         let at = |ms| start + Duration::from_millis(ms);
         for ms in 1..=3 {
-            tally.sent(at(ms));
-            tally.received(format!("probe {ms} {ms} b0").as_bytes(), at(ms));
+            state.record_send(at(ms));
+            state.record_response(format!("probe {ms} {ms} b0").as_bytes(), at(ms));
         }
-        tally.sent(at(9));
-        tally.received(b"probe 4 4 b0", at(10));
-        let report = tally.close_window("w", at(10));
+        state.record_send(at(9));
+        state.record_response(b"probe 4 4 b0", at(10));
+        let report = state.close_window("w", at(10));
         assert_eq!((report.sent, report.answered, report.duplicates, report.counter_regressions), (4, 4, 0, 0));
         assert!((report.longest_gap_ms - 7.0).abs() < 1e-9 && report.longest_gap_at_ms == 3, "{report:?}");
         assert!((report.longest_send_gap_ms - 6.0).abs() < 1e-9, "{report:?}");
     }
 
     #[test]
-    fn a_second_answer_is_told_as_one() {
-        let (mut tally, start) = tally();
-        tally.received(b"probe 1 1 b0", start);
-        tally.received(b"probe 1 2 b0", start);
-        let report = tally.close_window("w", start);
+    fn second_response_counts_as_duplicate() {
+        let (mut state, start) = new_state();
+        state.record_response(b"probe 1 1 b0", start);
+        state.record_response(b"probe 1 2 b0", start);
+        let report = state.close_window("w", start);
         assert_eq!((report.answered, report.duplicates), (1, 1));
     }
 
     #[test]
-    fn older_memory_is_told_from_answers_out_of_order() {
-        let (mut tally, start) = tally();
+    fn stale_memory_differs_from_reordering() {
+        let (mut state, start) = new_state();
         for (probe, count) in [(1, 1), (3, 3), (2, 2), (4, 4)] {
-            tally.received(format!("probe {probe} {count} b0").as_bytes(), start);
+            state.record_response(format!("probe {probe} {count} b0").as_bytes(), start);
         }
-        assert_eq!(tally.close_window("out of order", start).counter_regressions, 0);
-        tally.received(b"probe 5 2 b0", start);
-        tally.received(b"probe 6 3 b0", start);
-        assert_eq!(tally.close_window("older", start).counter_regressions, 1);
-        tally.received(b"probe 7 1 b1", start);
-        let report = tally.close_window("another boot", start);
+        assert_eq!(state.close_window("out of order", start).counter_regressions, 0);
+        state.record_response(b"probe 5 2 b0", start);
+        state.record_response(b"probe 6 3 b0", start);
+        assert_eq!(state.close_window("older", start).counter_regressions, 1);
+        state.record_response(b"probe 7 1 b1", start);
+        let report = state.close_window("another boot", start);
         assert_eq!(report.counter_regressions, 0);
-        assert_eq!(tally.total.boot_ids, BTreeSet::from(["b0".to_owned(), "b1".to_owned()]));
+        assert_eq!(state.total.boot_ids, BTreeSet::from(["b0".to_owned(), "b1".to_owned()]));
     }
 
     #[test]
-    fn an_answer_of_an_earlier_boot_is_late_and_ends_no_silence() {
-        let (mut tally, start) = tally();
+    fn earlier_boot_response_does_not_end_gap() {
+        let (mut state, start) = new_state();
         let at = |ms| start + Duration::from_millis(ms);
         for (ms, answer) in
             [(10, "probe 1 9 b0"), (500, "probe 2 1 b1"), (900, "probe 3 10 b0"), (1_000, "probe 4 2 b1")]
         {
-            tally.received(answer.as_bytes(), at(ms));
+            state.record_response(answer.as_bytes(), at(ms));
         }
-        let report = tally.close_window("w", at(1_000));
+        let report = state.close_window("w", at(1_000));
         assert_eq!((report.answered, report.late, report.counter_regressions), (3, 1, 0));
         assert!((report.longest_gap_ms - 500.0).abs() < 1e-9, "{report:?}");
         assert_eq!(report.last_answer_ms, BTreeMap::from([("b0".to_owned(), 900), ("b1".to_owned(), 1_000)]));
     }
 
     #[test]
-    fn what_is_no_answer_is_garbled() {
-        let (mut tally, start) = tally();
+    fn invalid_datagram_counts_as_garbled() {
+        let (mut state, start) = new_state();
         let nonsense: [&[u8]; 7] =
             [b"", b"probe", b"probe 1 2", b"probe 0 1 b", b"probe 1 2 ", b"probe 1 2 b c", b"\xff\xff"];
         for datagram in nonsense {
-            tally.received(datagram, start);
+            state.record_response(datagram, start);
         }
-        let report = tally.close_window("w", start);
+        let report = state.close_window("w", start);
         assert_eq!((report.garbled, report.answered), (7, 0));
     }
 }

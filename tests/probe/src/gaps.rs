@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 /// A stopwatch that starts again with every event and remembers the longest time it showed in this window.
 #[derive(Debug)]
-pub(crate) struct Gaps {
+pub(crate) struct GapTracker {
     last_event: Instant,
     longest: Duration,
     /// The beginning of the longest.
     longest_from: Instant,
 }
 
-impl Gaps {
-    /// A gap is open from `start`: silence before the first event is silence.
+impl GapTracker {
+    /// A gap is open from `start`, so the time before the first event counts.
     pub(crate) fn new(start: Instant) -> Self {
         Self { last_event: start, longest: Duration::ZERO, longest_from: start }
     }
@@ -49,10 +49,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_across_a_mark_is_told_before_it_in_part_and_after_it_whole() {
+    fn gap_across_a_mark_counts_in_both_windows() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut gaps = Gaps::new(start);
+        let mut gaps = GapTracker::new(start);
 
         gaps.event(at(3));
         gaps.event(at(4));

@@ -1,4 +1,4 @@
-//! One conversation with the test guest: a request line out, an answer line in. The protocol is documented in `pollux-guest`.
+//! A client for the test guest's line protocol, which is documented in `pollux-guest`.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -15,9 +15,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two attempts to reach a guest that does not answer yet.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection to the guest's line protocol. It is one TCP connection for its whole life.
+/// One TCP connection to the guest's line protocol. It never reconnects.
 #[derive(Debug)]
-pub struct Guest {
+pub struct GuestClient {
     reader: BufReader<TcpStream>,
 }
 
@@ -32,77 +32,77 @@ pub struct Hello {
 
 /// The outcome of a command in the guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
-    /// Its exit code; 128 and the signal's number where a signal ended it.
+pub struct ShellOutput {
+    /// Its exit code, or 128 plus the signal number.
     pub code: i32,
     /// Its output, errors included; the last 64 KiB of it.
     pub output: String,
 }
 
-impl Guest {
-    /// Connects, and waits for every answer at most `patience`.
-    pub fn connect(address: SocketAddr, patience: Duration) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(patience))?;
+impl GuestClient {
+    /// Connects, with `timeout` as the limit for each response.
+    pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(timeout))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         Ok(Self { reader: BufReader::new(stream) })
     }
 
-    /// Connects to a guest that may be silent now: tries again until `patience` has passed, and then waits as long for every answer.
-    pub fn reach(address: SocketAddr, patience: Duration) -> io::Result<Self> {
-        again(patience, || Self::connect(address, patience))
+    /// Connects to a guest that may be down, retrying for up to `timeout`, which also limits each response.
+    pub fn connect_retrying(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        retry(timeout, || Self::connect(address, timeout))
     }
 
     /// Waits until a guest answers `HELLO` on a connection of its own, at most until `timeout` has passed.
     pub fn wait(address: SocketAddr, timeout: Duration) -> io::Result<Hello> {
-        again(timeout, || Self::connect(address, CONNECT_TIMEOUT).and_then(|mut guest| guest.hello()))
+        retry(timeout, || Self::connect(address, CONNECT_TIMEOUT).and_then(|mut guest| guest.hello()))
     }
 
     /// Sends one request and waits for its answer. After an error the connection is of no more use: an answer may still come.
-    pub fn ask(&mut self, request: &str) -> io::Result<String> {
+    pub fn request(&mut self, request: &str) -> io::Result<String> {
         self.reader.get_ref().write_all(format!("{request}\n").as_bytes())?;
-        let mut answer = String::new();
-        self.reader.read_line(&mut answer).map_err(in_words)?;
-        if answer.pop() != Some('\n') {
+        let mut response = String::new();
+        self.reader.read_line(&mut response).map_err(map_timeout)?;
+        if response.pop() != Some('\n') {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the guest closed the connection"));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Has a shell in the guest carry a command out, as root, and waits for its end. A command that fails is no error here.
+    /// Runs a shell command in the guest as root and waits for it. A failing command is not an error.
     ///
-    /// After an error the command may still be going on.
-    pub fn run(&mut self, command: &str) -> io::Result<Ran> {
+    /// After an error the command may still be running.
+    pub fn run(&mut self, command: &str) -> io::Result<ShellOutput> {
         if command.contains(['\n', '\r']) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a command is one line"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a command must be a single line"));
         }
-        let answer = self.ask(&format!("RUN {command}"))?;
-        let ran = answer.strip_prefix("EXIT ").and_then(|rest| rest.split_once(' ')).and_then(|(code, output)| {
+        let response = self.request(&format!("RUN {command}"))?;
+        let ran = response.strip_prefix("EXIT ").and_then(|rest| rest.split_once(' ')).and_then(|(code, output)| {
             let code = code.parse().ok()?;
-            Some(Ran { code, output: unescape(output)? })
+            Some(ShellOutput { code, output: unescape(output)? })
         });
-        ran.ok_or_else(|| not_understood("RUN", &answer))
+        ran.ok_or_else(|| unexpected_response("RUN", &response))
     }
 
     /// Asks which boot this is.
     pub fn hello(&mut self) -> io::Result<Hello> {
-        let answer = self.ask("HELLO")?;
-        let hello = match answer.split_whitespace().collect::<Vec<_>>().as_slice() {
+        let response = self.request("HELLO")?;
+        let hello = match response.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["boot", boot, "counter", counter] => {
                 counter.parse().ok().map(|counter| Hello { boot: (*boot).to_owned(), counter })
             }
             _ => None,
         };
-        hello.ok_or_else(|| not_understood("HELLO", &answer))
+        hello.ok_or_else(|| unexpected_response("HELLO", &response))
     }
 }
 
-pub(crate) fn not_understood(request: &str, answer: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the guest answered {request} by {answer:?}"))
+pub(crate) fn unexpected_response(request: &str, response: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("unexpected guest response to {request}: {response:?}"))
 }
 
-/// Undoes what the guest did to make one line of many; `None` for what it does not write.
+/// Reverses the guest's newline escaping; `None` for an invalid escape.
 fn unescape(line: &str) -> Option<String> {
     let (mut text, mut rest) = (String::with_capacity(line.len()), line.chars());
     while let Some(character) = rest.next() {
@@ -119,17 +119,17 @@ fn unescape(line: &str) -> Option<String> {
     Some(text)
 }
 
-/// An error of a socket, for people: the kernel calls a time that is over a lack of resources.
-fn in_words(error: io::Error) -> io::Error {
+/// Makes a socket timeout readable: the kernel reports it as `EAGAIN`.
+fn map_timeout(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
-        io::Error::new(io::ErrorKind::TimedOut, "no answer in time")
+        io::Error::new(io::ErrorKind::TimedOut, "no response in time")
     } else {
         error
     }
 }
 
 /// Tries something until it works, or `timeout` has passed.
-fn again<T>(timeout: Duration, attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn retry<T>(timeout: Duration, attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
         match attempt() {
@@ -146,19 +146,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_that_is_silent_for_a_while_is_asked_again() {
+    fn unresponsive_guest_is_retried() {
         let tries = Cell::new(0);
-        let silent_twice = || {
+        let fails_twice = || {
             tries.set(tries.get() + 1);
             if tries.get() < 3 { Err(io::Error::from(io::ErrorKind::TimedOut)) } else { Ok(()) }
         };
-        assert!(again(Duration::from_secs(60), silent_twice).is_ok());
+        assert!(retry(Duration::from_secs(60), fails_twice).is_ok());
         assert_eq!(tries.take(), 3);
-        assert!(again(Duration::ZERO, silent_twice).is_err(), "nobody waits for ever");
+        assert!(retry(Duration::ZERO, fails_twice).is_err(), "retries must time out");
     }
 
     #[test]
-    fn lines_are_told_apart_from_backslashes() {
+    fn unescapes_newlines_and_backslashes() {
         assert_eq!(unescape(r"one\n\\n two\r\n").as_deref(), Some("one\n\\n two\r\n"));
         assert_eq!(unescape(r"\t"), None);
         assert_eq!(unescape("\\"), None, "cut off");

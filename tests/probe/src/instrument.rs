@@ -1,4 +1,4 @@
-//! The common interface of the instruments, and the conversation in which the binary runs one.
+//! The common interface of the instruments, and the stdin protocol that drives one.
 
 use std::io::{BufRead, Write};
 
@@ -13,23 +13,23 @@ pub trait Instrument {
     /// The report about a window.
     type Report: Serialize;
 
-    /// Ends the window under way, names it and tells about it.
+    /// Ends the current window and returns its report under this name.
     fn mark(&self, name: &str) -> Self::Report;
 
-    /// Stops measuring and tells about the whole time. The report's name is [`TOTAL`].
+    /// Stops measuring and returns the overall report, named [`TOTAL`].
     fn finish(self) -> Self::Report;
 }
 
 /// Runs an instrument by the lines of `input`: `mark NAME` ends a window, the end of input ends everything. Every report is
 /// one line of JSON on `output`.
-pub fn converse<I: Instrument>(instrument: I, input: impl BufRead, mut output: impl Write) -> Result<()> {
+pub fn run_interactive<I: Instrument>(instrument: I, input: impl BufRead, mut output: impl Write) -> Result<()> {
     for line in input.lines() {
         let line = line.context("cannot read standard input")?;
         let words: Vec<&str> = line.split_whitespace().collect();
         match words.as_slice() {
             ["mark", name] => print(&mut output, &instrument.mark(name))?,
             [] => {}
-            _ => bail!("standard input says {line:?}; it may say `mark NAME`, and ends to end the measurement"),
+            _ => bail!("unexpected input {line:?}; send `mark NAME`, or close standard input to finish"),
         }
     }
     print(&mut output, &instrument.finish())

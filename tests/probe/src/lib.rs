@@ -1,27 +1,27 @@
-//! The client outside: it talks to the test guest as a user's client would and writes down what it saw.
+//! The external client: talks to the test guest as a user's client would, and records what it observes.
 //!
-//! Four instruments, each a few threads that run from `start` to `finish` and can be asked for a report in between. They
-//! measure and never judge; what is too much is the caller's to say.
+//! There are four instruments. Each runs a few threads from `start` to `finish` and can report in between. They only
+//! measure; the caller sets the limits.
 //!
-//! - [`blackout`] sends a datagram every millisecond and knows the longest gap between two answers.
-//! - [`ledger`] keeps TCP connections busy and holds the guest to every request that it acknowledged.
-//! - [`registers`] has clients write and read the same values, and knows whether all answers fit one [`order`].
-//! - [`owners`] watches the nodes' TAPs and knows whether two copies of the guest ever emitted frames at the same time.
+//! - [`blackout`] sends a datagram every millisecond and tracks the longest gap between responses.
+//! - [`ledger`] keeps TCP connections busy and checks that the guest retains every acknowledged request.
+//! - [`registers`] has clients write and read the same values, and checks [`linearizability`].
+//! - [`owners`] watches the nodes' TAPs for two instances of the guest emitting frames at the same time.
 //!
-//! Their time is cut into *windows*: a window ends when the caller says so, and whatever ends in it is told in its report. A gap
-//! that is still open at that moment counts in the window that ends, and again, at its full length, in the one where it ends:
-//! no gap gets shorter by a mark in its middle.
+//! Time is divided into *windows*. The caller ends a window, and its report covers whatever ended in it. A gap that is
+//! still open counts in that window, and again at full length in the window where it ends, so a mark never shortens a
+//! gap.
 //!
-//! [`output_commit`] checks in the nodes' logs that no frame of a guest in lockstep left too early.
+//! [`output_commit`] checks in the nodes' logs that no frame of a lockstep guest was released too early.
 //!
-//! The binary of the same name runs one instrument, takes `mark NAME` lines on standard input and prints one line of JSON for
-//! every window; at the end of input it prints the total and ends. Its other commands serve scripts.
+//! The binary runs one instrument, reads `mark NAME` lines from standard input and prints a JSON line per window. At
+//! end of input it prints the total and exits. Its other commands are for scripts.
 
 pub mod blackout;
 pub mod guest;
 pub mod instrument;
 pub mod ledger;
-pub mod order;
+pub mod linearizability;
 pub mod output_commit;
 pub mod owners;
 pub mod registers;

@@ -12,21 +12,21 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use pollux_probe::{
-    blackout::Blackout,
-    guest::Guest,
-    instrument::converse,
+    blackout::BlackoutProbe,
+    guest::GuestClient,
+    instrument::run_interactive,
     ledger::{Ledger, LedgerOptions},
     output_commit::early_frames,
-    owners::{Sampler, Watched},
-    registers::{Registers, RegistersOptions},
+    owners::{OwnerSampler, WatchedNode},
+    registers::{RegisterProbe, RegistersOptions},
     summary::{self, LockstepSummary, MigrateSummary},
 };
 
 /// Watches the Pollux test guest from outside, as a client would.
 ///
-/// blackout, ledger, registers and owners measure until standard input ends. A line `mark NAME` on it ends a window: its report is
-/// printed as one line of JSON, under that name. The last line is the report named "total". The exit code is 0 whatever was
-/// measured; judging is the caller's.
+/// blackout, ledger, registers and owners measure until standard input ends. An input line `mark NAME` ends a window
+/// and prints its report as one line of JSON under that name. The last line is the report named "total". The exit code
+/// is 0 regardless of the results; the caller judges them.
 #[derive(Parser)]
 #[command(name = "pollux-probe", version)]
 struct Arguments {
@@ -36,7 +36,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Sends numbered datagrams and tells the longest gap between answers.
+    /// Sends numbered datagrams and reports the longest gap between responses.
     Blackout {
         /// The guest's UDP address, e.g. 10.78.0.10:7001.
         #[arg(long)]
@@ -45,12 +45,12 @@ enum Command {
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(50..))]
         interval_us: u64,
     },
-    /// Keeps TCP connections busy and holds the guest to everything it acknowledged.
+    /// Keeps TCP connections busy and checks that the guest retains everything it acknowledged.
     Ledger {
         /// The guest's TCP address, e.g. 10.78.0.10:7000.
         #[arg(long)]
         tcp: SocketAddr,
-        /// Connections at the same time.
+        /// Number of concurrent connections.
         #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=32))]
         connections: u8,
         /// Requests a second on each connection.
@@ -60,12 +60,12 @@ enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
         patience_s: u64,
     },
-    /// Has clients write and read the same values, and tells whether all answers fit one order.
+    /// Has clients write and read the same values, and checks linearizability.
     Registers {
         /// The guest's TCP address, e.g. 10.78.0.10:7000.
         #[arg(long)]
         tcp: SocketAddr,
-        /// Clients at the same time.
+        /// Number of concurrent clients.
         #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=32))]
         clients: u8,
         /// Requests a second of each client.
@@ -75,11 +75,11 @@ enum Command {
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
         patience_s: u64,
     },
-    /// Reads the TAP counters of all nodes and tells how many of them emitted at the same time.
+    /// Reads the TAP counters of all nodes and reports how many emitted at the same time.
     Owners {
         /// A node and its network namespace, e.g. n1=/run/netns/plx-demo-n1; once for every node.
-        #[arg(long = "node", required = true, value_parser = watched)]
-        nodes: Vec<Watched>,
+        #[arg(long = "node", required = true, value_parser = parse_node)]
+        nodes: Vec<WatchedNode>,
         /// Prefix of the names of the TAPs.
         #[arg(long, default_value = "px")]
         tap_prefix: String,
@@ -108,7 +108,7 @@ enum Command {
         #[arg(required = true)]
         words: Vec<String>,
     },
-    /// Has a shell in the guest carry a command out, as root; prints what it wrote, and ends with its exit code.
+    /// Runs a shell command in the guest as root, prints its output and exits with its exit code.
     Run {
         /// The guest's TCP address.
         #[arg(long)]
@@ -116,16 +116,16 @@ enum Command {
         /// Longest wait for the command's end, in seconds.
         #[arg(long, default_value_t = 600)]
         timeout_s: u64,
-        /// The command, e.g. uname -a; its words are put together with blanks between them.
+        /// The command, e.g. uname -a; its arguments are joined with spaces.
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<String>,
     },
     /// Prints one value of the JSON object on standard input, e.g. report.rounds.
     Field {
-        /// The keys on the way to the value, with points between them.
+        /// The dot-separated path to the value.
         path: String,
     },
-    /// Prints the JSON line in which a chapter of the demo ends.
+    /// Prints the JSON summary line of a demo chapter.
     Summarize {
         /// The chapter.
         #[arg(value_parser = ["migrate", "lockstep"])]
@@ -139,13 +139,13 @@ enum Command {
         /// File with the output of `owners`.
         #[arg(long)]
         owners: PathBuf,
-        /// Prefix of the names of the windows that are moves.
+        /// Name prefix of the windows that are migrations.
         #[arg(long, default_value = "move-")]
         prefix: String,
-        /// Of `lockstep`: the JSON log of a node's daemon, with pollux::output_commit=trace; once for every node.
+        /// For `lockstep`: the JSON log of a node's daemon, with pollux::output_commit=trace; once for every node.
         #[arg(long = "log", value_name = "FILE", required_if_eq("chapter", "lockstep"))]
         logs: Vec<PathBuf>,
-        /// Of `lockstep`: the guest had a second node again each time.
+        /// For `lockstep`: the guest regained a secondary each time.
         #[arg(long, action = clap::ArgAction::Set, default_value_t = false)]
         reprotected: bool,
     },
@@ -164,35 +164,35 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<ExitCode> {
     let done = match command {
         Command::Run { tcp, timeout_s, words } => {
-            return carry_out(tcp, Duration::from_secs(timeout_s), &words.join(" "));
+            return run_in_guest(tcp, Duration::from_secs(timeout_s), &words.join(" "));
         }
         Command::Blackout { udp, interval_us } => {
-            let blackout = Blackout::start(udp, Duration::from_micros(interval_us));
-            talk(blackout.with_context(|| format!("cannot send datagrams to {udp}"))?)
+            let blackout = BlackoutProbe::start(udp, Duration::from_micros(interval_us));
+            measure(blackout.with_context(|| format!("cannot send datagrams to {udp}"))?)
         }
-        Command::Ledger { tcp, connections, rate, patience_s } => talk(Ledger::start(LedgerOptions {
+        Command::Ledger { tcp, connections, rate, patience_s } => measure(Ledger::start(LedgerOptions {
             target: tcp,
             connections: connections.into(),
             requests_per_second: rate,
-            patience: Duration::from_secs(patience_s),
+            timeout: Duration::from_secs(patience_s),
         })),
-        Command::Registers { tcp, clients, rate, patience_s } => talk(Registers::start(RegistersOptions {
+        Command::Registers { tcp, clients, rate, patience_s } => measure(RegisterProbe::start(RegistersOptions {
             target: tcp,
             clients: clients.into(),
             requests_per_second: rate,
-            patience: Duration::from_secs(patience_s),
+            timeout: Duration::from_secs(patience_s),
             since: Instant::now(),
         })),
         Command::Owners { nodes, tap_prefix, interval_us } => {
-            talk(Sampler::start(&nodes, &tap_prefix, Duration::from_micros(interval_us))?)
+            measure(OwnerSampler::start(&nodes, &tap_prefix, Duration::from_micros(interval_us))?)
         }
         Command::Wait { tcp, timeout_s } => {
-            let hello = Guest::wait(tcp, Duration::from_secs(timeout_s));
+            let hello = GuestClient::wait(tcp, Duration::from_secs(timeout_s));
             let hello = hello.with_context(|| format!("no guest answered at {tcp} within {timeout_s} s"))?;
             println!("{}", hello.boot);
             Ok(())
         }
-        Command::Say { tcp, timeout_s, words } => say(tcp, Duration::from_secs(timeout_s), &words.join(" ")),
+        Command::Say { tcp, timeout_s, words } => send_request(tcp, Duration::from_secs(timeout_s), &words.join(" ")),
         Command::Field { path } => field(&path),
         Command::Summarize { chapter, blackout, ledger, owners, prefix, logs, reprotected } => {
             let (blackout, ledger, owners) =
@@ -201,10 +201,10 @@ fn run(command: Command) -> Result<ExitCode> {
                 let logs =
                     logs.iter().map(fs::read_to_string).collect::<Result<Vec<_>, _>>().context("cannot read a log")?;
                 let early = early_frames(logs.iter().map(String::as_str))?;
-                let summary = LockstepSummary::of(&blackout, &ledger, &owners, &prefix, early, reprotected)?;
+                let summary = LockstepSummary::from_reports(&blackout, &ledger, &owners, &prefix, early, reprotected)?;
                 serde_json::to_string(&summary)?
             } else {
-                serde_json::to_string(&MigrateSummary::of(&blackout, &ledger, &owners, &prefix)?)?
+                serde_json::to_string(&MigrateSummary::from_reports(&blackout, &ledger, &owners, &prefix)?)?
             };
             println!("{line}");
             Ok(())
@@ -213,28 +213,28 @@ fn run(command: Command) -> Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn talk(instrument: impl pollux_probe::instrument::Instrument) -> Result<()> {
-    converse(instrument, io::stdin().lock(), io::stdout().lock())
+fn measure(instrument: impl pollux_probe::instrument::Instrument) -> Result<()> {
+    run_interactive(instrument, io::stdin().lock(), io::stdout().lock())
 }
 
-fn watched(text: &str) -> Result<Watched> {
-    let (node, netns) = text.split_once('=').context("say NODE=PATH, e.g. n1=/run/netns/plx-demo-n1")?;
-    Ok(Watched { node: node.to_owned(), netns: netns.into() })
+fn parse_node(text: &str) -> Result<WatchedNode> {
+    let (node, netns) = text.split_once('=').context("expected NODE=PATH, e.g. n1=/run/netns/plx-demo-n1")?;
+    Ok(WatchedNode { node: node.to_owned(), netns: netns.into() })
 }
 
-fn say(tcp: SocketAddr, timeout: Duration, request: &str) -> Result<()> {
-    let answer = Guest::connect(tcp, timeout).and_then(|mut guest| guest.ask(request));
-    let answer = answer.with_context(|| format!("the guest at {tcp} did not answer {request}"))?;
-    if let Some(reason) = answer.strip_prefix("ERR ") {
+fn send_request(tcp: SocketAddr, timeout: Duration, request: &str) -> Result<()> {
+    let response = GuestClient::connect(tcp, timeout).and_then(|mut guest| guest.request(request));
+    let response = response.with_context(|| format!("the guest at {tcp} did not answer {request}"))?;
+    if let Some(reason) = response.strip_prefix("ERR ") {
         bail!("the guest at {tcp} refused {request}: {reason}");
     }
-    println!("{answer}");
+    println!("{response}");
     Ok(())
 }
 
-fn carry_out(tcp: SocketAddr, timeout: Duration, command: &str) -> Result<ExitCode> {
-    let ran = Guest::connect(tcp, timeout).and_then(|mut guest| guest.run(command));
-    let ran = ran.with_context(|| format!("it is not known what became of {command} in the guest at {tcp}"))?;
+fn run_in_guest(tcp: SocketAddr, timeout: Duration, command: &str) -> Result<ExitCode> {
+    let ran = GuestClient::connect(tcp, timeout).and_then(|mut guest| guest.run(command));
+    let ran = ran.with_context(|| format!("the outcome of {command} in the guest at {tcp} is unknown"))?;
     print!("{}", ran.output);
     Ok(ran.code.try_into().map_or(ExitCode::FAILURE, |code: u8| code.into()))
 }
@@ -242,7 +242,7 @@ fn carry_out(tcp: SocketAddr, timeout: Duration, command: &str) -> Result<ExitCo
 fn field(path: &str) -> Result<()> {
     let mut text = String::new();
     io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
-    let object: serde_json::Value = serde_json::from_str(&text).context("standard input is no JSON")?;
+    let object: serde_json::Value = serde_json::from_str(&text).context("standard input is not JSON")?;
     let pointer = format!("/{}", path.replace('.', "/"));
     let value = object.pointer(&pointer).with_context(|| format!("there is no {path} in {}", text.trim()))?;
     // Text without its quotes; everything else as JSON writes it.

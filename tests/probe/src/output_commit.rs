@@ -15,7 +15,7 @@ use serde_json::Value;
 
 /// A line of a JSON log.
 #[derive(Deserialize)]
-struct Line {
+struct LogLine {
     /// RFC 3339 in UTC with a fixed precision, so it sorts as text.
     timestamp: String,
     target: String,
@@ -25,7 +25,7 @@ struct Line {
 /// An event of the target [`OUTPUT_COMMIT_EVENTS`].
 #[derive(Debug, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-enum Event {
+enum OutputCommitEvent {
     /// The primary holds the guest's output for this pair. `hold` counts the guest's pairs on that node.
     HoldStarted { pair: String, hold: u64 },
     /// The log has ended the pairs up to `hold`, so their output may leave.
@@ -57,19 +57,21 @@ pub fn early_frames<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<u64> 
     let (mut checked, mut early) = (0_u64, 0);
     for (_, node, event) in events(logs)? {
         match event {
-            Event::HoldStarted { pair, hold } => {
+            OutputCommitEvent::HoldStarted { pair, hold } => {
                 primaries.insert(node, Pair { id: pair, hold, numbers: BTreeMap::new() });
             }
-            Event::HoldEnded { hold } => primaries.retain(|primary, pair| *primary != node || pair.hold > hold),
-            Event::EpochNumbered { epoch, number } => {
+            OutputCommitEvent::HoldEnded { hold } => {
+                primaries.retain(|primary, pair| *primary != node || pair.hold > hold)
+            }
+            OutputCommitEvent::EpochNumbered { epoch, number } => {
                 primaries.entry(node).and_modify(|pair| pair.numbers.extend([(epoch, number)]));
             }
-            Event::EpochApplied { pair, number } => {
+            OutputCommitEvent::EpochApplied { pair, number } => {
                 // A primary that was killed has logged no end of its pair, and returns as a secondary.
                 primaries.retain(|primary, own| *primary != node || own.id == pair);
                 applied.insert(pair, (node, number));
             }
-            Event::FrameSent { epoch } => {
+            OutputCommitEvent::FrameSent { epoch } => {
                 let Some(pair) = primaries.get(&node) else { continue };
                 // An epoch without a number was merged into the next one.
                 let needed = epoch.and_then(|epoch| pair.numbers.range(epoch..).next()).map(|(_, number)| number);
@@ -89,14 +91,14 @@ pub fn early_frames<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<u64> 
 }
 
 /// The events of all logs in order of time, each with the index of its log.
-fn events<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<Vec<(String, usize, Event)>> {
+fn events<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<Vec<(String, usize, OutputCommitEvent)>> {
     let mut events = Vec::new();
     for (node, log) in logs.into_iter().enumerate() {
         // A daemon that is killed can leave half a line.
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
-        for Line { timestamp, fields, .. } in lines.filter(|line| line.target == OUTPUT_COMMIT_EVENTS) {
-            let event =
-                Event::deserialize(&fields).with_context(|| format!("malformed event at {timestamp}: {fields}"))?;
+        let lines = log.lines().filter_map(|line| serde_json::from_str::<LogLine>(line).ok());
+        for LogLine { timestamp, fields, .. } in lines.filter(|line| line.target == OUTPUT_COMMIT_EVENTS) {
+            let event = OutputCommitEvent::deserialize(&fields)
+                .with_context(|| format!("malformed event at {timestamp}: {fields}"))?;
             events.push((timestamp, node, event));
         }
     }

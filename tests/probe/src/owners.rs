@@ -1,19 +1,19 @@
-//! The emitters of the guest's frames: whether two copies of the guest ever sent frames at the same time.
+//! Detects split brain: whether two instances of the guest ever emitted frames at the same time.
 //!
-//! A guest's frames are those that its node writes into the TAP, and the kernel counts them as *received* on the TAP. The
-//! [`Sampler`] reads those counters of all nodes every millisecond or two, each in the node's own network namespace, and the
-//! [`Judge`] says what the growth means.
+//! A node writes its guest's frames into the TAP, where the kernel counts them as *received*. The [`OwnerSampler`]
+//! reads those counters in each node's network namespace every millisecond or two, and the [`OwnerTracker`] interprets
+//! them.
 //!
 //! # The rule
 //!
-//! One node emits, and at a move another takes over. The old owner falls silent before the new one speaks, and an owner that was
-//! replaced cannot be back within [`TENURE_MIN`], because no move is that fast. So two nodes are owners at the same time when one
-//! that was just replaced emits again. Both growing in one and the same sample, in which their order cannot be seen, is a
-//! handover as long as only the new one emits afterwards; such samples are counted as `undecided`. Two copies that emit at the same
-//! time for longer than one sample do not escape this, and neither does one frame of a stale copy while the owner is busy.
-//! `switches` tells how often the emitter changed: with a busy guest exactly once for every move.
+//! One node emits, and in a migration another takes over. The old owner stops before the new one starts, and cannot be
+//! the owner again within [`DWELL_MIN`], because no migration is that fast. So there are two owners if a just-replaced
+//! node emits again. If both counters grow within one sample, their order is unknown; that is a handover provided only
+//! the new node emits afterwards, and counts as `undecided`. This catches two instances that overlap for more than one
+//! sample, and a single stale frame while the owner is busy. `switches` counts changes of emitter: with a busy guest,
+//! exactly one per migration.
 //!
-//! The rule takes it that there is one guest: all TAPs whose name begins with the prefix count as its own.
+//! The rule assumes a single guest: all TAPs with the prefix count as its own.
 
 use std::{
     collections::BTreeSet,
@@ -29,13 +29,13 @@ use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    gaps::{Gaps, milliseconds},
+    gaps::{GapTracker, milliseconds},
     instrument::{Instrument, TOTAL},
-    threads::{Notes, Threads},
+    threads::{ProbeShared, ProbeThreads},
 };
 
 /// Shortest time after which a replaced owner may be the owner again.
-pub const TENURE_MIN: Duration = Duration::from_millis(200);
+pub const DWELL_MIN: Duration = Duration::from_millis(200);
 /// Most bytes read of one node's interface table.
 const TABLE_BYTES_MAX: usize = 64 << 10;
 
@@ -72,23 +72,23 @@ impl OwnersReport {
     }
 }
 
-/// The rule, fed with samples. It has no clock and reads nothing.
+/// Applies the rule to samples. It has no clock and does no I/O.
 #[derive(Debug)]
-struct Judge {
+struct OwnerTracker {
     names: Vec<String>,
     owner: Option<usize>,
     /// Time at which each node was last replaced as the owner.
     replaced: Vec<Option<Instant>>,
-    samples: Gaps,
+    samples: GapTracker,
     window: OwnersReport,
     total: OwnersReport,
 }
 
-impl Judge {
+impl OwnerTracker {
     fn new(names: Vec<String>, start: Instant) -> Self {
         let replaced = vec![None; names.len()];
         let total = OwnersReport { window: TOTAL.to_owned(), ..OwnersReport::default() };
-        Self { names, owner: None, replaced, samples: Gaps::new(start), window: OwnersReport::default(), total }
+        Self { names, owner: None, replaced, samples: GapTracker::new(start), window: OwnersReport::default(), total }
     }
 
     /// Takes in how many frames each node emitted since the sample before.
@@ -113,10 +113,10 @@ impl Judge {
         }
     }
 
-    /// The number of owners that explains a sample in which so many nodes emitted, `others` of them not the owner so far.
+    /// The number of owners implied by a sample with `emitting` nodes, of which `others` are not the current owner.
     fn owners(&self, now: Instant, emitting: usize, others: &[usize]) -> usize {
         let just_replaced = |node: &usize| {
-            self.replaced[*node].is_some_and(|at: Instant| now.saturating_duration_since(at) < TENURE_MIN)
+            self.replaced[*node].is_some_and(|at: Instant| now.saturating_duration_since(at) < DWELL_MIN)
         };
         let back = others.iter().any(just_replaced);
         let beside_owner = emitting > others.len();
@@ -124,7 +124,7 @@ impl Judge {
             // The owner and, if anyone, the one that takes over from it.
             (true, false) => emitting.saturating_sub(1).max(1),
             (true, true) | (false, false) => emitting,
-            // The owner of this moment did not emit in this sample, but it did within the tenure.
+            // The current owner did not emit in this sample, but did within the minimum dwell time.
             (false, true) => emitting + 1,
         }
     }
@@ -140,13 +140,13 @@ impl Judge {
 
 /// One node's interface table, read in its own network namespace from any thread.
 #[derive(Debug)]
-struct Table {
+struct InterfaceTable {
     file: File,
     prefix: String,
     frames: Option<u64>,
 }
 
-impl Table {
+impl InterfaceTable {
     /// A thread enters the namespace and opens its own view of the table; the opened file stays with that namespace.
     fn open(netns: &Path, prefix: &str) -> io::Result<Self> {
         let namespace = File::open(netns)?;
@@ -159,7 +159,7 @@ impl Table {
     }
 
     /// Frames emitted since the last call. A TAP that went away took its count with it: then nothing grew.
-    fn grown(&mut self, buffer: &mut [u8]) -> io::Result<u64> {
+    fn new_frames(&mut self, buffer: &mut [u8]) -> io::Result<u64> {
         let mut length = 0;
         while length < buffer.len() {
             match self.file.read_at(&mut buffer[length..], length as u64)? {
@@ -183,7 +183,7 @@ fn received_frames(table: &str, prefix: &str) -> u64 {
 
 /// A node to watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Watched {
+pub struct WatchedNode {
     /// The node's name, for the report.
     pub node: String,
     /// Its network namespace, as a path.
@@ -192,15 +192,15 @@ pub struct Watched {
 
 /// The running instrument. Dropping it stops its thread, too.
 #[derive(Debug)]
-pub struct Sampler(Threads<Judge>);
+pub struct OwnerSampler(ProbeThreads<OwnerTracker>);
 
-impl Sampler {
+impl OwnerSampler {
     /// Starts to read the counters of every node's TAPs with this prefix every `interval`. Needs the right to enter the
     /// namespaces.
-    pub fn start(nodes: &[Watched], prefix: &str, interval: Duration) -> io::Result<Self> {
+    pub fn start(nodes: &[WatchedNode], prefix: &str, interval: Duration) -> io::Result<Self> {
         let mut tables = Vec::with_capacity(nodes.len());
-        for Watched { node, netns } in nodes {
-            let table = Table::open(netns, prefix);
+        for WatchedNode { node, netns } in nodes {
+            let table = InterfaceTable::open(netns, prefix);
             tables.push(table.map_err(|error| {
                 io::Error::new(
                     error.kind(),
@@ -209,13 +209,13 @@ impl Sampler {
             })?);
         }
         let names = nodes.iter().map(|watched| watched.node.clone()).collect();
-        let mut threads = Threads::new(Judge::new(names, Instant::now()));
-        threads.spawn(move |judge| watch(tables, interval, judge));
+        let mut threads = ProbeThreads::new(OwnerTracker::new(names, Instant::now()));
+        threads.spawn(move |tracker| watch(tables, interval, tracker));
         Ok(Self(threads))
     }
 }
 
-impl Instrument for Sampler {
+impl Instrument for OwnerSampler {
     type Report = OwnersReport;
 
     fn mark(&self, name: &str) -> OwnersReport {
@@ -224,19 +224,19 @@ impl Instrument for Sampler {
 
     fn finish(mut self) -> OwnersReport {
         self.0.stop();
-        let mut judge = self.0.lock();
-        judge.close_window("rest", Instant::now());
-        judge.total.clone()
+        let mut tracker = self.0.lock();
+        tracker.close_window("rest", Instant::now());
+        tracker.total.clone()
     }
 }
 
-fn watch(mut tables: Vec<Table>, interval: Duration, judge: &Notes<Judge>) {
+fn watch(mut tables: Vec<InterfaceTable>, interval: Duration, tracker: &ProbeShared<OwnerTracker>) {
     let mut buffer = vec![0; TABLE_BYTES_MAX];
     let mut due = Instant::now();
-    while !judge.is_over() {
+    while !tracker.is_stopped() {
         // A table that can no longer be read is that of a node which is gone, and emits nothing.
-        let frames: Vec<u64> = tables.iter_mut().map(|table| table.grown(&mut buffer).unwrap_or(0)).collect();
-        judge.lock().sample(Instant::now(), &frames);
+        let frames: Vec<u64> = tables.iter_mut().map(|table| table.new_frames(&mut buffer).unwrap_or(0)).collect();
+        tracker.lock().sample(Instant::now(), &frames);
         due = (due + interval).max(Instant::now());
         thread::sleep(due.saturating_duration_since(Instant::now()));
     }
@@ -246,10 +246,10 @@ fn watch(mut tables: Vec<Table>, interval: Duration, judge: &Notes<Judge>) {
 mod tests {
     use super::*;
 
-    /// Feeds one sample every 2 ms; a letter is a node that emits, a point is nobody, brackets hold one sample.
-    fn judge(samples: &str) -> OwnersReport {
+    /// Feeds one sample every 2 ms. A letter is an emitting node, a dot is none, and brackets group one sample.
+    fn report_for(samples: &str) -> OwnersReport {
         let start = Instant::now();
-        let mut judge = Judge::new(vec!["a".into(), "b".into(), "c".into()], start);
+        let mut tracker = OwnerTracker::new(vec!["a".into(), "b".into(), "c".into()], start);
         let mut at = start;
         let mut inside = false;
         let mut frames = [0; 3];
@@ -264,51 +264,51 @@ mod tests {
             }
             if !inside {
                 at += Duration::from_millis(2);
-                judge.sample(at, &std::mem::take(&mut frames));
+                tracker.sample(at, &std::mem::take(&mut frames));
             }
         }
-        judge.close_window("w", at)
+        tracker.close_window("w", at)
     }
 
     #[test]
-    fn a_move_has_one_owner_at_any_time() {
-        let report = judge("aaaa.aa....bbbb.bb");
+    fn migration_has_one_owner_at_any_time() {
+        let report = report_for("aaaa.aa....bbbb.bb");
         assert_eq!((report.owners_max, report.switches, report.undecided), (1, 1, 0));
         assert_eq!(report.emitters, BTreeSet::from(["a".to_owned(), "b".to_owned()]));
-        assert_eq!(judge("....").owners_max, 0);
+        assert_eq!(report_for("....").owners_max, 0);
     }
 
     #[test]
-    fn moves_there_and_back_with_time_between_have_one_owner() {
-        let tenure = "b".repeat(150);
-        let report = judge(&format!("aaa..{tenure}..aaa..{}ccc", "a".repeat(150)));
+    fn spaced_migrations_have_one_owner() {
+        let dwell = "b".repeat(150);
+        let report = report_for(&format!("aaa..{dwell}..aaa..{}ccc", "a".repeat(150)));
         assert_eq!((report.owners_max, report.switches), (1, 3));
     }
 
     #[test]
     fn a_handover_inside_one_sample_is_one_owner_but_undecided() {
-        let report = judge("aaa[ab]bbb");
+        let report = report_for("aaa[ab]bbb");
         assert_eq!((report.owners_max, report.switches, report.undecided), (1, 1, 1));
     }
 
     #[test]
     fn two_that_emit_alternately_or_together_are_two_owners() {
-        assert_eq!(judge("aaababab").owners_max, 2);
-        assert_eq!(judge("aaa[ab][ab]bb").owners_max, 2);
-        assert_eq!(judge("aaa[ab]b...abbb").owners_max, 2);
+        assert_eq!(report_for("aaababab").owners_max, 2);
+        assert_eq!(report_for("aaa[ab][ab]bb").owners_max, 2);
+        assert_eq!(report_for("aaa[ab]b...abbb").owners_max, 2);
     }
 
     #[test]
     fn one_late_frame_of_a_stale_copy_is_two_owners() {
-        assert_eq!(judge("aaa..bbbbbb.abbbb").owners_max, 2);
+        assert_eq!(report_for("aaa..bbbbbb.abbbb").owners_max, 2);
         // Also when it wakes up long after: the owner it seemed to replace emits at once again.
-        assert_eq!(judge(&format!("aaa..{}a{}", "b".repeat(500), "b".repeat(5))).owners_max, 2);
+        assert_eq!(report_for(&format!("aaa..{}a{}", "b".repeat(500), "b".repeat(5))).owners_max, 2);
     }
 
     #[test]
     fn three_at_once_are_not_one_handover() {
-        assert_eq!(judge("aaa[abc]").owners_max, 2);
-        assert_eq!(judge("aaa[abc][abc]").owners_max, 3);
+        assert_eq!(report_for("aaa[abc]").owners_max, 2);
+        assert_eq!(report_for("aaa[abc][abc]").owners_max, 3);
     }
 
     #[test]

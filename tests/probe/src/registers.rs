@@ -1,7 +1,8 @@
-//! A few clients that write and read the same values in the guest at the same time, and whether all of its answers fit [one order](crate::order).
+//! Clients that concurrently write and read the same values in the guest, checked for
+//! [linearizability](crate::linearizability).
 //!
-//! The [ledger](crate::ledger) has keys for each connection alone, so it finds what is lost. This also finds a read that is merely too old: of a copy
-//! that was left behind, for example. Each boot of the guest has registers of its own, for they are in its memory.
+//! The [ledger](crate::ledger) uses separate keys per connection, so it finds lost writes. This also finds stale reads,
+//! such as from an instance that was left behind. Each boot has its own registers, since they live in guest memory.
 
 use std::{
     io,
@@ -13,17 +14,17 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    guest::{Guest, RETRY_PAUSE, not_understood},
+    guest::{GuestClient, RETRY_PAUSE, unexpected_response},
     instrument::{Instrument, TOTAL},
-    order::Histories,
-    threads::{Notes, Threads},
+    linearizability::RegisterHistories,
+    threads::{ProbeShared, ProbeThreads},
 };
 
-/// Values that all clients share. Few, so that they meet.
+/// Number of shared values. Few, to force contention.
 const REGISTERS: usize = 2;
-/// Every so many requests of a client one writes.
+/// One in this many requests is a write.
 const WRITES_EVERY: usize = 3;
-/// The guest's word for a key that nobody has written.
+/// The guest's response for an unwritten key.
 const NO_KEY: &str = "ERR no such key";
 
 /// The load: its target and its rate.
@@ -35,8 +36,8 @@ pub struct RegistersOptions {
     pub clients: usize,
     /// Requests a second of each client, at least 1.
     pub requests_per_second: u32,
-    /// Longest wait for an answer. Then the client goes on without: nobody knows whether its request happened, or will.
-    pub patience: Duration,
+    /// Response timeout. The client then continues, and the request's outcome stays unknown.
+    pub timeout: Duration,
     /// Times in reports count from here.
     pub since: Instant,
 }
@@ -46,45 +47,45 @@ pub struct RegistersOptions {
 pub struct RegistersReport {
     /// The window's name.
     pub window: String,
-    /// Answers that were held against each other.
+    /// Responses checked.
     pub answers: u64,
-    /// Answers that fit no order, a sentence for each register.
+    /// Linearizability violations, one message per register.
     pub misfits: Vec<String>,
 }
 
 /// The running instrument. Dropping it stops its clients, too.
 #[derive(Debug)]
-pub struct Registers(Threads<Book>);
+pub struct RegisterProbe(ProbeThreads<RegisterState>);
 
 /// All calls of all clients.
 #[derive(Debug, Default)]
-struct Book {
-    histories: Histories,
+struct RegisterState {
+    histories: RegisterHistories,
     total: RegistersReport,
 }
 
-impl Book {
+impl RegisterState {
     fn close_window(&mut self, name: &str) -> RegistersReport {
-        let (answers, misfits) = self.histories.look();
+        let (answers, misfits) = self.histories.check();
         self.total.answers += answers;
         self.total.misfits.extend(misfits.iter().cloned());
         RegistersReport { window: name.to_owned(), answers, misfits }
     }
 }
 
-impl Registers {
+impl RegisterProbe {
     /// Starts the clients. They try until the guest answers.
     #[must_use]
     pub fn start(options: RegistersOptions) -> Self {
-        let mut clients = Threads::new(Book::default());
+        let mut clients = ProbeThreads::new(RegisterState::default());
         for number in 0..options.clients {
-            clients.spawn(move |book| Client { options, number, book }.run());
+            clients.spawn(move |state| Client { options, number, state }.run());
         }
         Self(clients)
     }
 }
 
-impl Instrument for Registers {
+impl Instrument for RegisterProbe {
     type Report = RegistersReport;
 
     fn mark(&self, name: &str) -> RegistersReport {
@@ -93,9 +94,9 @@ impl Instrument for Registers {
 
     fn finish(mut self) -> RegistersReport {
         self.0.stop();
-        let mut book = self.0.lock();
-        book.close_window("rest");
-        RegistersReport { window: TOTAL.to_owned(), ..book.total.clone() }
+        let mut state = self.0.lock();
+        state.close_window("rest");
+        RegistersReport { window: TOTAL.to_owned(), ..state.total.clone() }
     }
 }
 
@@ -103,26 +104,26 @@ impl Instrument for Registers {
 struct Client<'a> {
     options: RegistersOptions,
     number: usize,
-    book: &'a Notes<Book>,
+    state: &'a ProbeShared<RegisterState>,
 }
 
 impl Client<'_> {
     fn run(&self) {
-        while !self.book.is_over() {
-            // Without an answer a request may still happen; whoever asks again is another client.
-            if self.talk().is_err() {
+        while !self.state.is_stopped() {
+            // An unanswered request may still apply, so a reconnect counts as a new client.
+            if self.run_session().is_err() {
                 thread::sleep(RETRY_PAUSE);
             }
         }
     }
 
     /// One connection, which is to one boot, for as long as it lasts.
-    fn talk(&self) -> io::Result<()> {
-        let mut guest = Guest::connect(self.options.target, self.options.patience)?;
+    fn run_session(&self) -> io::Result<()> {
+        let mut guest = GuestClient::connect(self.options.target, self.options.timeout)?;
         let boot = guest.hello()?.boot;
         let pause = Duration::from_secs(1) / self.options.requests_per_second.max(1);
         for round in self.number.. {
-            if self.book.is_over() {
+            if self.state.is_stopped() {
                 break;
             }
             let key = format!("register{}", round / WRITES_EVERY % REGISTERS);
@@ -137,27 +138,27 @@ impl Client<'_> {
         Ok(())
     }
 
-    fn write(&self, guest: &mut Guest, key: &str, register: &str) -> io::Result<()> {
-        let value = self.book.lock().histories.of(register).write(self.options.since.elapsed());
-        let answer = guest.ask(&format!("PUT {key} {value}"))?;
+    fn write(&self, guest: &mut GuestClient, key: &str, register: &str) -> io::Result<()> {
+        let value = self.state.lock().histories.register(register).write(self.options.since.elapsed());
+        let response = guest.request(&format!("PUT {key} {value}"))?;
         let now = self.options.since.elapsed();
-        let mut book = self.book.lock();
-        let history = book.histories.of(register);
-        match answer.split(' ').next() {
-            Some("OK") => history.written(value, now),
-            Some("ERR") => history.refused(value),
-            _ => return Err(not_understood("PUT", &answer)),
+        let mut state = self.state.lock();
+        let history = state.histories.register(register);
+        match response.split(' ').next() {
+            Some("OK") => history.ack_write(value, now),
+            Some("ERR") => history.refuse_write(value),
+            _ => return Err(unexpected_response("PUT", &response)),
         }
         Ok(())
     }
 
-    fn read(&self, guest: &mut Guest, key: &str, register: &str) -> io::Result<()> {
+    fn read(&self, guest: &mut GuestClient, key: &str, register: &str) -> io::Result<()> {
         let sent = self.options.since.elapsed();
-        let answer = guest.ask(&format!("GET {key}"))?;
+        let response = guest.request(&format!("GET {key}"))?;
         let now = self.options.since.elapsed();
-        let value = if answer == NO_KEY { Ok(0) } else { answer.parse::<usize>() };
-        let value = value.map_err(|_| not_understood("GET", &answer))?;
-        self.book.lock().histories.of(register).read(value, sent, now);
+        let value = if response == NO_KEY { Ok(0) } else { response.parse::<usize>() };
+        let value = value.map_err(|_| unexpected_response("GET", &response))?;
+        self.state.lock().histories.register(register).read(value, sent, now);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The one line of JSON in which a chapter of the demo ends, made from the instruments' reports.
+//! The JSON summary line of a demo chapter, built from the instruments' reports.
 
 use std::{fs, path::Path};
 
@@ -12,11 +12,11 @@ use crate::{blackout::BlackoutReport, instrument::TOTAL, ledger::LedgerReport, o
 pub struct MigrateSummary {
     /// Always `migrate`.
     pub chapter: String,
-    /// Number of moves.
+    /// Number of migrations.
     pub migrations: usize,
-    /// The longest gap between answers to probes, over the moves.
+    /// The longest gap between probe responses, across the migrations.
     pub blackout_ms: Spread,
-    /// TCP connections of the client that did not live.
+    /// Client TCP connections that broke.
     pub tcp_resets: u64,
     /// Acknowledged requests that the guest forgot.
     pub lost_acks: u64,
@@ -35,21 +35,21 @@ pub struct LockstepSummary {
     pub outage_ms: Option<Spread>,
     /// Acknowledged requests that the guest forgot.
     pub lost_acks: u64,
-    /// Number of times that a number that is in the guest's memory alone was lower than before.
+    /// Number of times that an in-memory guest counter decreased.
     pub counter_went_back: u64,
-    /// TCP connections of the client that did not live.
+    /// Client TCP connections that broke.
     pub tcp_resets: u64,
-    /// Frames that left before a second node had the guest as it was when it sent them.
+    /// Frames released before a secondary had the guest state that produced them.
     pub early_frames: u64,
     /// Nodes that emitted the guest's frames at the same time, at most.
     pub owners_max: usize,
-    /// After each kill the guest had a second node again.
+    /// The guest regained a secondary after each kill.
     pub reprotected: bool,
 }
 
 impl LockstepSummary {
     /// Makes the summary of the reports; a window whose name begins with `prefix` is a kill.
-    pub fn of(
+    pub fn from_reports(
         blackout: &[BlackoutReport],
         ledger: &[LedgerReport],
         owners: &[OwnersReport],
@@ -58,11 +58,12 @@ impl LockstepSummary {
         reprotected: bool,
     ) -> Result<Self> {
         let ((ledger, owners), gaps) = (totals(ledger, owners)?, gaps(blackout, prefix));
-        let total = blackout.iter().find(|report| report.window == TOTAL).context("the probes tell no total")?;
+        let total =
+            blackout.iter().find(|report| report.window == TOTAL).context("the blackout reports have no total")?;
         Ok(Self {
             chapter: "lockstep".to_owned(),
             kills: gaps.len(),
-            outage_ms: Spread::of(gaps),
+            outage_ms: Spread::from_samples(gaps),
             lost_acks: ledger.lost_acks,
             counter_went_back: total.counter_regressions,
             tcp_resets: ledger.tcp_resets,
@@ -73,7 +74,7 @@ impl LockstepSummary {
     }
 }
 
-/// The spread of figures.
+/// Median and maximum of some samples.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Spread {
     /// The middle one; of an even number the mean of the two in the middle.
@@ -83,17 +84,17 @@ pub struct Spread {
 }
 
 impl Spread {
-    fn of(mut figures: Vec<f64>) -> Option<Self> {
-        figures.sort_by(f64::total_cmp);
-        let max = *figures.last()?;
-        let (low, high) = (figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);
+    fn from_samples(mut samples: Vec<f64>) -> Option<Self> {
+        samples.sort_by(f64::total_cmp);
+        let max = *samples.last()?;
+        let (low, high) = (samples[(samples.len() - 1) / 2], samples[samples.len() / 2]);
         Some(Self { median: (f64::midpoint(low, high) * 1e3).round() / 1e3, max })
     }
 }
 
 impl MigrateSummary {
-    /// Makes the summary of the reports; a window whose name begins with `prefix` is a move.
-    pub fn of(
+    /// Summarizes the reports. A window whose name starts with `prefix` is a migration.
+    pub fn from_reports(
         blackout: &[BlackoutReport],
         ledger: &[LedgerReport],
         owners: &[OwnersReport],
@@ -103,7 +104,7 @@ impl MigrateSummary {
         Ok(Self {
             chapter: "migrate".to_owned(),
             migrations: gaps.len(),
-            blackout_ms: Spread::of(gaps).with_context(|| format!("no window is named {prefix}..."))?,
+            blackout_ms: Spread::from_samples(gaps).with_context(|| format!("no window is named {prefix}..."))?,
             tcp_resets: ledger.tcp_resets,
             lost_acks: ledger.lost_acks,
             owners_max: owners.owners_max,
@@ -113,8 +114,8 @@ impl MigrateSummary {
 
 /// The reports over the whole run, if they prove anything.
 fn totals<'a>(ledger: &'a [LedgerReport], owners: &'a [OwnersReport]) -> Result<(&'a LedgerReport, &'a OwnersReport)> {
-    let ledger = ledger.iter().find(|report| report.window == TOTAL).context("the ledger tells no total")?;
-    let owners = owners.iter().find(|report| report.window == TOTAL).context("the owners' report tells no total")?;
+    let ledger = ledger.iter().find(|report| report.window == TOTAL).context("the ledger reports have no total")?;
+    let owners = owners.iter().find(|report| report.window == TOTAL).context("the owner reports have no total")?;
     ensure!(ledger.acked > 0, "the ledger is empty: no request was acknowledged, so that none could be lost");
     ensure!(ledger.unverified == 0, "{} acknowledged values could not be read back", ledger.unverified);
     Ok((ledger, owners))
@@ -129,7 +130,7 @@ fn gaps(blackout: &[BlackoutReport], prefix: &str) -> Vec<f64> {
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let reports = text.lines().map(serde_json::from_str).collect::<Result<_, _>>();
-    reports.with_context(|| format!("{} holds a line that is no such report", path.display()))
+    reports.with_context(|| format!("{} contains an invalid report", path.display()))
 }
 
 #[cfg(test)]
@@ -149,9 +150,9 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_the_one_that_was_asked_for() {
+    fn migrate_summary_has_the_expected_json() {
         let (blackout, ledger, owners) = reports();
-        let summary = MigrateSummary::of(&blackout, &ledger, &owners, "move-").unwrap();
+        let summary = MigrateSummary::from_reports(&blackout, &ledger, &owners, "move-").unwrap();
         assert_eq!(
             serde_json::to_string(&summary).unwrap(),
             r#"{"chapter":"migrate","migrations":2,"blackout_ms":{"median":25.75,"max":31.5},"tcp_resets":0,"lost_acks":0,"owners_max":1}"#
@@ -159,9 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn the_line_about_lockstep_is_the_one_that_was_asked_for() {
+    fn lockstep_summary_has_the_expected_json() {
         let (blackout, ledger, owners) = reports();
-        let summary = LockstepSummary::of(&blackout, &ledger, &owners, "move-", 0, true).unwrap();
+        let summary = LockstepSummary::from_reports(&blackout, &ledger, &owners, "move-", 0, true).unwrap();
         assert_eq!(
             serde_json::to_string(&summary).unwrap(),
             r#"{"chapter":"lockstep","kills":2,"outage_ms":{"median":25.75,"max":31.5},"lost_acks":0,"counter_went_back":0,"tcp_resets":0,"early_frames":0,"owners_max":1,"reprotected":true}"#
@@ -169,21 +170,21 @@ mod tests {
     }
 
     #[test]
-    fn nothing_measured_is_no_summary() {
+    fn missing_measurements_are_an_error() {
         let (blackout, ledger, owners) = reports();
-        assert!(MigrateSummary::of(&blackout, &[], &owners, "move-").is_err());
-        assert!(MigrateSummary::of(&blackout, &ledger, &[], "move-").is_err());
-        assert!(MigrateSummary::of(&blackout, &ledger, &owners, "other-").is_err());
+        assert!(MigrateSummary::from_reports(&blackout, &[], &owners, "move-").is_err());
+        assert!(MigrateSummary::from_reports(&blackout, &ledger, &[], "move-").is_err());
+        assert!(MigrateSummary::from_reports(&blackout, &ledger, &owners, "other-").is_err());
         let idle = [LedgerReport { acked: 0, ..ledger[0].clone() }];
-        assert!(MigrateSummary::of(&blackout, &idle, &owners, "move-").is_err());
+        assert!(MigrateSummary::from_reports(&blackout, &idle, &owners, "move-").is_err());
         let unread = [LedgerReport { unverified: 3, ..ledger[0].clone() }];
-        assert!(MigrateSummary::of(&blackout, &unread, &owners, "move-").is_err());
+        assert!(MigrateSummary::from_reports(&blackout, &unread, &owners, "move-").is_err());
     }
 
     #[test]
     fn the_median_is_the_middle() {
-        assert_eq!(Spread::of(vec![3.0, 1.0, 9.0]), Some(Spread { median: 3.0, max: 9.0 }));
-        assert_eq!(Spread::of(vec![4.0, 1.0, 9.0, 2.0]), Some(Spread { median: 3.0, max: 9.0 }));
-        assert_eq!(Spread::of(vec![]), None);
+        assert_eq!(Spread::from_samples(vec![3.0, 1.0, 9.0]), Some(Spread { median: 3.0, max: 9.0 }));
+        assert_eq!(Spread::from_samples(vec![4.0, 1.0, 9.0, 2.0]), Some(Spread { median: 3.0, max: 9.0 }));
+        assert_eq!(Spread::from_samples(vec![]), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The threads of an instrument, and the notes that they write on together.
+//! The threads of an instrument, and their shared state.
 
 use std::{
     sync::{
@@ -8,59 +8,59 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-/// Notes of all threads of an instrument.
+/// State shared by an instrument's threads, with a stop flag.
 #[derive(Debug)]
-pub(crate) struct Notes<T> {
-    notes: Mutex<T>,
-    is_over: AtomicBool,
+pub(crate) struct ProbeShared<T> {
+    state: Mutex<T>,
+    is_stopped: AtomicBool,
 }
 
 /// The threads. Dropping this stops them, too.
 #[derive(Debug)]
-pub(crate) struct Threads<T> {
-    notes: Arc<Notes<T>>,
+pub(crate) struct ProbeThreads<T> {
+    shared: Arc<ProbeShared<T>>,
     running: Vec<JoinHandle<()>>,
 }
 
-impl<T> Notes<T> {
+impl<T> ProbeShared<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// True once the threads are to end.
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
     }
 }
 
-impl<T> Threads<T> {
+impl<T> ProbeThreads<T> {
     /// No thread yet.
-    pub(crate) fn new(notes: T) -> Self {
-        let notes = Notes { notes: Mutex::new(notes), is_over: AtomicBool::new(false) };
-        Self { notes: Arc::new(notes), running: Vec::new() }
+    pub(crate) fn new(state: T) -> Self {
+        let state = ProbeShared { state: Mutex::new(state), is_stopped: AtomicBool::new(false) };
+        Self { shared: Arc::new(state), running: Vec::new() }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.notes.lock()
+        self.shared.lock()
     }
 
     pub(crate) fn stop(&mut self) {
-        self.notes.is_over.store(true, Ordering::Relaxed);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
         for thread in self.running.drain(..) {
-            // A panic in a thread has been told on standard error; what it noted until then is still the report.
+            // A panic was already printed, and what the thread recorded until then still counts.
             let _ = thread.join();
         }
     }
 }
 
-impl<T: Send + 'static> Threads<T> {
-    pub(crate) fn spawn(&mut self, work: impl FnOnce(&Notes<T>) + Send + 'static) {
-        let notes = Arc::clone(&self.notes);
-        self.running.push(thread::spawn(move || work(&notes)));
+impl<T: Send + 'static> ProbeThreads<T> {
+    pub(crate) fn spawn(&mut self, work: impl FnOnce(&ProbeShared<T>) + Send + 'static) {
+        let state = Arc::clone(&self.shared);
+        self.running.push(thread::spawn(move || work(&state)));
     }
 }
 
-impl<T> Drop for Threads<T> {
+impl<T> Drop for ProbeThreads<T> {
     fn drop(&mut self) {
         self.stop();
     }

@@ -1,5 +1,5 @@
-//! The instruments against a guest that behaves, and against guests that fail. An instrument that cannot find a fault is no proof
-//! of its absence.
+//! Tests the instruments against correct and faulty guests. An instrument that cannot detect a fault does not prove its
+//! absence.
 
 use std::{
     collections::BTreeSet,
@@ -9,11 +9,11 @@ use std::{
 use crate::fake;
 use crate::fake::FakeGuest;
 use pollux_probe::{
-    blackout::Blackout,
-    guest::Guest,
-    instrument::{Instrument, converse},
+    blackout::BlackoutProbe,
+    guest::GuestClient,
+    instrument::{Instrument, run_interactive},
     ledger::{Ledger, LedgerOptions, LedgerReport},
-    registers::{Registers, RegistersOptions},
+    registers::{RegisterProbe, RegistersOptions},
 };
 
 fn ledger(guest: &FakeGuest) -> Ledger {
@@ -21,7 +21,7 @@ fn ledger(guest: &FakeGuest) -> Ledger {
         target: guest.tcp,
         connections: 4,
         requests_per_second: 1000,
-        patience: Duration::from_secs(2),
+        timeout: Duration::from_secs(2),
     })
 }
 
@@ -41,7 +41,7 @@ fn fill(ledger: &Ledger, requests: u64) -> LedgerReport {
 }
 
 #[test]
-fn a_faithful_guest_has_a_clean_ledger() {
+fn correct_guest_has_a_clean_ledger() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     fill(&ledger, 500);
@@ -60,7 +60,7 @@ fn a_faithful_guest_has_a_clean_ledger() {
 }
 
 #[test]
-fn older_memory_shows_in_the_counter_and_in_what_was_stored() {
+fn rollback_shows_in_counter_and_values() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     fill(&ledger, 300);
@@ -74,7 +74,7 @@ fn older_memory_shows_in_the_counter_and_in_what_was_stored() {
 }
 
 #[test]
-fn one_forgotten_value_is_found_at_the_latest_in_the_end() {
+fn single_lost_value_is_detected() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     while guest.memory.lock().unwrap().values.remove("c2.0.3").is_none() {
@@ -97,7 +97,7 @@ fn a_broken_connection_is_a_reset_and_loses_nothing_by_itself() {
 }
 
 #[test]
-fn a_fresh_boot_is_told_even_if_the_connections_seem_to_live() {
+fn reboot_is_detected_on_live_connections() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     fill(&ledger, 100);
@@ -109,7 +109,7 @@ fn a_fresh_boot_is_told_even_if_the_connections_seem_to_live() {
 }
 
 #[test]
-fn a_guest_that_is_gone_leaves_values_unverified_and_the_end_comes_in_time() {
+fn dead_guest_times_out_with_unverified_values() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     fill(&ledger, 100);
@@ -123,80 +123,80 @@ fn a_guest_that_is_gone_leaves_values_unverified_and_the_end_comes_in_time() {
     assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
 }
 
-fn registers(guest: &FakeGuest) -> Registers {
-    Registers::start(RegistersOptions {
+fn registers(guest: &FakeGuest) -> RegisterProbe {
+    RegisterProbe::start(RegistersOptions {
         target: guest.tcp,
         clients: 4,
         requests_per_second: 1000,
-        patience: Duration::from_secs(2),
+        timeout: Duration::from_secs(2),
         since: Instant::now(),
     })
 }
 
-/// Lets the clients of registers have so many answers. Returns those that fit no order.
-fn answers(registers: &Registers, wanted: u64) -> Vec<String> {
+/// Waits for this many responses, and returns the linearizability violations.
+fn await_responses(registers: &RegisterProbe, wanted: u64) -> Vec<String> {
     let deadline = Instant::now() + Duration::from_secs(20);
-    let (mut had, mut misfits) = (0, Vec::new());
-    while had < wanted {
+    let (mut received, mut violations) = (0, Vec::new());
+    while received < wanted {
         let report = registers.mark("answers");
-        had += report.answers;
-        misfits.extend(report.misfits);
-        assert!(Instant::now() < deadline, "only {had} of {wanted} answers came");
+        received += report.answers;
+        violations.extend(report.misfits);
+        assert!(Instant::now() < deadline, "only {received} of {wanted} answers came");
         std::thread::sleep(Duration::from_millis(10));
     }
-    misfits
+    violations
 }
 
 #[test]
-fn answers_of_a_faithful_guest_fit_one_order_whatever_connection_breaks() {
+fn correct_guest_is_linearizable_across_resets() {
     let guest = FakeGuest::start();
     let registers = registers(&guest);
-    assert!(answers(&registers, 300).is_empty());
+    assert!(await_responses(&registers, 300).is_empty());
     guest.break_connections();
-    assert!(answers(&registers, 300).is_empty());
+    assert!(await_responses(&registers, 300).is_empty());
     let total = registers.finish();
     assert!(total.answers >= 600 && total.misfits.is_empty(), "{total:?}");
 }
 
 #[test]
-fn older_memory_fits_no_order() {
+fn memory_rollback_is_not_linearizable() {
     let guest = FakeGuest::start();
     let registers = registers(&guest);
-    assert!(answers(&registers, 100).is_empty());
+    assert!(await_responses(&registers, 100).is_empty());
     let older = guest.memory.lock().unwrap().clone();
-    assert!(answers(&registers, 100).is_empty());
-    // It shows unless a write comes first, so it comes back a few times.
-    let misfits = (0..50).find_map(|_| {
+    assert!(await_responses(&registers, 100).is_empty());
+    // A write may hide the rollback, so repeat it a few times.
+    let violations = (0..50).find_map(|_| {
         *guest.memory.lock().unwrap() = older.clone();
-        Some(answers(&registers, 20)).filter(|misfits| !misfits.is_empty())
+        Some(await_responses(&registers, 20)).filter(|violations| !violations.is_empty())
     });
-    assert!(misfits.is_some_and(|misfits| misfits[0].contains(" of boot b0: value ")));
-    assert!(registers.finish().misfits.len() <= 2, "each register is told of once");
+    assert!(violations.is_some_and(|violations| violations[0].contains(" of boot b0: value ")));
+    assert!(registers.finish().misfits.len() <= 2, "each register is reported once");
 }
 
 #[test]
-fn a_silence_is_a_gap_in_its_window_and_in_the_total() {
+fn pause_shows_in_window_and_total() {
     let guest = FakeGuest::start();
-    Guest::wait(guest.tcp, Duration::from_secs(5)).unwrap();
-    let blackout = Blackout::start(guest.udp, Duration::from_millis(1)).unwrap();
+    GuestClient::wait(guest.tcp, Duration::from_secs(5)).unwrap();
+    let blackout = BlackoutProbe::start(guest.udp, Duration::from_millis(1)).unwrap();
     std::thread::sleep(Duration::from_millis(100));
     let quiet = blackout.mark("quiet");
 
     guest.pause(Duration::from_millis(150));
     std::thread::sleep(Duration::from_millis(50));
-    let silent = blackout.mark("silent");
+    let paused = blackout.mark("silent");
     let total = blackout.finish();
 
     assert!(quiet.sent >= 20 && quiet.answered >= 10, "{quiet:?}");
-    assert!(silent.longest_gap_ms >= 140.0 && quiet.longest_gap_ms < silent.longest_gap_ms, "{quiet:?} {silent:?}");
-    assert!((total.longest_gap_ms - silent.longest_gap_ms).abs() < 1e-9, "{total:?}");
+    assert!(paused.longest_gap_ms >= 140.0 && quiet.longest_gap_ms < paused.longest_gap_ms, "{quiet:?} {paused:?}");
+    assert!((total.longest_gap_ms - paused.longest_gap_ms).abs() < 1e-9, "{total:?}");
     assert_eq!((total.duplicates, total.garbled, total.counter_regressions), (0, 0, 0));
 }
 
 #[test]
-fn older_memory_and_another_boot_show_in_the_datagrams() {
+fn rollback_and_reboot_show_in_datagrams() {
     let guest = FakeGuest::start();
-    let blackout = Blackout::start(guest.udp, Duration::from_millis(1)).unwrap();
+    let blackout = BlackoutProbe::start(guest.udp, Duration::from_millis(1)).unwrap();
     std::thread::sleep(Duration::from_millis(100));
     guest.memory.lock().unwrap().datagrams = 0;
     std::thread::sleep(Duration::from_millis(50));
@@ -207,15 +207,15 @@ fn older_memory_and_another_boot_show_in_the_datagrams() {
 }
 
 #[test]
-fn the_conversation_prints_a_line_for_every_window_and_the_total() {
+fn interactive_mode_prints_windows_and_total() {
     let guest = FakeGuest::start();
     let mut output = Vec::new();
-    converse(ledger(&guest), &b"mark one\n\nmark two\n"[..], &mut output).unwrap();
+    run_interactive(ledger(&guest), &b"mark one\n\nmark two\n"[..], &mut output).unwrap();
     let reports: Vec<LedgerReport> =
         String::from_utf8(output).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let windows: Vec<&str> = reports.iter().map(|report| report.window.as_str()).collect();
     assert_eq!(windows, ["one", "two", "total"]);
 
-    let blackout = Blackout::start(guest.udp, Duration::from_millis(1)).unwrap();
-    assert!(converse(blackout, &b"makr one\n"[..], Vec::new()).is_err());
+    let blackout = BlackoutProbe::start(guest.udp, Duration::from_millis(1)).unwrap();
+    assert!(run_interactive(blackout, &b"makr one\n"[..], Vec::new()).is_err());
 }

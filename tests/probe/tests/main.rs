@@ -2,4 +2,4 @@
 
 mod fake;
 mod instruments;
-mod order;
+mod linearizability;

@@ -1,4 +1,4 @@
-//! The evidence: a file with a line of JSON for each finished slice of work, and for each broken rule that was mended. Lines are only added.
+//! The evidence file: append-only JSON lines, one per finished slice of work and one per fixed violation.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use pollux_chaos::verdict::Verdict;
-use pollux_sim::{Broken, Hits};
+use pollux_sim::{FailedSeed, FaultHits};
 use serde::{Deserialize, Serialize};
 
 /// The first new seed of a simulation. The tests try those before it every day.
@@ -19,24 +19,24 @@ const FIRST_SEED: u64 = 10_000;
 /// A line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Entry {
+pub enum EvidenceEntry {
     /// A finished slice of work.
     Slice(Slice),
-    /// A broken rule was mended.
-    Mended(Mended),
+    /// A violation was fixed.
+    Mended(FixedViolation),
 }
 
 /// The kinds of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Work {
-    /// Simulated moves, lockstep and restarts.
+pub enum WorkKind {
+    /// Simulated migrations, lockstep and restarts.
     Protocol,
     /// A simulated volume.
     Volume,
     /// Simulated nodes.
     Cluster,
-    /// Simulated faults on purpose.
+    /// Simulated fault injection.
     Chaos,
     /// Random faults in a lab with so many nodes.
     Lab(u8),
@@ -52,7 +52,7 @@ pub struct Slice {
     /// End of the slice, such as `2026-12-24T13:00:00Z`.
     pub date: String,
     /// Kind of the work.
-    pub work: Work,
+    pub work: WorkKind,
     /// First seed.
     pub from: u64,
     /// Number of seeds. A lab has one.
@@ -63,9 +63,9 @@ pub struct Slice {
     /// Duration.
     pub seconds: u64,
     /// Machine that it ran on.
-    pub machine: Machine,
-    /// Faults that took hold, by kind.
-    pub faults: BTreeMap<String, Hits>,
+    pub machine: MachineInfo,
+    /// Faults that took effect, by kind.
+    pub faults: BTreeMap<String, FaultHits>,
     /// Number of times that each milestone was reached, for all that there are.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub milestones: BTreeMap<String, u64>,
@@ -76,31 +76,31 @@ pub struct Slice {
     pub open: Option<String>,
     /// Broken rules.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub broken: Vec<Broken>,
+    pub broken: Vec<FailedSeed>,
 }
 
 /// A machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Machine {
-    /// Processors.
+pub struct MachineInfo {
+    /// Number of CPUs.
     pub cores: u64,
     /// Memory, in GiB.
     pub memory_gib: u64,
-    /// Its hardware ran the guests. Without that they are emulated, and slow. `None`: there were no guests.
+    /// Guests ran under KVM rather than slow emulation. `None`: there were no guests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kvm: Option<bool>,
 }
 
-/// A broken rule that was mended.
+/// A violation that was fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mended {
-    /// Its name, as [`Slice::name_of`] gives it.
+pub struct FixedViolation {
+    /// Its name, as [`Slice::violation_name`] gives it.
     pub rule: String,
-    /// Test that keeps its scenario.
+    /// Its regression test.
     pub test: String,
 }
 
-impl Work {
+impl WorkKind {
     /// Its name in one word, as `deploy/sim` has it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -115,12 +115,12 @@ impl Work {
 
     /// True if its faults are real ones.
     #[must_use]
-    pub const fn is_real(self) -> bool {
+    pub const fn is_lab(self) -> bool {
         matches!(self, Self::Lab(_))
     }
 }
 
-impl fmt::Display for Work {
+impl fmt::Display for WorkKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lab(nodes) => write!(f, "lab of {nodes} nodes"),
@@ -132,14 +132,14 @@ impl fmt::Display for Work {
 impl Slice {
     /// The command that repeats it, at its commit.
     #[must_use]
-    pub fn repeat(&self) -> String {
+    pub fn replay_command(&self) -> String {
         match self.work {
-            Work::Lab(nodes) => {
+            WorkKind::Lab(nodes) => {
                 let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
                 let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
                 format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
             }
-            Work::Protocol | Work::Volume | Work::Cluster | Work::Chaos => {
+            WorkKind::Protocol | WorkKind::Volume | WorkKind::Cluster | WorkKind::Chaos => {
                 format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds)
             }
         }
@@ -147,51 +147,51 @@ impl Slice {
 
     /// The name of a rule that it broke, such as `protocol-10123`.
     #[must_use]
-    pub fn name_of(&self, broken: &Broken) -> String {
+    pub fn violation_name(&self, broken: &FailedSeed) -> String {
         format!("{}-{}", self.work.name(), broken.seed)
     }
 }
 
 /// The first seed that this kind of work has not tried.
 #[must_use]
-pub fn new_seed(evidence: &[Entry], work: Work) -> u64 {
-    let end = |entry: &Entry| match entry {
-        Entry::Slice(slice) if slice.work.name() == work.name() => Some(slice.from + slice.seeds),
-        Entry::Slice(_) | Entry::Mended(_) => None,
+pub fn next_seed(evidence: &[EvidenceEntry], work: WorkKind) -> u64 {
+    let end = |entry: &EvidenceEntry| match entry {
+        EvidenceEntry::Slice(slice) if slice.work.name() == work.name() => Some(slice.from + slice.seeds),
+        EvidenceEntry::Slice(_) | EvidenceEntry::Mended(_) => None,
     };
-    let first = if work.is_real() { 1 } else { FIRST_SEED };
+    let first = if work.is_lab() { 1 } else { FIRST_SEED };
     evidence.iter().filter_map(end).max().unwrap_or(first)
 }
 
-/// Understands a file of evidence.
+/// Parses an evidence file.
 ///
 /// # Errors
-/// A line is none.
-pub fn parse(text: &str) -> Result<Vec<Entry>> {
+/// A line is invalid.
+pub fn parse(text: &str) -> Result<Vec<EvidenceEntry>> {
     let entry = |(number, line): (usize, &str)| {
-        serde_json::from_str(line).with_context(|| format!("line {number} is no evidence of this version"))
+        serde_json::from_str(line).with_context(|| format!("line {number} is not valid evidence for this version"))
     };
     (1..).zip(text.lines()).map(entry).collect()
 }
 
-/// Reads the file; one that is not there is empty.
+/// Reads the file, treating a missing one as empty.
 ///
 /// # Errors
-/// It cannot be read, or understood.
-pub fn read(path: &Path) -> Result<Vec<Entry>> {
+/// It cannot be read or parsed.
+pub fn read(path: &Path) -> Result<Vec<EvidenceEntry>> {
     match fs::read_to_string(path) {
-        Ok(text) => parse(&text).with_context(|| format!("cannot understand {}", path.display())),
+        Ok(text) => parse(&text).with_context(|| format!("cannot parse {}", path.display())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
-/// Adds a line, at once and for good.
+/// Appends a line and syncs the file.
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn add(path: &Path, entry: &Entry) -> Result<()> {
-    let line = serde_json::to_string(entry).context("the evidence does not encode")? + "\n";
+pub fn append(path: &Path, entry: &EvidenceEntry) -> Result<()> {
+    let line = serde_json::to_string(entry).context("cannot encode the evidence")? + "\n";
     let file = File::options().create(true).append(true).open(path);
     let written = file.and_then(|mut file| file.write_all(line.as_bytes()).and_then(|()| file.sync_all()));
     written.with_context(|| format!("cannot write {}", path.display()))
@@ -200,7 +200,7 @@ pub fn add(path: &Path, entry: &Entry) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sums::tests::slice;
+    use crate::totals::tests::slice;
 
     #[test]
     fn lines_are_added_and_read_back() {
@@ -208,30 +208,34 @@ mod tests {
         let path = dir.path().join("evidence.jsonl");
         assert!(read(&path).unwrap().is_empty());
         let entries = [
-            Entry::Slice(slice(Work::Lab(30), 7)),
-            Entry::Mended(Mended { rule: "lab-7".into(), test: "a_test".into() }),
+            EvidenceEntry::Slice(slice(WorkKind::Lab(30), 7)),
+            EvidenceEntry::Mended(FixedViolation { rule: "lab-7".into(), test: "a_test".into() }),
         ];
-        entries.iter().for_each(|entry| add(&path, entry).unwrap());
+        entries.iter().for_each(|entry| append(&path, entry).unwrap());
         assert_eq!(read(&path).unwrap(), entries);
 
         fs::write(&path, "{\"slice\":{}}\n").unwrap();
         let error = format!("{:#}", read(&path).unwrap_err());
-        assert!(error.contains("evidence.jsonl: line 1 is no evidence"), "{error}");
+        assert!(error.contains("evidence.jsonl: line 1 is not valid evidence"), "{error}");
     }
 
     #[test]
-    fn each_kind_of_work_goes_on_where_it_ended() {
-        let evidence = [Entry::Slice(slice(Work::Protocol, 10_000)), Entry::Slice(slice(Work::Lab(3), 4))];
-        assert_eq!(new_seed(&evidence, Work::Protocol), 10_100);
-        assert_eq!(new_seed(&evidence, Work::Volume), FIRST_SEED);
-        assert_eq!(new_seed(&evidence, Work::Lab(30)), 5, "a seed names one lab, whatever its size");
+    fn each_kind_continues_after_its_last_seed() {
+        let evidence =
+            [EvidenceEntry::Slice(slice(WorkKind::Protocol, 10_000)), EvidenceEntry::Slice(slice(WorkKind::Lab(3), 4))];
+        assert_eq!(next_seed(&evidence, WorkKind::Protocol), 10_100);
+        assert_eq!(next_seed(&evidence, WorkKind::Volume), FIRST_SEED);
+        assert_eq!(next_seed(&evidence, WorkKind::Lab(30)), 5, "a seed names one lab, whatever its size");
     }
 
     #[test]
     fn a_slice_is_repeated_by_a_command() {
-        assert_eq!(slice(Work::Cluster, 5).repeat(), "deploy/sim cluster --from 5 --seeds 100");
-        assert_eq!(slice(Work::Lab(3), 5).repeat(), "deploy/chaos --seed 5 --for 2m");
-        assert_eq!(slice(Work::Lab(30), 5).repeat(), "deploy/chaos --seed 5 --for 2m --nodes 30");
-        assert_eq!(Slice { vms: Some(2), ..slice(Work::Lab(3), 5) }.repeat(), "deploy/chaos --seed 5 --for 2m --vms 2");
+        assert_eq!(slice(WorkKind::Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
+        assert_eq!(slice(WorkKind::Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
+        assert_eq!(slice(WorkKind::Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
+        assert_eq!(
+            Slice { vms: Some(2), ..slice(WorkKind::Lab(3), 5) }.replay_command(),
+            "deploy/chaos --seed 5 --for 2m --vms 2"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! `deploy/prove`: adds evidence for as long as you like, and writes `docs/proof.md` from all that there is.
+//! `deploy/prove`: collects evidence for a given time, and regenerates `docs/proof.md` from all of it.
 
 use std::{
     env, fs,
@@ -11,51 +11,51 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
-    guests::{GUESTS, PROTECTED},
+    guests::{GUESTS, PROTECTED_GUESTS},
     verdict::Verdict,
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
-    evidence::{self, Entry, Mended, Slice},
+    evidence::{self, EvidenceEntry, FixedViolation, Slice},
     page::page,
-    place,
-    signals::Signals,
-    slice::{Bench, End},
-    sums::Sums,
-    turns::{Only, Turns},
+    provenance,
+    schedule::{SliceSchedule, WorkFilter},
+    signals::SignalForwarder,
+    slice::{SliceOutcome, SliceRunner},
+    totals::EvidenceTotals,
 };
 use pollux_state::level::LEVEL;
 
-/// Runs simulations and labs in turn, on new seeds, and adds each finished slice to the evidence. Then it writes docs/proof.md.
+/// Alternates simulations and labs on new seeds, adds each finished slice to the evidence, and writes docs/proof.md.
 ///
-/// Ctrl-C keeps what is finished. A lab goes down in order; once more ends it at once.
+/// Ctrl-C keeps the finished slices and shuts a lab down gracefully; a second one stops it immediately.
 ///
-/// Exit code: 0 every slice held, 11 one broke a rule, 12 none did, but something proved too little or could not run.
+/// Exit code: 0 every slice passed, 11 one violated a rule, 12 none did, but one was inconclusive or could not run.
 #[derive(Debug, Parser)]
 #[command(name = "deploy/prove")]
 struct Cli {
-    /// For how long, such as 10m or 8h. The last fault of a lab ends after that.
+    /// Duration, such as 10m or 8h. A lab's last fault runs to completion.
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     time: Duration,
-    /// Part of the work.
+    /// Run only this kind of work.
     #[arg(long)]
-    only: Option<Only>,
+    only: Option<WorkFilter>,
     /// Nodes of each lab.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
     /// VMs of each lab, if fewer than all five.
-    #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::from(PROTECTED as u64..=GUESTS.len() as u64))]
+    #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::from(PROTECTED_GUESTS as u64..=GUESTS.len() as u64))]
     vms: Option<usize>,
-    /// Directory for the pools of a lab meanwhile.
+    /// Temporary directory for a lab's pools.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     at: PathBuf,
     /// Write docs/proof.md, and run nothing.
     #[arg(long, conflicts_with_all = ["time", "only", "nodes", "vms", "at"])]
     write: bool,
-    /// A broken rule that is mended, as docs/proof.md names it; nothing is run.
+    /// Mark a violation as fixed, by its name in docs/proof.md, and run nothing.
     #[arg(long, value_name = "RULE", requires = "test", conflicts_with_all = ["time", "only", "nodes", "vms", "at", "write"])]
     mended: Option<String>,
-    /// The test that keeps its scenario.
+    /// Its regression test.
     #[arg(long, value_name = "NAME", requires = "mended")]
     test: Option<String>,
 }
@@ -72,8 +72,8 @@ impl Files {
         fs::write(&self.page, text).with_context(|| format!("cannot write {}", self.page.display()))
     }
 
-    fn add(&self, entry: &Entry) -> Result<()> {
-        evidence::add(&self.evidence, entry)?;
+    fn add(&self, entry: &EvidenceEntry) -> Result<()> {
+        evidence::append(&self.evidence, entry)?;
         self.write_page()
     }
 }
@@ -84,7 +84,7 @@ async fn main() -> ExitCode {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let files = Files { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
     let done = match (cli.mended.clone().zip(cli.test.clone()), cli.write) {
-        (Some((rule, test)), _) => mend(&files, Mended { rule, test }).map(|()| Verdict::Pass),
+        (Some((rule, test)), _) => mark_fixed(&files, FixedViolation { rule, test }).map(|()| Verdict::Pass),
         (None, true) => files.write_page().map(|()| Verdict::Pass),
         (None, false) => prove(&cli, root, &files).await,
     };
@@ -97,56 +97,65 @@ async fn main() -> ExitCode {
     }
 }
 
-fn mend(files: &Files, mended: Mended) -> Result<()> {
+fn mark_fixed(files: &Files, fixed: FixedViolation) -> Result<()> {
     let known = evidence::read(&files.evidence)?;
-    let open: Vec<String> = Sums::of(&known).open.iter().map(|(slice, broken)| slice.name_of(broken)).collect();
-    ensure!(open.contains(&mended.rule), "no broken rule {} is open; these are: {}", mended.rule, open.join(", "));
-    files.add(&Entry::Mended(mended))
+    let open: Vec<String> =
+        EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();
+    ensure!(
+        open.contains(&fixed.rule),
+        "{} is not an open violation; the open ones are: {}",
+        fixed.rule,
+        open.join(", ")
+    );
+    files.add(&EvidenceEntry::Mended(fixed))
 }
 
 async fn prove(cli: &Cli, root: PathBuf, files: &Files) -> Result<Verdict> {
-    let programs = env::current_exe().context("this program does not know its own path")?;
-    let programs = programs.parent().context("this program is nowhere")?.to_owned();
-    let (commit, machine) = (place::commit(&root)?, place::machine()?);
-    let bench = Bench { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
-    let mut signals = Signals::listen().context("cannot hear signals")?;
-    let mut turns = Turns { only: cli.only, nodes: cli.nodes, turn: 0, without: Vec::new() };
-    let (began, mut worst) = (Instant::now(), Verdict::Pass);
-    while !signals.came
-        && let Some((work, time)) = turns.next(cli.time.saturating_sub(began.elapsed()))
+    let programs = env::current_exe().context("cannot determine the path of this program")?;
+    let programs = programs.parent().context("this program's path has no parent directory")?.to_owned();
+    let (commit, machine) = (provenance::commit(&root)?, provenance::machine()?);
+    let runner = SliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
+    let mut signals = SignalForwarder::listen().context("cannot install signal handlers")?;
+    let mut schedule = SliceSchedule { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
+    let (started, mut worst) = (Instant::now(), Verdict::Pass);
+    while !signals.received
+        && let Some((work, time)) = schedule.next(cli.time.saturating_sub(started.elapsed()))
     {
-        let seed = evidence::new_seed(&evidence::read(&files.evidence)?, work);
-        let slice = match bench.run(work, seed, time, &mut signals).await? {
-            End::Evidence(slice) => slice,
-            End::Crashed(slice) => {
-                turns.without.push(work);
+        let seed = evidence::next_seed(&evidence::read(&files.evidence)?, work);
+        let slice = match runner.run(work, seed, time, &mut signals).await? {
+            SliceOutcome::Evidence(slice) => slice,
+            SliceOutcome::Crashed(slice) => {
+                schedule.skipped.push(work);
                 slice
             }
-            End::Nothing(why) => {
-                eprintln!("deploy/prove: {work}: {why}; the rest goes on without it");
+            SliceOutcome::NotRun(reason) => {
+                eprintln!("deploy/prove: {work}: {reason}; continuing without it");
                 worst = worst.max(Verdict::Inconclusive);
-                turns.without.push(work);
+                schedule.skipped.push(work);
                 continue;
             }
-            End::Interrupted => break,
+            SliceOutcome::Interrupted => break,
         };
-        tell(&slice);
-        // A lab that somebody ended early has proved too little, and that is no news.
-        if !signals.came || slice.verdict == Verdict::Fail {
+        print_slice(&slice);
+        // An interrupted lab is expected to be inconclusive.
+        if !signals.received || slice.verdict == Verdict::Fail {
             worst = worst.max(slice.verdict);
         }
-        files.add(&Entry::Slice(slice))?;
+        files.add(&EvidenceEntry::Slice(slice))?;
     }
     files.write_page()?;
     Ok(worst)
 }
 
-/// On standard output; whoever reads that may have gone, and the evidence is written all the same.
-fn tell(slice: &Slice) {
+/// Prints to standard output, ignoring errors: the evidence is written even if the reader is gone.
+fn print_slice(slice: &Slice) {
     let Slice { work, from, seeds, seconds, verdict, .. } = slice;
-    let mut text =
-        format!("{}  {work}, {seeds} seeds from {from} on, {} faults in {seconds} s", verdict.word(), slice.total());
-    text.extend(slice.open.iter().map(|why| format!(": {why}")));
+    let mut text = format!(
+        "{}  {work}, {seeds} seeds starting at {from}, {} faults in {seconds} s",
+        verdict.as_str(),
+        slice.total()
+    );
+    text.extend(slice.open.iter().map(|reason| format!(": {reason}")));
     text.extend(slice.broken.iter().map(|broken| format!("\n      {}\n      replay: {}", broken.what, broken.replay)));
     let _ = writeln!(std::io::stdout(), "{text}");
 }

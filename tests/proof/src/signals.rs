@@ -1,4 +1,4 @@
-//! Ctrl-C, and the other signals by which somebody wants an end. The first lets a lab go down in order, the next ends it at once.
+//! Forwards Ctrl-C and other shutdown signals. The first shuts a lab down gracefully, the second immediately.
 
 use std::{io, process::ExitStatus};
 
@@ -6,24 +6,24 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_chaos::ending;
+use pollux_chaos::signals;
 use tokio::process::Child;
 
-/// All of them, from when this is made.
+/// Catches shutdown signals from its creation on.
 #[derive(Debug)]
-pub struct Signals {
-    signals: ending::Signals,
-    /// One has come.
-    pub came: bool,
+pub struct SignalForwarder {
+    signals: signals::ShutdownSignals,
+    /// A signal was received.
+    pub received: bool,
 }
 
-impl Signals {
-    /// Hears them from now on. They do not end this process any more.
+impl SignalForwarder {
+    /// Installs the handlers, so that the signals no longer terminate this process.
     ///
     /// # Errors
     /// The kernel refuses.
     pub fn listen() -> io::Result<Self> {
-        Ok(Self { signals: ending::Signals::listen()?, came: false })
+        Ok(Self { signals: signals::ShutdownSignals::listen()?, received: false })
     }
 
     /// Waits for the end of a process, and passes on to it each signal that comes meanwhile.
@@ -36,7 +36,7 @@ impl Signals {
                 status = child.wait() => return status,
                 () = self.signals.next() => {}
             }
-            self.came = true;
+            self.received = true;
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
                 // It may just have ended by itself.
                 let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
@@ -54,19 +54,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_wants_an_end_ends_the_work() {
-        let mut signals = Signals::listen().unwrap();
+    async fn signal_terminates_the_child() {
+        let mut signals = SignalForwarder::listen().unwrap();
         let mut child = Command::new("sleep").arg("600").process_group(0).spawn().unwrap();
         kill(Pid::this(), Signal::SIGHUP).unwrap();
         let ended = signals.wait(&mut child).await.unwrap();
-        assert_eq!((ended.signal(), signals.came), (Some(15), true));
+        assert_eq!((ended.signal(), signals.received), (Some(15), true));
     }
 
     #[tokio::test]
-    async fn work_that_ends_by_itself_was_not_interrupted() {
-        let mut signals = Signals::listen().unwrap();
+    async fn normal_exit_is_not_an_interrupt() {
+        let mut signals = SignalForwarder::listen().unwrap();
         let mut child = Command::new("false").spawn().unwrap();
         let ended = signals.wait(&mut child).await.unwrap();
-        assert_eq!((ended.code(), signals.came), (Some(1), false));
+        assert_eq!((ended.code(), signals.received), (Some(1), false));
     }
 }

@@ -1,4 +1,4 @@
-//! The page that the repository has says what the evidence says.
+//! Checks that the committed `docs/proof.md` matches the evidence.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use pollux_proof::{evidence, page::page};
 use pollux_state::level::LEVEL;
 
 #[test]
-fn the_page_is_as_new_as_the_evidence() {
+fn proof_page_matches_the_evidence() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let evidence = evidence::read(&here.join("evidence.jsonl")).unwrap();
     let written = std::fs::read_to_string(here.join("../../docs/proof.md")).unwrap();

@@ -1,7 +1,6 @@
-//! `deploy/mutants`: puts the known defects into the simulations, one at a time, and prints which seed found each.
+//! `deploy/mutants`: injects each known defect into its simulation and prints the seed that found it.
 //!
-//! An example, so that it never becomes part of a program that is released: only here, as in tests, can protections of the state machine be
-//! switched off.
+//! This is an example so that it is never released: only examples and tests can disable the state machine's safeguards.
 
 use std::{
     io,
@@ -15,28 +14,29 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
-use pollux_sim::{Failure, chaos, cluster, protocol, volume};
-use pollux_state::Rules;
+use pollux_sim::{SimFailure, chaos, cluster, protocol, volume};
+use pollux_state::ApplyRules;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code after Ctrl-C.
 const INTERRUPTED: u8 = 130;
-/// Length of what a defect broke, in characters, as far as the table shows it.
+/// Maximum length of the violation text in the table, in characters.
 const FOUND_MAX: usize = 100;
 
-/// Puts the known defects into the simulations, one at a time, and prints which seed found each, after how many steps, and how long that took.
+/// Injects each known defect into its simulation, and prints the seed that found it, the number of steps and the time
+/// taken.
 ///
-/// A step is an event; of whole nodes, a simulated millisecond. Ctrl-C ends the search; what was printed counts. `deploy/sim SIMULATION --control DEFECT
-/// --seed SEED --trace` shows a run from its beginning.
+/// A step is one event, or one simulated millisecond in the cluster simulation. Ctrl-C stops the search; results
+/// already printed remain valid. `deploy/sim SIMULATION --control DEFECT --seed SEED --trace` shows a full run.
 ///
-/// Exit code: 0 if each defect was found, 1 if one was not, 130 after Ctrl-C.
+/// Exit code: 0 if every defect was found, 1 if not, 130 after Ctrl-C.
 #[derive(Parser)]
 #[command(name = "deploy/mutants")]
 struct Cli {
-    /// This defect alone, with the last lines of the run that found it.
+    /// Run only this defect, and print the end of the trace that found it.
     #[arg(long, value_name = "DEFECT")]
     only: Option<String>,
-    /// Seeds to try for each defect, instead of as many as the tests try.
+    /// Number of seeds to try per defect. Default: the same as in the tests.
     #[arg(long)]
     seeds: Option<u64>,
 }
@@ -45,60 +45,63 @@ struct Cli {
 struct Mutant {
     simulation: &'static str,
     defect: String,
-    /// The tests find it within so many.
+    /// The tests find it within this many seeds.
     seeds: u64,
-    run: Box<dyn Fn(u64) -> Option<Box<Failure>> + Sync>,
+    run: Box<dyn Fn(u64) -> Option<Box<SimFailure>> + Sync>,
 }
 
-fn of_protocol(defect: String, settings: protocol::Settings) -> Mutant {
-    let first = settings.control.map_or(0, protocol::Control::first_seed);
+fn protocol_mutant(defect: String, settings: protocol::SimSettings) -> Mutant {
+    let first = settings.control.map_or(0, protocol::NegativeControl::first_seed);
     let run = Box::new(move |seed| protocol::run(first + seed, &settings).err());
-    Mutant { simulation: "protocol", defect, seeds: protocol::Control::SEEDS, run }
+    Mutant { simulation: "protocol", defect, seeds: protocol::NegativeControl::SEEDS, run }
 }
 
-fn of_volume(control: volume::Control) -> Mutant {
-    let settings = volume::Settings { control: Some(control), ..volume::Settings::default() };
+fn volume_mutant(control: volume::NegativeControl) -> Mutant {
+    let settings = volume::SimSettings { control: Some(control), ..volume::SimSettings::default() };
     let run = Box::new(move |seed| volume::run(control.first_seed() + seed, &settings).err());
-    Mutant { simulation: "volume", defect: control.name(), seeds: volume::Control::SEEDS, run }
+    Mutant { simulation: "volume", defect: control.name(), seeds: volume::NegativeControl::SEEDS, run }
 }
 
-fn of_chaos(defect: String, settings: chaos::Settings) -> Mutant {
+fn chaos_mutant(defect: String, settings: chaos::SimSettings) -> Mutant {
     let run = Box::new(move |seed| chaos::run(seed, &settings).err());
-    Mutant { simulation: "chaos", defect, seeds: chaos::Control::SEEDS, run }
+    Mutant { simulation: "chaos", defect, seeds: chaos::NegativeControl::SEEDS, run }
 }
 
-fn of_cluster(control: cluster::Control) -> Mutant {
-    let settings =
-        cluster::Settings { faults: cluster::Control::FAULTS, control: Some(control), ..cluster::Settings::default() };
+fn cluster_mutant(control: cluster::NegativeControl) -> Mutant {
+    let settings = cluster::SimSettings {
+        faults: cluster::NegativeControl::FAULT_TIME,
+        control: Some(control),
+        ..cluster::SimSettings::default()
+    };
     let run = Box::new(move |seed| cluster::run(control.first_seed() + seed, &settings).err());
-    Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::Control::SEEDS, run }
+    Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::NegativeControl::SEEDS, run }
 }
 
-/// All there are. Those of whole nodes take longest and come last.
+/// All mutants. The slow cluster ones come last.
 fn mutants() -> Vec<Mutant> {
-    let rules = Rules::without_generation_check();
-    let unfenced = protocol::Settings { rules, check_state: false, ..protocol::Settings::default() };
-    let rules = Rules::without_one_fault_at_a_time();
-    let two_at_once = chaos::Settings { rules, check_state: false, ..chaos::Settings::default() };
-    let mut all = vec![of_protocol("no-generation-check".to_owned(), unfenced)];
-    for control in protocol::Control::value_variants() {
-        let settings = protocol::Settings { control: Some(*control), ..protocol::Settings::default() };
-        all.push(of_protocol(control.name(), settings));
+    let rules = ApplyRules::without_generation_check();
+    let unfenced = protocol::SimSettings { rules, check_state: false, ..protocol::SimSettings::default() };
+    let rules = ApplyRules::without_one_fault_at_a_time();
+    let two_at_once = chaos::SimSettings { rules, check_state: false, ..chaos::SimSettings::default() };
+    let mut all = vec![protocol_mutant("no-generation-check".to_owned(), unfenced)];
+    for control in protocol::NegativeControl::value_variants() {
+        let settings = protocol::SimSettings { control: Some(*control), ..protocol::SimSettings::default() };
+        all.push(protocol_mutant(control.name(), settings));
     }
-    all.extend(volume::Control::value_variants().iter().copied().map(of_volume));
-    all.push(of_chaos("two-faults-at-once".to_owned(), two_at_once));
-    for control in chaos::Control::value_variants() {
-        let settings = chaos::Settings { control: Some(*control), ..chaos::Settings::default() };
-        all.push(of_chaos(control.name(), settings));
+    all.extend(volume::NegativeControl::value_variants().iter().copied().map(volume_mutant));
+    all.push(chaos_mutant("two-faults-at-once".to_owned(), two_at_once));
+    for control in chaos::NegativeControl::value_variants() {
+        let settings = chaos::SimSettings { control: Some(*control), ..chaos::SimSettings::default() };
+        all.push(chaos_mutant(control.name(), settings));
     }
-    all.extend(cluster::Control::value_variants().iter().copied().map(of_cluster));
+    all.extend(cluster::NegativeControl::value_variants().iter().copied().map(cluster_mutant));
     all
 }
 
-/// Tries seeds on every processor there is. Returns the failure of the lowest that fails, whichever ends first.
-fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<Failure>> {
+/// Tries seeds on all CPUs. Returns the failure of the lowest failing seed, regardless of completion order.
+fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<SimFailure>> {
     let (next, end) = (AtomicU64::new(0), AtomicU64::new(seeds));
-    let found = Mutex::new(None::<Box<Failure>>);
+    let found = Mutex::new(None::<Box<SimFailure>>);
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -121,8 +124,8 @@ fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<Failure>
     found.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Has the first Ctrl-C end the search between two runs, so that none leaves files behind, and the second one the process.
-fn heed_interrupts(stop: Arc<AtomicBool>) -> io::Result<()> {
+/// The first Ctrl-C stops the search between runs, so that no files are left behind. The second exits immediately.
+fn handle_interrupts(stop: Arc<AtomicBool>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut interrupts = runtime.block_on(async { signal(SignalKind::interrupt()) })?;
     thread::spawn(move || {
@@ -141,7 +144,7 @@ fn print_row(width: usize, [simulation, defect, seed, step, time, found]: [&str;
     println!("{simulation:<10}  {defect:<width$}  {seed:>5}  {step:>6}  {time:>8}  {found}");
 }
 
-fn in_seconds(time: Duration) -> String {
+fn format_seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
@@ -152,12 +155,12 @@ fn main() -> io::Result<ExitCode> {
         let names: Vec<String> = mutants.iter().map(|mutant| mutant.defect.clone()).collect();
         mutants.retain(|mutant| mutant.defect == *only);
         if mutants.is_empty() {
-            let why = format!("there is no defect {only}; there are: {}", names.join(", "));
-            Cli::command().error(ErrorKind::InvalidValue, why).exit();
+            let message = format!("unknown defect {only}; known defects: {}", names.join(", "));
+            Cli::command().error(ErrorKind::InvalidValue, message).exit();
         }
     }
     let stop = Arc::new(AtomicBool::new(false));
-    heed_interrupts(stop.clone())?;
+    handle_interrupts(stop.clone())?;
 
     let (began, mut found, mut missed) = (Instant::now(), 0, 0);
     let width = mutants.iter().map(|mutant| mutant.defect.len()).max().unwrap_or_default();
@@ -165,7 +168,7 @@ fn main() -> io::Result<ExitCode> {
     for mutant in &mutants {
         let (since, seeds) = (Instant::now(), seeds.unwrap_or(mutant.seeds));
         let failure = search(mutant, seeds, &stop);
-        let (name, time) = ([mutant.simulation, &mutant.defect], in_seconds(since.elapsed()));
+        let (name, time) = ([mutant.simulation, &mutant.defect], format_seconds(since.elapsed()));
         if let Some(failure) = failure {
             found += 1;
             let (seed, step) = (failure.seed.to_string(), failure.steps.to_string());
@@ -181,7 +184,7 @@ fn main() -> io::Result<ExitCode> {
             print_row(width, [name[0], name[1], "-", "-", &time, &format!("NOT FOUND by {seeds} seeds")]);
         }
     }
-    println!("{found} of {} defects found in {}", mutants.len(), in_seconds(began.elapsed()));
+    println!("{found} of {} defects found in {}", mutants.len(), format_seconds(began.elapsed()));
     Ok(if missed > 0 {
         ExitCode::FAILURE
     } else if found < mutants.len() {

@@ -1,22 +1,22 @@
-//! Faults on purpose: nodes whose clocks differ, users who allow, order and abort faults through any of them, and a network
-//! that delays and loses proposals and answers.
+//! Simulates fault injection: users allow, start and abort faults through any node, with skewed clocks and a network
+//! that delays and drops proposals and replies.
 //!
-//! The real [`pollux_state::ClusterState`] accepts a fault or refuses it, and the real [`left_of`] tells its node how much
-//! of it is left. The oracle sees all nodes at once: two that are broken on purpose at the same moment break the rule.
+//! The real [`pollux_state::ClusterState`] accepts or refuses a fault, and the real [`remaining_ms`] computes its
+//! remaining time. The oracle checks that no two nodes have an injected fault at the same time.
 
 use std::net::SocketAddr;
 
 use clap::ValueEnum;
 use pollux_state::{
-    ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal, Rules,
-    chaos::{CLOCKS_APART_MS, FaultKind, left_of},
+    ApplyRules, ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal,
+    chaos::{CLOCK_SKEW_MS, FaultKind, remaining_ms},
     id::{ClusterId, Incarnation, NodeId, OpId},
     invariant,
     level::LEVEL,
-    node::Facts,
+    node::HostInfo,
 };
 
-use crate::{Failure, Faults, Milestones, Rng, agenda::Agenda, panics, trace::Trace};
+use crate::{FaultCounts, MilestoneCounts, Rng, SimFailure, event_queue::EventQueue, panics, trace::RunTrace};
 
 /// Nodes of the cluster.
 const NODES: usize = 5;
@@ -24,21 +24,20 @@ const NODES: usize = 5;
 const ALLOWED_MS: u64 = 300_000;
 /// Shortest and longest fault, in milliseconds.
 const FAULT_MS: (u64, u64) = (1_000, 30_000);
-/// So many messages of a thousand are lost,
+/// Share of messages that are lost.
 const LOST_PERMILLE: u64 = 50;
-/// and so many are under way for up to this time, in milliseconds.
+/// Share of messages that are delayed, and their maximum delay.
 const LATE_PERMILLE: u64 = 100;
 const LATE_MS_MAX: u64 = 60_000;
 
-/// A defect put in on purpose. The defect "two faults at once" is not here: it is a rule of the state machine, given as
-/// [`Settings::rules`].
+/// A deliberate defect. "Two faults at once" is a state machine rule instead; see [`SimSettings::rules`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Control {
-    /// A node begins its fault however late the log has accepted it.
+pub enum NegativeControl {
+    /// A node starts its fault no matter how late it was accepted.
     HeardLate,
 }
 
-impl Control {
+impl NegativeControl {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 100;
 
@@ -49,48 +48,48 @@ impl Control {
     }
 }
 
-/// A moment that many runs together have to reach.
+/// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Milestone {
-    /// A fault was aborted before its node had heard that the log accepts it.
+    /// A fault was aborted before its node learned that it was accepted.
     AbortedUnheard,
 }
 
 /// The kinds of faults. It makes no difference here what a fault does to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Kind {
-    /// A node is broken on purpose.
+pub enum ChaosFaultKind {
+    /// An injected fault.
     OnPurpose,
 }
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct SimSettings {
     /// Events.
     pub steps: u64,
-    /// A defect put in on purpose.
-    pub control: Option<Control>,
+    /// A deliberate defect.
+    pub control: Option<NegativeControl>,
     /// The rules of the state machine.
-    pub rules: Rules,
+    pub rules: ApplyRules,
     /// Check the state machine's own invariants too. Off for a negative control in the state machine.
     pub check_state: bool,
     /// Print every line of the trace.
     pub print: bool,
 }
 
-impl Default for Settings {
+impl Default for SimSettings {
     fn default() -> Self {
-        Self { steps: 1_000, control: None, rules: Rules::default(), check_state: true, print: false }
+        Self { steps: 1_000, control: None, rules: ApplyRules::default(), check_state: true, print: false }
     }
 }
 
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the whole trace: the same for the same seed and settings.
+    /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Faults that took hold.
-    pub faults: Faults<Kind>,
+    pub faults: FaultCounts<ChaosFaultKind>,
     /// Faults that the log refused.
     pub refused: u64,
     /// Faults that the log accepted too late for their node.
@@ -98,7 +97,7 @@ pub struct Outcome {
     /// Faults that an abort ended.
     pub aborted: u64,
     /// The milestones that were reached.
-    pub milestones: Milestones<Milestone>,
+    pub milestones: MilestoneCounts<Milestone>,
 }
 
 impl Outcome {
@@ -112,42 +111,42 @@ impl Outcome {
     }
 }
 
-enum Happening {
+enum SimEvent {
     /// A user does something.
     User,
     /// A proposal reaches the log.
     Append(Box<Proposal>),
     /// The log's answer reaches the node that asked for a fault.
-    Answer { node: usize, fault: OpId, accepted: bool },
+    Reply { node: usize, fault: OpId, accepted: bool },
     /// A node's fault is over, by its time or because of an abort.
-    Over { node: usize, fault: OpId, aborted: bool },
+    FaultEnd { node: usize, fault: OpId, aborted: bool },
 }
 
 /// A fault that a node has asked for.
 #[derive(Clone, Copy)]
-struct Asked {
+struct RequestedFault {
     fault: OpId,
     at: u64,
     ms: u64,
 }
 
 #[derive(Default, Clone, Copy)]
-struct Node {
+struct SimNode {
     /// Lead of its clock over the true time, in milliseconds.
-    ahead: u64,
-    asked: Option<Asked>,
-    broken: Option<OpId>,
+    skew_ms: u64,
+    requested: Option<RequestedFault>,
+    active_fault: Option<OpId>,
 }
 
-struct World {
-    settings: Settings,
+struct SimWorld {
+    settings: SimSettings,
     rng: Rng,
-    trace: Trace,
-    agenda: Agenda<Happening>,
+    trace: RunTrace,
+    queue: EventQueue<SimEvent>,
     now: u64,
     log: u64,
     state: ClusterState,
-    nodes: [Node; NODES],
+    nodes: [SimNode; NODES],
     outcome: Outcome,
 }
 
@@ -155,28 +154,28 @@ struct World {
 ///
 /// # Errors
 /// The first rule that was broken.
-pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
-    let mut world = World::new(seed, settings.clone());
+pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
+    let mut world = SimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let played = panics::watched(|| {
-        world.found()?;
+    let result = panics::catch(|| {
+        world.bootstrap()?;
         while steps < settings.steps {
             steps += 1;
             world.step()?;
         }
         Ok(())
     });
-    match played {
+    match result {
         Ok(()) => Ok(Outcome { trace_hash: world.trace.hash(), ..world.outcome }),
         Err(what) => {
             let control = settings.control.map(|control| format!(" --control {}", control.name())).unwrap_or_default();
             let tail = world.trace.tail();
-            Err(Box::new(Failure { simulation: "chaos", seed, steps, what, tail, options: control }))
+            Err(Box::new(SimFailure { simulation: "chaos", seed, steps, what, tail, options: control }))
         }
     }
 }
 
-fn id_of(node: usize) -> NodeId {
+fn node_id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
@@ -184,15 +183,15 @@ fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7_001 + u16::try_from(node).unwrap_or_default()))
 }
 
-impl World {
-    fn new(seed: u64, settings: Settings) -> Self {
+impl SimWorld {
+    fn new(seed: u64, settings: SimSettings) -> Self {
         let mut rng = Rng::new(seed);
-        let nodes = [(); NODES].map(|()| Node { ahead: rng.below(CLOCKS_APART_MS), ..Node::default() });
+        let nodes = [(); NODES].map(|()| SimNode { skew_ms: rng.below(CLOCK_SKEW_MS), ..SimNode::default() });
         Self {
-            trace: Trace::new(settings.print),
+            trace: RunTrace::new(settings.print),
             settings,
             rng,
-            agenda: Agenda::new(),
+            queue: EventQueue::new(),
             now: 1_000,
             log: 0,
             state: ClusterState::default(),
@@ -201,7 +200,7 @@ impl World {
         }
     }
 
-    fn found(&mut self) -> Result<(), String> {
+    fn bootstrap(&mut self) -> Result<(), String> {
         let cluster = ClusterId(self.rng.bytes());
         let found = Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] };
         self.append(&self.proposal(0, OpId([1; 16]), found))?;
@@ -219,52 +218,52 @@ impl World {
                 let join = Command::Join { secret_hash, name, address: address(node), key: [number + 1; 32] };
                 propose(self, 0, join)?;
             }
-            let facts = Facts::default().with_level(LEVEL);
+            let facts = HostInfo::default().with_level(LEVEL);
             let start = Command::StartIncarnation { after: Incarnation::default(), address: address(node), facts };
             propose(self, node, start)?;
         }
-        self.put(0, Happening::User);
+        self.schedule(0, SimEvent::User);
         Ok(())
     }
 
-    fn put(&mut self, delay: u64, what: Happening) {
+    fn schedule(&mut self, delay: u64, what: SimEvent) {
         let tie = self.rng.bits();
-        self.agenda.put(self.now + delay, tie, what);
+        self.queue.push(self.now + delay, tie, what);
     }
 
-    /// Sends something on its way, unless it is lost.
-    fn send(&mut self, what: Happening) {
+    /// Sends a message, which may be delayed or lost.
+    fn send(&mut self, what: SimEvent) {
         if !self.rng.chance(LOST_PERMILLE) {
             let most = if self.rng.chance(LATE_PERMILLE) { LATE_MS_MAX } else { 50 };
             let delay = self.rng.between(1, most);
-            self.put(delay, what);
+            self.schedule(delay, what);
         }
     }
 
     fn proposal(&self, by: usize, id: OpId, command: Command) -> Proposal {
-        Proposal { user: None, id, by: id_of(by), at: self.now + self.nodes[by].ahead, command }
+        Proposal { user: None, id, by: node_id(by), at: self.now + self.nodes[by].skew_ms, command }
     }
 
     fn propose(&mut self, by: usize, command: ChaosCommand) -> OpId {
         let id = OpId(self.rng.bytes());
         let proposal = self.proposal(by, id, command.into());
-        self.send(Happening::Append(Box::new(proposal)));
+        self.send(SimEvent::Append(Box::new(proposal)));
         id
     }
 
     fn step(&mut self) -> Result<(), String> {
-        let (at, what) = self.agenda.next().ok_or("users are always about to do something")?;
+        let (at, what) = self.queue.pop().ok_or("the event queue is empty")?;
         self.now = self.now.max(at);
         match what {
-            Happening::User => self.user(),
-            Happening::Append(proposal) => self.arrives(&proposal)?,
-            Happening::Answer { node, fault, accepted } => self.answered(node, fault, accepted)?,
-            Happening::Over { node, fault, aborted } => self.over(node, fault, aborted),
+            SimEvent::User => self.user_action(),
+            SimEvent::Append(proposal) => self.on_proposal(&proposal)?,
+            SimEvent::Reply { node, fault, accepted } => self.on_reply(node, fault, accepted)?,
+            SimEvent::FaultEnd { node, fault, aborted } => self.on_fault_end(node, fault, aborted),
         }
         Ok(())
     }
 
-    fn user(&mut self) {
+    fn user_action(&mut self) {
         let node = self.rng.index(NODES);
         let permission = self.state.chaos.permission.as_ref().map(|permission| permission.id);
         match (self.rng.below(20), permission) {
@@ -272,8 +271,8 @@ impl World {
                 self.propose(node, ChaosCommand::AbortFaults { operator: "bob".into() });
             }
             (1..=2, _) | (_, None) => {
-                let until = self.now + self.nodes[node].ahead + ALLOWED_MS;
-                let (nodes, kinds) = ((0..NODES).map(id_of).collect(), [FaultKind::Cut].into());
+                let until = self.now + self.nodes[node].skew_ms + ALLOWED_MS;
+                let (nodes, kinds) = ((0..NODES).map(node_id).collect(), [FaultKind::Cut].into());
                 self.propose(
                     node,
                     ChaosCommand::AllowFaults { until, nodes, kinds, count: 100, operator: "ada".into() },
@@ -283,27 +282,27 @@ impl World {
                 let ms = self.rng.between(FAULT_MS.0, FAULT_MS.1);
                 let fault =
                     self.propose(node, ChaosCommand::BeginFault { permission, kind: FaultKind::Cut, ms, vm: None });
-                self.nodes[node].asked = Some(Asked { fault, at: self.now, ms });
+                self.nodes[node].requested = Some(RequestedFault { fault, at: self.now, ms });
             }
         }
         let pause = self.rng.between(10, 10_000);
-        self.put(pause, Happening::User);
+        self.schedule(pause, SimEvent::User);
     }
 
-    fn arrives(&mut self, proposal: &Proposal) -> Result<(), String> {
+    fn on_proposal(&mut self, proposal: &Proposal) -> Result<(), String> {
         let accepted = self.append(proposal)?;
-        let node = (0..NODES).find(|node| id_of(*node) == proposal.by).ok_or("a stranger proposes")?;
+        let node = (0..NODES).find(|node| node_id(*node) == proposal.by).ok_or("proposal from an unknown node")?;
         if matches!(proposal.command, Command::Chaos(ChaosCommand::BeginFault { .. })) {
             self.outcome.refused += u64::from(!accepted);
-            self.send(Happening::Answer { node, fault: proposal.id, accepted });
+            self.send(SimEvent::Reply { node, fault: proposal.id, accepted });
         }
         let aborted = self.state.chaos.fault.as_ref().filter(|fault| fault.aborted);
-        let aborted = aborted.and_then(|fault| Some(((0..NODES).find(|node| id_of(*node) == fault.node)?, fault.id)));
+        let aborted = aborted.and_then(|fault| Some(((0..NODES).find(|node| node_id(*node) == fault.node)?, fault.id)));
         if let Some((node, fault)) = aborted {
-            if self.nodes[node].asked.is_some_and(|asked| asked.fault == fault) {
+            if self.nodes[node].requested.is_some_and(|requested| requested.fault == fault) {
                 self.outcome.milestones.reach(Milestone::AbortedUnheard);
             }
-            self.send(Happening::Over { node, fault, aborted: true });
+            self.send(SimEvent::FaultEnd { node, fault, aborted: true });
         }
         Ok(())
     }
@@ -321,34 +320,36 @@ impl World {
         Ok(!matches!(outcome, Decided::Refused(_)))
     }
 
-    fn answered(&mut self, node: usize, fault: OpId, accepted: bool) -> Result<(), String> {
-        let Some(asked) = self.nodes[node].asked.take_if(|asked| asked.fault == fault) else { return Ok(()) };
+    fn on_reply(&mut self, node: usize, fault: OpId, accepted: bool) -> Result<(), String> {
+        let Some(requested) = self.nodes[node].requested.take_if(|requested| requested.fault == fault) else {
+            return Ok(());
+        };
         if !accepted {
             return Ok(());
         }
         let left = match self.settings.control {
-            Some(Control::HeardLate) => Some(asked.ms),
-            None => left_of(asked.ms, asked.at, self.now),
+            Some(NegativeControl::HeardLate) => Some(requested.ms),
+            None => remaining_ms(requested.ms, requested.at, self.now),
         };
         let Some(left) = left else {
             self.outcome.late += 1;
             self.propose(node, ChaosCommand::EndFault { fault, failure: String::new() });
             return Ok(());
         };
-        self.trace.line(self.now, format_args!("{} is broken for {left} ms", id_of(node)));
-        if let Some(other) = (0..NODES).find(|other| self.nodes[*other].broken.is_some()) {
-            return Err(format!("{} and {} are broken on purpose at once", id_of(other), id_of(node)));
+        self.trace.line(self.now, format_args!("{} has a fault for {left} ms", node_id(node)));
+        if let Some(other) = (0..NODES).find(|other| self.nodes[*other].active_fault.is_some()) {
+            return Err(format!("{} and {} have injected faults at once", node_id(other), node_id(node)));
         }
-        self.outcome.faults.count(Kind::OnPurpose, []);
-        self.nodes[node].broken = Some(fault);
-        self.put(left, Happening::Over { node, fault, aborted: false });
+        self.outcome.faults.count(ChaosFaultKind::OnPurpose, []);
+        self.nodes[node].active_fault = Some(fault);
+        self.schedule(left, SimEvent::FaultEnd { node, fault, aborted: false });
         Ok(())
     }
 
-    fn over(&mut self, node: usize, fault: OpId, aborted: bool) {
-        if self.nodes[node].broken.take_if(|broken| *broken == fault).is_some() {
+    fn on_fault_end(&mut self, node: usize, fault: OpId, aborted: bool) {
+        if self.nodes[node].active_fault.take_if(|broken| *broken == fault).is_some() {
             self.outcome.aborted += u64::from(aborted);
-            self.trace.line(self.now, format_args!("{} is well", id_of(node)));
+            self.trace.line(self.now, format_args!("{} has recovered", node_id(node)));
             self.propose(node, ChaosCommand::EndFault { fault, failure: String::new() });
         }
     }

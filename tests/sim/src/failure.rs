@@ -1,15 +1,15 @@
-//! A run that broke a rule, as it is told: with what replays it.
+//! The report of a failed run, with the command to replay it.
 
 use std::fmt;
 
 /// A run that broke a rule.
 #[derive(Debug, Clone)]
-pub struct Failure {
+pub struct SimFailure {
     /// The simulation, as the command line names it.
     pub(crate) simulation: &'static str,
     /// Its seed.
     pub seed: u64,
-    /// Events until then; of whole nodes, simulated milliseconds.
+    /// Events until the failure; simulated milliseconds in the cluster simulation.
     pub steps: u64,
     /// The rule, and what broke it.
     pub what: String,
@@ -19,7 +19,7 @@ pub struct Failure {
     pub(crate) options: String,
 }
 
-impl Failure {
+impl SimFailure {
     /// The command that replays it.
     #[must_use]
     pub fn replay(&self) -> String {
@@ -28,7 +28,7 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for SimFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for line in &self.tail {
             writeln!(f, "{line}")?;

@@ -1,36 +1,35 @@
-//! Simulations of whole clusters in which one seed decides everything.
+//! Seeded simulations of entire clusters.
 //!
-//! Each simulation has a safety phase, in which faults happen and every rule is checked on every step, and a liveness phase,
-//! in which faults stop and the cluster must converge. A failing seed prints how to replay it.
+//! Each has a safety phase, which injects faults and checks every rule on every step, and a liveness phase, in which
+//! faults stop and the cluster must converge. A failing seed prints how to replay it.
 //!
-//! - [`protocol`]: the migration protocol. The real state machine and the real VM cores, around model guests, links, a model
-//!   of the replicated log, and a model of the shell.
-//! - [`volume`]: a mirrored volume. The real mirror and the real marks of its replicas, around a model guest and disks that lose
-//!   what was not synced.
-//! - [`cluster`]: whole daemons. The real consensus over the real link and the real VM actors, around a simulated network,
-//!   simulated disks and model machines.
-//! - [`chaos`]: faults on purpose. The real state machine, around nodes whose clocks differ and a network that is late.
-//! - [`places`]: no simulation, but how long the scheduler takes for a large cluster.
+//! - [`protocol`]: the migration protocol. The real state machine and VM cores, with models of guests, links, the log
+//!   and the shell.
+//! - [`volume`]: a mirrored volume. The real mirror and dirty bitmaps, with a model guest and disks that lose unsynced
+//!   data.
+//! - [`cluster`]: entire daemons. The real consensus, link and VM actors, with a simulated network, disks and machines.
+//! - [`chaos`]: fault injection. The real state machine, with skewed clocks and delayed messages.
+//! - [`placement_bench`]: not a simulation, but a benchmark of the scheduler on a large cluster.
 
-mod agenda;
 pub mod chaos;
 pub mod cluster;
+mod event_queue;
 mod failure;
-mod faults;
+mod fault_counts;
 mod milestones;
 mod panics;
-pub mod places;
+pub mod placement_bench;
 pub mod protocol;
 mod report;
 mod rng;
 mod trace;
 pub mod volume;
 
-pub use failure::Failure;
-pub use faults::{Faults, Hits};
-pub use milestones::Milestones;
+pub use failure::SimFailure;
+pub use fault_counts::{FaultCounts, FaultHits};
+pub use milestones::MilestoneCounts;
 use pollux_state::vm::{Priority, VmSpec, Watchdog};
-pub use report::{Broken, Counts, Report};
+pub use report::{FailedSeed, SimCounts, SimReport};
 pub use rng::Rng;
 
 /// A small VM without disks.

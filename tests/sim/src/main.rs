@@ -10,23 +10,23 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    Broken, Counts, Failure, Report, chaos, cluster, places,
-    protocol::{self, Control, Settings},
+    FailedSeed, SimCounts, SimFailure, SimReport, chaos, cluster, placement_bench,
+    protocol::{self, NegativeControl, SimSettings},
     volume,
 };
 use tracing_subscriber::EnvFilter;
 
-/// A run of whole nodes costs about as much as this many of the protocol alone.
-const NODES_COST: u64 = 100;
-/// So many seeds or more have to reach every milestone; of whole nodes, a hundredth.
+/// One cluster run costs about as much as this many protocol runs.
+const CLUSTER_RUN_COST: u64 = 100;
+/// With at least this many seeds (a hundredth for the cluster simulation), every milestone must be reached.
 const MILESTONES_AFTER: u64 = 10_000;
 
-/// Simulates clusters; one seed decides everything.
+/// Runs seeded cluster simulations.
 #[derive(Parser)]
 struct Cli {
     #[command(subcommand)]
     simulation: Option<Simulation>,
-    /// Without a simulation named: run all there are with this many seeds each (of whole nodes, a hundredth).
+    /// If no simulation is named, run all with this many seeds each (a hundredth for `cluster`).
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
     /// The first seed.
@@ -38,38 +38,38 @@ struct Cli {
 enum Simulation {
     /// The migration protocol: real state machine and VM cores, model guests, links and log.
     Protocol(Protocol),
-    /// A mirrored volume: the real mirror and marks, model disks, links, log and guest.
+    /// A mirrored volume: real mirror and dirty bitmaps, model disks, links, log and guest.
     Volume(Volume),
-    /// Whole nodes: real consensus, link and VM actors, on a simulated network with simulated disks and machines.
+    /// Entire nodes: real consensus, link and VM actors, simulated network, disks and machines.
     Cluster(Cluster),
-    /// Faults on purpose: the real state machine, model clocks, users and network.
+    /// Fault injection: real state machine, model clocks, users and network.
     Chaos(Chaos),
-    /// The time that a plan for the loss of a node takes: the real scheduler, over a made-up cluster.
+    /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
     Places(Places),
 }
 
 #[derive(Args, Clone, Copy)]
 struct Places {
-    /// Hosts.
+    /// Number of hosts.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(2..))]
     nodes: u64,
-    /// VMs, each with a volume on two of them.
+    /// Number of VMs, each with a volume on two hosts.
     #[arg(long, default_value_t = 5_000)]
     vms: u64,
 }
 
 #[derive(Args, Clone, Copy)]
-struct Seeds {
+struct SeedArgs {
     /// Number of seeds.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// As many seeds as begin within this time, such as 10m.
+    /// Keep starting seeds for this long, such as 10m.
     #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "seeds")]
     time: Option<Duration>,
-    /// This seed alone.
+    /// Run only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "from", "time"])]
     seed: Option<u64>,
     /// Print everything that happens (with --seed).
@@ -83,38 +83,38 @@ struct Seeds {
 #[derive(Args)]
 struct Protocol {
     #[command(flatten)]
-    seeds: Seeds,
-    /// Events with faults, before the cluster must converge.
-    #[arg(long, default_value_t = Settings::default().steps)]
+    seeds: SeedArgs,
+    /// Number of events with faults before the cluster must converge.
+    #[arg(long, default_value_t = SimSettings::default().steps)]
     steps: u64,
-    /// Put a defect in, to see that it is found.
+    /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<Control>,
+    control: Option<NegativeControl>,
 }
 
 #[derive(Args)]
 struct Volume {
     #[command(flatten)]
-    seeds: Seeds,
-    /// Events with faults, before the replicas must come together.
-    #[arg(long, default_value_t = volume::Settings::default().steps)]
+    seeds: SeedArgs,
+    /// Number of events with faults before the replicas must converge.
+    #[arg(long, default_value_t = volume::SimSettings::default().steps)]
     steps: u64,
-    /// Put a defect in, to see that it is found.
+    /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<volume::Control>,
+    control: Option<volume::NegativeControl>,
 }
 
 #[derive(Args)]
 struct Cluster {
     #[command(flatten)]
-    seeds: Seeds,
+    seeds: SeedArgs,
     /// Simulated seconds with faults, before the cluster must converge.
-    #[arg(long, default_value_t = cluster::Settings::default().faults.as_secs())]
+    #[arg(long, default_value_t = cluster::SimSettings::default().faults.as_secs())]
     seconds: u64,
-    /// Put a defect in, to see that it is found.
+    /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<cluster::Control>,
-    /// Play the faults of a scenario, as `pollux chaos run` reads it, instead of others. If it has none, a seed chooses them for `--seconds`.
+    control: Option<cluster::NegativeControl>,
+    /// Take the faults from a `pollux chaos run` scenario. If it lists none, the seed picks them for `--seconds`.
     #[arg(long, value_name = "FILE", conflicts_with = "control")]
     scenario: Option<PathBuf>,
 }
@@ -122,10 +122,10 @@ struct Cluster {
 #[derive(Args)]
 struct Chaos {
     #[command(flatten)]
-    seeds: Seeds,
-    /// Put a defect in, to see that it is found.
+    seeds: SeedArgs,
+    /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<chaos::Control>,
+    control: Option<chaos::NegativeControl>,
 }
 
 fn main() -> ExitCode {
@@ -135,16 +135,17 @@ fn main() -> ExitCode {
         Some(Simulation::Volume(args)) => simulate_volume(&args),
         Some(Simulation::Cluster(args)) => simulate_cluster(&args),
         Some(Simulation::Chaos(args)) => simulate_chaos(&args),
-        Some(Simulation::Places(args)) => measure_places(args),
+        Some(Simulation::Places(args)) => measure_placement(args),
         None => {
-            let seeds = Seeds { seeds: cli.seeds, from: cli.from, time: None, seed: None, trace: false, json: false };
-            let protocol = Protocol { seeds, steps: Settings::default().steps, control: None };
+            let seeds =
+                SeedArgs { seeds: cli.seeds, from: cli.from, time: None, seed: None, trace: false, json: false };
+            let protocol = Protocol { seeds, steps: SimSettings::default().steps, control: None };
             let chaos = Chaos { seeds, control: None };
-            let volume = Volume { seeds, steps: volume::Settings::default().steps, control: None };
-            let seeds = Seeds { seeds: cli.seeds.div_ceil(NODES_COST), ..seeds };
-            let seconds = cluster::Settings::default().faults.as_secs();
+            let volume = Volume { seeds, steps: volume::SimSettings::default().steps, control: None };
+            let seeds = SeedArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
+            let seconds = cluster::SimSettings::default().faults.as_secs();
             let cluster = Cluster { seeds, seconds, control: None, scenario: None };
-            // All, whatever comes of the first.
+            // No short-circuit: run all even if one fails.
             simulate_protocol(&protocol)
                 & simulate_volume(&volume)
                 & simulate_chaos(&chaos)
@@ -154,66 +155,64 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn measure_places(Places { nodes, vms }: Places) -> bool {
-    let places::Thought { median, most, all, moved, down } = places::measure(nodes, vms);
-    println!(
-        "the loss of one of {nodes} nodes with {vms} VMs: a plan in {median:.1?} in the median, {most:.1?} at most"
-    );
-    println!("the loss of each of them, one after the other: {all:.1?}; {moved} VMs get a new place, {down} get none");
+fn measure_placement(Places { nodes, vms }: Places) -> bool {
+    let placement_bench::PlanningTimes { median, max, all, placed, down } = placement_bench::measure(nodes, vms);
+    println!("losing one of {nodes} nodes with {vms} VMs: planned in {median:.1?} (median), {max:.1?} (maximum)");
+    println!("losing each node in turn: {all:.1?}; {placed} VMs get a new host, {down} get none");
     down == 0
 }
 
 fn simulate_protocol(args: &Protocol) -> bool {
     let Protocol { seeds, steps, control } = *args;
-    let settings = Settings { steps, control, print: seeds.trace, ..Settings::default() };
+    let settings = SimSettings { steps, control, print: seeds.trace, ..SimSettings::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("protocol", seeds, enough, |seed| protocol::run(seed, &settings))
 }
 
 fn simulate_volume(args: &Volume) -> bool {
     let Volume { seeds, steps, control } = *args;
-    let settings = volume::Settings { steps, control, print: seeds.trace };
+    let settings = volume::SimSettings { steps, control, print: seeds.trace };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("volume", seeds, enough, |seed| volume::run(seed, &settings))
 }
 
 fn simulate_chaos(args: &Chaos) -> bool {
     let Chaos { seeds, control } = *args;
-    let settings = chaos::Settings { control, print: seeds.trace, ..chaos::Settings::default() };
+    let settings = chaos::SimSettings { control, print: seeds.trace, ..chaos::SimSettings::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("chaos", seeds, enough, |seed| chaos::run(seed, &settings))
 }
 
 fn simulate_cluster(args: &Cluster) -> bool {
     let Cluster { seeds, seconds, control, .. } = *args;
-    let scenario = match args.scenario.as_deref().map(cluster::Scenario::read).transpose() {
+    let scenario = match args.scenario.as_deref().map(cluster::SimScenario::read).transpose() {
         Ok(scenario) => scenario,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("{error}");
             return false;
         }
     };
     if seeds.trace {
-        // What the nodes themselves say, if RUST_LOG asks for it.
-        let said = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
-        tracing_subscriber::fmt().with_env_filter(said).without_time().init();
+        // Show the nodes' own logs if `RUST_LOG` is set.
+        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
+        tracing_subscriber::fmt().with_env_filter(filter).without_time().init();
     }
     let planned = control.is_some() || scenario.is_some();
-    let settings = cluster::Settings { faults: Duration::from_secs(seconds), control, scenario, print: seeds.trace };
-    let enough = (!planned).then_some(MILESTONES_AFTER / NODES_COST);
+    let settings = cluster::SimSettings { faults: Duration::from_secs(seconds), control, scenario, print: seeds.trace };
+    let enough = (!planned).then_some(MILESTONES_AFTER / CLUSTER_RUN_COST);
     simulate("cluster", seeds, enough, |seed| cluster::run(seed, &settings))
 }
 
-/// Runs seeds, tells of the first failure in full and of the others in a line; then of milestones that none of them reached, if there were
-/// `enough` seeds for that. A defect or a scenario may well keep them from some. Returns whether there was neither.
-fn simulate<T: Counts>(
+/// Runs the seeds, printing the first failure in full and the others as one line each. With `enough` seeds it also
+/// reports unreached milestones; a defect or scenario may prevent some. Returns true if there was neither.
+fn simulate<T: SimCounts>(
     name: &str,
-    seeds: Seeds,
+    seeds: SeedArgs,
     enough: Option<u64>,
-    run: impl Fn(u64) -> Result<T, Box<Failure>> + Sync,
+    run: impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync,
 ) -> bool {
     let began = Instant::now();
-    let Swept { count, total, failures } = sweep(seeds, &run);
+    let SweepResult { count, total, failures } = sweep(seeds, &run);
     let seconds = began.elapsed().as_secs_f64();
     for (number, failure) in failures.iter().enumerate() {
         if number == 0 && !seeds.trace {
@@ -231,13 +230,13 @@ fn simulate<T: Counts>(
     }
     let good = failures.is_empty() && missed.is_empty();
     if seeds.json {
-        let report = Report {
+        let report = SimReport {
             simulation: name.to_owned(),
             from: seeds.first(),
             seeds: count,
             seconds: began.elapsed().as_secs(),
             faults: total.faults(),
-            broken: failures.iter().map(Broken::from).collect(),
+            broken: failures.iter().map(FailedSeed::from).collect(),
             milestones,
         };
         println!("{}", serde_json::to_string(&report).expect("names and numbers are JSON"));
@@ -247,12 +246,12 @@ fn simulate<T: Counts>(
     good
 }
 
-impl Seeds {
+impl SeedArgs {
     fn first(&self) -> u64 {
         self.seed.unwrap_or(self.from)
     }
 
-    /// The first seed that is not run any more.
+    /// The end of the seed range, exclusive.
     fn end(&self) -> u64 {
         match (self.seed, self.time) {
             (Some(seed), _) => seed.saturating_add(1),
@@ -263,21 +262,21 @@ impl Seeds {
 }
 
 /// The outcome of many seeds.
-struct Swept<T> {
+struct SweepResult<T> {
     /// Number of seeds.
     count: u64,
     total: T,
     /// Sorted by seed.
-    failures: Vec<Failure>,
+    failures: Vec<SimFailure>,
 }
 
-/// Runs seeds on every processor there is.
-fn sweep<T: Counts>(seeds: Seeds, run: &(impl Fn(u64) -> Result<T, Box<Failure>> + Sync)) -> Swept<T> {
+/// Runs seeds on all CPUs.
+fn sweep<T: SimCounts>(seeds: SeedArgs, run: &(impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync)) -> SweepResult<T> {
     let (began, next, end) = (Instant::now(), AtomicU64::new(seeds.first()), seeds.end());
     let workers = thread::available_parallelism().map_or(1, usize::from);
     let work = || {
         let (mut total, mut failures) = (T::default(), Vec::new());
-        // Looked at before a seed is taken, so that each one that is taken is run.
+        // Check the time before claiming a seed, so that every claimed seed runs.
         while seeds.time.is_none_or(|time| began.elapsed() < time) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
@@ -294,11 +293,11 @@ fn sweep<T: Counts>(seeds: Seeds, run: &(impl Fn(u64) -> Result<T, Box<Failure>>
     thread::scope(|scope| {
         let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
         for worker in workers {
-            let (outcome, mut found) = worker.join().expect("a worker catches what its runs do");
+            let (outcome, mut found) = worker.join().expect("workers catch the panics of their runs");
             total.add(&outcome);
             failures.append(&mut found);
         }
     });
     failures.sort_by_key(|failure| failure.seed);
-    Swept { count: next.into_inner().min(end) - seeds.first(), total, failures }
+    SweepResult { count: next.into_inner().min(end) - seeds.first(), total, failures }
 }

@@ -1,7 +1,7 @@
-//! Milestones: the rare moments for which a simulation is made, by name.
+//! Coverage milestones: the rare situations that a simulation exists to test.
 //!
-//! Each run counts the milestones that it reaches. Many runs together have to reach every one of them; otherwise the simulation proves less
-//! than it seems to. The counts belong to a run alone, so that no seed depends on another.
+//! Many runs together must reach every one, or the simulation proves less than it seems to. Counts are per run, so that
+//! no seed depends on another.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use clap::ValueEnum;
 
 /// Number of times that each milestone was reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Milestones<M>(BTreeMap<M, u64>);
+pub struct MilestoneCounts<M>(BTreeMap<M, u64>);
 
-impl<M> Default for Milestones<M> {
+impl<M> Default for MilestoneCounts<M> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<M: ValueEnum + Copy + Ord> Milestones<M> {
+impl<M: ValueEnum + Copy + Ord> MilestoneCounts<M> {
     pub(crate) fn reach(&mut self, milestone: M) {
         *self.0.entry(milestone).or_default() += 1;
     }
@@ -48,8 +48,8 @@ mod tests {
     }
 
     #[test]
-    fn what_no_run_reached_is_told_too() {
-        let (mut first, mut second) = (Milestones::default(), Milestones::default());
+    fn unreached_milestones_are_listed_too() {
+        let (mut first, mut second) = (MilestoneCounts::default(), MilestoneCounts::default());
         first.reach(Trip::LeftHome);
         assert_eq!(first.by_name(), BTreeMap::from([("left-home".to_owned(), 1), ("saw-the-sea".to_owned(), 0)]));
 

@@ -1,7 +1,7 @@
-//! Panics as findings: what an assertion of the code under test said, told with the seed that led there.
+//! Turns panics in the code under test into failures of the current seed.
 //!
-//! tokio keeps a task's panic to itself, so it is taken down where it happens, by a hook; only on threads that run a
-//! simulation, and only while they do.
+//! tokio swallows task panics, so a hook records them where they occur, but only on threads that are running a
+//! simulation.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,21 +11,21 @@ use std::{
 
 thread_local! {
     static WATCHING: Cell<bool> = const { Cell::new(false) };
-    /// The message of the first panic, and its place.
-    static FOUND: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// The message and location of the first panic.
+    static FIRST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Plays a run on this thread. A panic anywhere in it, be it of a task that ends alone, is the finding.
+/// Runs a simulation on this thread. Any panic, even in a spawned task, fails it.
 ///
 /// # Errors
-/// The message of the panic, or the finding of the run.
-pub(crate) fn watched<T>(play: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+/// The panic message, or the run's own error.
+pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     begin();
-    let played = panic::catch_unwind(AssertUnwindSafe(play));
-    match (end(), played) {
+    let result = panic::catch_unwind(AssertUnwindSafe(run));
+    match (end(), result) {
         (Some(panic), _) => Err(panic),
-        (None, Ok(played)) => played,
-        (None, Err(_)) => Err("a panic without a word".into()),
+        (None, Ok(result)) => result,
+        (None, Err(_)) => Err("a panic without a message".into()),
     }
 }
 
@@ -38,24 +38,24 @@ fn begin() {
             if !WATCHING.get() {
                 return before(info);
             }
-            let place = info.location().map(ToString::to_string).unwrap_or_default();
-            let message = info.payload_as_str().unwrap_or("no words");
-            FOUND.with_borrow_mut(|found| {
-                found.get_or_insert(format!("a panic at {place}: {message}"));
+            let location = info.location().map(ToString::to_string).unwrap_or_default();
+            let message = info.payload_as_str().unwrap_or("no message");
+            FIRST_PANIC.with_borrow_mut(|found| {
+                found.get_or_insert(format!("a panic at {location}: {message}"));
             });
         }));
     });
-    FOUND.set(None);
+    FIRST_PANIC.set(None);
     WATCHING.set(true);
 }
 
 /// Has there been one since the run began?
-pub(crate) fn any() -> bool {
-    FOUND.with_borrow(Option::is_some)
+pub(crate) fn has_panicked() -> bool {
+    FIRST_PANIC.with_borrow(Option::is_some)
 }
 
 /// The run is over: the first panic, if there was one.
 fn end() -> Option<String> {
     WATCHING.set(false);
-    FOUND.take()
+    FIRST_PANIC.take()
 }

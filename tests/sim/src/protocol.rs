@@ -1,7 +1,5 @@
-//! The migration protocol under faults: three nodes, the real [`pollux_state::ClusterState`] and the real
-//! [`pollux_vm::VmCore`]s, single-threaded, in model time.
-//!
-//! The real parts, and the models:
+//! The migration protocol under faults: three nodes with the real [`pollux_state::ClusterState`] and
+//! [`pollux_vm::VmCore`]s, single-threaded, in simulated time.
 //!
 //! ```text
 //!   users ----+            faults ---+                         an outside client
@@ -16,44 +14,44 @@
 //!                                 links model
 //! ```
 //!
-//! Between gate and LAN stands a model of the kernel's [`fence`]: daemons sleep, hosts are suspended, and an operator gives up what
-//! was silent for long enough.
+//! A model of the kernel [`fence`] sits between gate and LAN: daemons freeze, hosts are suspended, and an operator
+//! declares long-unresponsive hosts lost.
 //!
-//! A [`lockstep`] pair copies by whole snapshots, and a leader's part that looks for second nodes is one more of the users.
+//! A [`lockstep`] pair copies full snapshots. The leader task that picks secondaries acts as another user.
 //!
-//! The model of the log is one sequence of proposals. A proposal can be lost before it is appended, appended while its answer
-//! is lost, or delayed for long; nodes apply the sequence in order and late; a node cut off from the quorum neither proposes
-//! nor reads nor applies. The [`oracle`] sees everything at once, which no node does, and checks the rules on every step.
+//! The log is one sequence of proposals. A proposal can be lost before it is appended, lose its reply, or be long
+//! delayed. Nodes apply the sequence in order but late; without quorum they cannot propose, read or apply. The
+//! [`oracle`] has a global view and checks the rules on every step.
 //!
-//! [`world::World`] owns all of it; the files beside it each add what one part does.
+//! [`world::World`] owns all state; each sibling module adds the behaviour of one part.
 
-mod agenda;
-pub mod control;
-mod count;
 mod daemon;
-mod ending;
+mod events;
 mod fault;
+mod fault_stats;
 mod fence;
 mod guest;
-mod keeping;
+mod kept_guests;
+mod last_copy;
 mod lease;
 mod link;
 mod lockstep;
 mod log;
 mod milestone;
+pub mod negative_control;
 mod oracle;
-mod regroup;
 mod run;
 mod shell;
-mod survival;
+mod shutdown;
+mod succession;
 mod transfer;
 mod user;
 mod world;
 
-pub use control::Control;
-pub use fault::Kind as FaultKind;
+pub use fault::ProtocolFaultKind as FaultKind;
 pub use milestone::Milestone;
-pub use run::{Outcome, Settings, run};
+pub use negative_control::NegativeControl;
+pub use run::{Outcome, SimSettings, run};
 
 /// Milliseconds of model time.
 type Time = u64;

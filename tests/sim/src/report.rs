@@ -1,26 +1,27 @@
-//! The result of many seeds of one simulation, for programs: `pollux-sim --json` prints it, and `deploy/prove` adds it to the evidence.
+//! The machine-readable result of a seed sweep. `pollux-sim --json` prints it, and `deploy/prove` adds it to the
+//! evidence.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Failure, Hits, chaos, cluster, protocol, volume};
+use crate::{FaultHits, SimFailure, chaos, cluster, protocol, volume};
 
 /// Counts of a simulation, of one run or of many.
-pub trait Counts: Default + Debug + Send {
+pub trait SimCounts: Default + Debug + Send {
     /// Adds those of another run.
     fn add(&mut self, other: &Self);
 
     /// Faults that took hold, for each kind that there is.
-    fn faults(&self) -> BTreeMap<String, Hits>;
+    fn faults(&self) -> BTreeMap<String, FaultHits>;
 
     /// Number of times that each milestone was reached, for all that there are.
     fn milestones(&self) -> BTreeMap<String, u64>;
 }
 
-/// See the module.
+/// The result of many seeds of one simulation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct SimReport {
     /// The simulation, as the command line names it.
     pub simulation: String,
     /// The first seed.
@@ -30,16 +31,16 @@ pub struct Report {
     /// Duration.
     pub seconds: u64,
     /// Faults that took hold in runs that broke no rule, by kind.
-    pub faults: BTreeMap<String, Hits>,
+    pub faults: BTreeMap<String, FaultHits>,
     /// Number of times that each milestone was reached.
     pub milestones: BTreeMap<String, u64>,
     /// Seeds that broke a rule.
-    pub broken: Vec<Broken>,
+    pub broken: Vec<FailedSeed>,
 }
 
 /// A seed that broke a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Broken {
+pub struct FailedSeed {
     /// The seed.
     pub seed: u64,
     /// The rule, and what broke it.
@@ -48,8 +49,8 @@ pub struct Broken {
     pub replay: String,
 }
 
-impl From<&Failure> for Broken {
-    fn from(failure: &Failure) -> Self {
+impl From<&SimFailure> for FailedSeed {
+    fn from(failure: &SimFailure) -> Self {
         Self { seed: failure.seed, what: failure.what.clone(), replay: failure.replay() }
     }
 }
@@ -57,12 +58,12 @@ impl From<&Failure> for Broken {
 /// The outcomes of all simulations have the same parts.
 macro_rules! counts {
     ($($simulation:ident),*) => {$(
-        impl Counts for $simulation::Outcome {
+        impl SimCounts for $simulation::Outcome {
             fn add(&mut self, other: &Self) {
                 self.add(other);
             }
 
-            fn faults(&self) -> BTreeMap<String, Hits> {
+            fn faults(&self) -> BTreeMap<String, FaultHits> {
                 self.faults.by_name()
             }
 

@@ -1,5 +1,5 @@
-//! The one source of chance of a simulation: SplitMix64 (Steele, Lea and Flood, OOPSLA 2014), small enough to be sure that
-//! it gives the same numbers for a seed for ever, on every machine and with every version of every dependency.
+//! The simulations' only source of randomness: `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014). Implemented here so
+//! that a seed gives the same numbers on every machine and with any dependency versions.
 
 /// Pseudo-random numbers from a seed.
 #[derive(Debug, Clone)]

@@ -1,21 +1,20 @@
-//! The story of a run, line by line: the last lines are kept for a failure's report, all of them make the hash that two runs of
-//! one seed must share.
+//! The trace of a run. Its tail goes into failure reports, and its hash must match between runs of one seed.
 
 use std::{collections::VecDeque, fmt};
 
 /// Lines of a failure's report.
-const KEPT: usize = 200;
+const TAIL_LINES: usize = 200;
 
-/// See the module.
-pub(crate) struct Trace {
+/// The last lines of a run, and a hash of all lines.
+pub(crate) struct RunTrace {
     lines: VecDeque<String>,
     hash: u64,
     print: bool,
 }
 
-impl Trace {
+impl RunTrace {
     pub(crate) fn new(print: bool) -> Self {
-        Self { lines: VecDeque::with_capacity(KEPT), hash: 0xCBF2_9CE4_8422_2325, print }
+        Self { lines: VecDeque::with_capacity(TAIL_LINES), hash: 0xCBF2_9CE4_8422_2325, print }
     }
 
     pub(crate) fn line(&mut self, now: u64, text: fmt::Arguments<'_>) {
@@ -27,7 +26,7 @@ impl Trace {
         if self.print {
             println!("{line}");
         }
-        if self.lines.len() == KEPT {
+        if self.lines.len() == TAIL_LINES {
             self.lines.pop_front();
         }
         self.lines.push_back(line);

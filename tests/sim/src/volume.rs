@@ -1,51 +1,50 @@
-//! A mirrored volume under faults: the real [`pollux_mirror::Mirror`], the real [`pollux_mirror::Marks`] of three replicas and the real
-//! [`pollux_mirror::reunite`], single-threaded, in model time.
+//! A mirrored volume under faults: the real [`pollux_mirror::Mirror`], [`pollux_mirror::Marks`] of three replicas and
+//! [`pollux_mirror::resync_plan`], single-threaded, in simulated time.
 //!
 //! ```text
-//!   guest model --- requests ---> Mirror --- asks ---> link model ---> store model: Marks, a log, and a disk that loses
-//!     ^ |                          real                (cut, slow)     what was not synced, tears writes and runs full
+//!   guest model --- requests ---> Mirror --- I/O ----> link model ---> store model: bitmap, log, and a disk that loses
+//!     ^ |                          real                (cut, slow)     unsynced data, tears writes and fills up
 //!     | +-- oracle: what each unit may hold ---------------------------+ sees all disks at once
-//!     +--- answers                  | ^ decisions
+//!     +--- replies                  | ^ decisions
 //!                                   v |
 //!                                log model: the set, its version, the generation
 //! ```
 //!
-//! Now and then the guest moves to another host, whose mirror begins with what the first one said, or with less; or comes back to
-//! the first one's. Replicas are added, and removed.
+//! Occasionally the guest migrates to another host, whose mirror starts with or without the first one's seal, or it
+//! returns to the first. Replicas are added and removed.
 //!
-//! The oracle knows for each unit of the volume which values a legal disk could show: the last that was acknowledged; one of a
-//! request that failed or was cut off; after a power failure anything not older than the last flush. What the guest reads must
-//! be one of them, and stays what it is from then on. In the end faults stop, and all replicas must be in the set, equal, and
-//! legal.
+//! For each unit the oracle knows the values a correct disk could return: the last acknowledged one; that of a failed
+//! or interrupted request; after a power failure, anything no older than the last flush. A read must return one of
+//! them, which then stays fixed. After faults stop, all replicas must be in sync, identical and legal.
 
-mod control;
-mod digest;
 mod guest;
 mod host;
+mod migration;
 mod milestone;
-mod moving;
+mod negative_control;
 mod operator;
 mod oracle;
 mod run;
+mod scrub;
 mod store;
 mod world;
 
-pub use control::Control;
 pub use milestone::{FaultKind, Milestone};
-pub use run::{Outcome, Settings, run};
+pub use negative_control::NegativeControl;
+pub use run::{Outcome, SimSettings, run};
 
 /// Milliseconds of model time.
 type Time = u64;
 
-/// Bytes of the unit in which the model keeps content: a quarter of a grain, so that grains can be torn.
-const UNIT_BYTES: u64 = pollux_mirror::GRAIN_BYTES / 4;
+/// The model's unit of content: a quarter of a chunk, so that chunks can be torn.
+const UNIT_BYTES: u64 = pollux_mirror::DIRTY_CHUNK_BYTES / 4;
 /// Extents of the volume.
 const EXTENTS: u64 = 8;
-/// By how much the volume is smaller than its extents, in units: it ends with an extent, within the last grain of one, at the end
-/// of a grain, and early in its last extent.
+/// Units by which the volume is shorter than its extents. It then ends on an extent boundary, within an extent's last
+/// chunk, on a chunk boundary, or early in its last extent.
 const SHORT_BY: [u64; 4] = [0, 3, 4 * 37, 4 * 60 + 1];
 /// Replicas in the beginning.
 const REPLICAS: usize = 3;
-/// At once, at most and at least.
+/// Bounds on the number of replicas.
 const REPLICAS_MAX: usize = 4;
 const REPLICAS_MIN: usize = 2;

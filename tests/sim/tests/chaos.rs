@@ -1,16 +1,16 @@
-//! Faults on purpose over fixed seeds, and the proof that the simulation would notice two at once.
+//! The fault injection simulation on fixed seeds, and its negative controls.
 
-use pollux_sim::chaos::{Control, Outcome, Settings, run};
-use pollux_state::Rules;
+use pollux_sim::chaos::{NegativeControl, Outcome, SimSettings, run};
+use pollux_state::ApplyRules;
 
 /// Seeds of the daily run; `pollux-sim` runs more.
 const SEEDS: u64 = 100;
 
 #[test]
-fn one_node_is_broken_at_a_time_however_late_the_log_answers() {
+fn only_one_fault_is_active_despite_late_replies() {
     let mut total = Outcome::default();
     for seed in 0..SEEDS {
-        match run(seed, &Settings::default()) {
+        match run(seed, &SimSettings::default()) {
             Ok(outcome) => total.add(&outcome),
             Err(failure) => panic!("{failure}"),
         }
@@ -20,19 +20,23 @@ fn one_node_is_broken_at_a_time_however_late_the_log_answers() {
     assert!(busy, "too little happened: {total:?}");
 }
 
-/// The defect is found, and by the rule that it breaks.
-fn must_break(settings: &Settings) {
-    let failure = (0..Control::SEEDS).find_map(|seed| run(seed, settings).err());
-    let failure = failure.expect("a defect that nobody notices: the simulation proves nothing");
-    assert!(failure.what.contains("are broken on purpose at once"), "found, but not by what it breaks: {failure}");
+/// Asserts that the defect is detected by the expected rule.
+fn assert_detected(settings: &SimSettings) {
+    let failure = (0..NegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
+    let failure = failure.expect("the simulation did not detect the defect");
+    assert!(failure.what.contains("have injected faults at once"), "detected by the wrong rule: {failure}");
 }
 
 #[test]
 fn without_the_check_two_faults_run_at_once() {
-    must_break(&Settings { rules: Rules::without_one_fault_at_a_time(), check_state: false, ..Settings::default() });
+    assert_detected(&SimSettings {
+        rules: ApplyRules::without_one_fault_at_a_time(),
+        check_state: false,
+        ..SimSettings::default()
+    });
 }
 
 #[test]
-fn with_a_node_that_hears_late_and_begins_two_faults_run_at_once() {
-    must_break(&Settings { control: Some(Control::HeardLate), ..Settings::default() });
+fn detects_fault_started_after_late_reply() {
+    assert_detected(&SimSettings { control: Some(NegativeControl::HeardLate), ..SimSettings::default() });
 }

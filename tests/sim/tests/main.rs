@@ -2,6 +2,6 @@
 
 mod chaos;
 mod cluster;
-mod log;
+mod logging;
 mod protocol;
 mod volume;

@@ -1,4 +1,4 @@
-//! A file that takes all the room of a file system.
+//! A ballast file that fills a file system.
 
 use std::{fs, path::Path};
 
@@ -9,7 +9,7 @@ use nix::{
 
 const NAME: &str = "ballast";
 
-/// Takes all the room there is in `directory`.
+/// Allocates all free space in `directory`.
 ///
 /// # Panics
 /// If that fails.
@@ -27,11 +27,11 @@ pub(crate) fn fill(directory: &Path) {
     assert!(bytes > 0, "{} was full already", directory.display());
 }
 
-/// Gives it back.
+/// Deletes the ballast file.
 ///
 /// # Panics
-/// If it was not taken.
+/// If there is none.
 #[track_caller]
-pub(crate) fn make_room(directory: &Path) {
+pub(crate) fn free_space(directory: &Path) {
     fs::remove_file(directory.join(NAME)).expect("it was filled");
 }

@@ -1,4 +1,4 @@
-//! Somebody with a real browser: Chromium, driven by WebDriver. It is in the lab's `lan`, from which nothing else can be reached.
+//! Drives Chromium through WebDriver. It runs in the lab's isolated `lan` namespace.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -6,16 +6,16 @@ use std::{
     process::{Child, Stdio},
 };
 
-use pollux_lab::Host;
+use pollux_lab::LabHost;
 use serde_json::{Value, json};
 
 use crate::{
-    World,
-    waiting::{SETTLE, until},
+    TestCluster,
+    wait::{SETTLE, wait_for},
 };
 
 const DRIVER_PORT: u16 = 9515;
-/// The signs in the stories that need Shift. A guest gets keys, not letters.
+/// Symbols used in the tests that need Shift. A guest receives key events, not characters.
 const SHIFTED: &str = "$_";
 /// WebDriver's names for keys, and for a reference to an element.
 pub const ENTER: &str = "\u{e007}";
@@ -25,10 +25,10 @@ const SHIFT: &str = "\u{e008}";
 const MODIFIERS: [(&str, &str); 2] = [("ctrl", "\u{e009}"), ("alt", "\u{e00a}")];
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// See the module's text. Its methods panic if the page does not come to be as they expect. Chromium ends with the lab.
+/// A browser session. Methods panic if the page never reaches the expected state. Chromium exits with the lab.
 #[derive(Debug)]
 pub struct Browser {
-    lan: Host,
+    lan: LabHost,
     session: String,
     url: String,
     /// The key that `pollux lab web` has printed.
@@ -36,8 +36,8 @@ pub struct Browser {
     children: [Child; 2],
 }
 
-impl World {
-    /// Opens the page of the last node, as `pollux lab web` offers it.
+impl TestCluster {
+    /// Opens the last node's web UI through `pollux lab web`.
     ///
     /// # Panics
     /// If the browser does not start.
@@ -52,32 +52,32 @@ impl World {
         let mut web = web.expect("pollux starts");
         let printed =
             serde_json::Deserializer::from_reader(web.stdout.as_mut().expect("it is piped")).into_iter().next();
-        let entrance: Value = printed.expect("`lab web` prints the way in").expect("as JSON");
+        let login: Value = printed.expect("`lab web` prints the URL and key").expect("as JSON");
         let mut driver = lan.command(&["chromedriver", &format!("--port={DRIVER_PORT}")]);
         let driver = driver.env("HOME", dir).env("TMPDIR", dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let [url, key] = ["url", "key"].map(|name| entrance[name].as_str().expect("it is text").to_owned());
+        let [url, key] = ["url", "key"].map(|name| login[name].as_str().expect("it is text").to_owned());
         let mut browser =
             Browser { lan, session: String::new(), url, key, children: [web, driver.expect("chromedriver starts")] };
 
         // A lab needs root, and as root Chromium has no sandbox.
-        let words = [
+        let args = [
             "--headless",
             "--no-sandbox",
             "--disable-gpu",
             "--disable-background-networking",
             "--window-size=1280,1000",
         ];
-        let wish = json!({ "acceptInsecureCerts": true, "goog:loggingPrefs": { "browser": "SEVERE" }, "goog:chromeOptions": { "args": words } });
-        until("chromedriver to listen", SETTLE, || browser.ask("GET", "/status", &json!({})));
-        let session = browser.must("/session", &json!({ "capabilities": { "alwaysMatch": wish } }));
+        let capabilities = json!({ "acceptInsecureCerts": true, "goog:loggingPrefs": { "browser": "SEVERE" }, "goog:chromeOptions": { "args": args } });
+        wait_for("chromedriver to listen", SETTLE, || browser.request("GET", "/status", &json!({})));
+        let session = browser.post("/session", &json!({ "capabilities": { "alwaysMatch": capabilities } }));
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("a session has an id"));
-        browser.goes_to("/");
+        browser.open("/");
         browser
     }
 }
 
 impl Browser {
-    fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
+    fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let exchange = || -> std::io::Result<Value> {
             let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, DRIVER_PORT))?;
             stream.set_read_timeout(Some(SETTLE))?;
@@ -85,92 +85,93 @@ impl Browser {
             let head =
                 format!("{method} {session}{path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}", body.len());
             stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
-            let mut answer = BufReader::new(stream);
-            answer.by_ref().lines().map_while(Result::ok).find(String::is_empty);
-            Ok(serde_json::Deserializer::from_reader(answer).into_iter().next().transpose()?.unwrap_or_default())
+            let mut response = BufReader::new(stream);
+            response.by_ref().lines().map_while(Result::ok).find(String::is_empty);
+            Ok(serde_json::Deserializer::from_reader(response).into_iter().next().transpose()?.unwrap_or_default())
         };
-        let answer = self.lan.within(exchange).map_err(|error| error.to_string())?;
-        let value = answer.map_err(|error| error.to_string())?["value"].take();
+        let response = self.lan.in_netns(exchange).map_err(|error| error.to_string())?;
+        let value = response.map_err(|error| error.to_string())?["value"].take();
         if value.get("error").is_some() { Err(value["message"].to_string()) } else { Ok(value) }
     }
 
     #[track_caller]
-    fn must(&self, path: &str, body: &Value) -> Value {
-        self.ask("POST", path, body).unwrap_or_else(|why| panic!("{path}: {why}"))
+    fn post(&self, path: &str, body: &Value) -> Value {
+        self.request("POST", path, body).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     /// Opens a page.
     #[track_caller]
-    pub fn goes_to(&self, path: &str) {
-        self.must("/url", &json!({ "url": format!("{}{path}", self.url) }));
+    pub fn open(&self, path: &str) {
+        self.post("/url", &json!({ "url": format!("{}{path}", self.url) }));
     }
 
     /// Signs in with its key.
     #[track_caller]
-    pub fn signs_in(&self) {
-        self.fills("Your key", &format!("{}{ENTER}", self.key));
-        self.sees("Sign out");
+    pub fn sign_in(&self) {
+        self.fill("Your key", &format!("{}{ENTER}", self.key));
+        self.wait_for_text("Sign out");
     }
 
     /// The value of a JavaScript expression in the page.
     #[track_caller]
     #[must_use]
-    pub fn value_of(&self, expression: &str) -> Value {
-        self.must("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+    pub fn eval(&self, expression: &str) -> Value {
+        self.post("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
     }
 
     /// Waits until an expression is true; a failure shows the page's text.
     #[track_caller]
-    pub fn waits_for(&self, expression: &str) {
+    pub fn wait_for(&self, expression: &str) {
         let script = json!({ "script": format!("return ({expression}) ? true : document.body.innerText"), "args": [] });
-        until(expression, SETTLE, || {
-            self.ask("POST", "/execute/sync", &script)?.as_str().map_or(Ok(()), |text| Err(text.into()))
+        wait_for(expression, SETTLE, || {
+            self.request("POST", "/execute/sync", &script)?.as_str().map_or(Ok(()), |text| Err(text.into()))
         });
     }
 
     /// Waits until the page shows a text.
     #[track_caller]
-    pub fn sees(&self, text: &str) {
-        self.waits_for(&format!("document.body.innerText.includes({})", json!(text)));
+    pub fn wait_for_text(&self, text: &str) {
+        self.wait_for(&format!("document.body.innerText.includes({})", json!(text)));
     }
 
-    /// Does something with an element, as soon as that is there and can be used. An open dialog hides the rest.
+    /// Acts on an element as soon as it exists and is usable. An open dialog hides all other elements.
     #[track_caller]
-    fn uses(&self, xpath: &str, deed: &str, body: &Value) {
+    fn act_on(&self, xpath: &str, action: &str, body: &Value) {
         let find = json!({ "using": "xpath", "value": format!("(//dialog | //body[not(dialog)]){xpath}") });
-        until(xpath, SETTLE, || {
-            let found = self.ask("POST", "/element", &find)?;
-            self.ask("POST", &format!("/element/{}/{deed}", found[ELEMENT].as_str().unwrap_or_default()), body)
+        wait_for(xpath, SETTLE, || {
+            let found = self.request("POST", "/element", &find)?;
+            self.request("POST", &format!("/element/{}/{action}", found[ELEMENT].as_str().unwrap_or_default()), body)
         });
     }
 
     /// Clicks the element at a path.
     #[track_caller]
-    pub fn clicks(&self, xpath: &str) {
-        self.uses(xpath, "click", &json!({}));
+    pub fn click(&self, xpath: &str) {
+        self.act_on(xpath, "click", &json!({}));
     }
 
     /// Presses the first button with this label.
     #[track_caller]
-    pub fn presses(&self, label: &str) {
-        self.clicks(&format!("//button[.='{label}'][not(@disabled)]"));
+    pub fn press(&self, label: &str) {
+        self.click(&format!("//button[.='{label}'][not(@disabled)]"));
     }
 
-    /// Gives a value to the field whose label begins so: a text, the path of a file, the beginning of a choice, or `yes` for a box.
+    /// Sets the field whose label starts with `label` to a text, a file path, an option prefix, or `yes` for a
+    /// checkbox.
     #[track_caller]
-    pub fn fills(&self, label: &str, value: &str) {
+    pub fn fill(&self, label: &str, value: &str) {
         let field = format!("//label[starts-with(., '{label}')]");
         let chosen = format!("({field}//option[starts-with(., '{value}')] | {field}/input[@type='checkbox'])");
-        if self.ask("POST", "/element", &json!({ "using": "xpath", "value": chosen })).is_ok() {
-            return self.clicks(&format!("{field}//*[self::option[starts-with(., '{value}')] or self::input]"));
+        if self.request("POST", "/element", &json!({ "using": "xpath", "value": chosen })).is_ok() {
+            return self.click(&format!("{field}//*[self::option[starts-with(., '{value}')] or self::input]"));
         }
-        self.uses(&format!("{field}/input"), "clear", &json!({}));
-        self.uses(&format!("{field}/input"), "value", &json!({ "text": value }));
+        self.act_on(&format!("{field}/input"), "clear", &json!({}));
+        self.act_on(&format!("{field}/input"), "value", &json!({ "text": value }));
     }
 
-    /// Presses one key after the other, wherever the focus is, while those that `held` names are down.
+    /// Types into the focused element while the `held` modifiers are down.
     #[track_caller]
-    pub fn types_with(&self, held: &[&str], text: &str) {
+    pub fn type_with(&self, held: &[&str], text: &str) {
         let held = || MODIFIERS.iter().filter(|(name, _)| held.contains(name)).map(|(_, key)| (*key).to_owned());
         let event = |kind: &str, key: String| json!({ "type": kind, "value": key });
         let strokes = text.chars().flat_map(|key| {
@@ -183,20 +184,20 @@ impl Browser {
             .chain(strokes.flatten())
             .chain(held().map(|key| event("keyUp", key)))
             .collect();
-        self.must("/actions", &json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": all }] }));
+        self.post("/actions", &json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": all }] }));
     }
 
-    /// The same with no key held.
+    /// Types without modifiers.
     #[track_caller]
-    pub fn types(&self, text: &str) {
-        self.types_with(&[], text);
+    pub fn type_text(&self, text: &str) {
+        self.type_with(&[], text);
     }
 
     /// The errors in the browser's console since the last call, without those that only repeat the status of a refusal.
     #[track_caller]
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
-        let lines = self.must("/se/log", &json!({ "type": "browser" }));
+        let lines = self.post("/se/log", &json!({ "type": "browser" }));
         let messages = lines.as_array().into_iter().flatten().filter_map(|line| line["message"].as_str());
         messages.filter(|message| !message.contains("with a status of 401")).map(str::to_owned).collect()
     }
@@ -205,7 +206,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         if !self.session.is_empty() {
-            let _ = self.ask("DELETE", "", &json!({}));
+            let _ = self.request("DELETE", "", &json!({}));
         }
         for child in &mut self.children {
             let _ = child.kill().and_then(|()| child.wait());

@@ -1,12 +1,12 @@
-//! Running `pollux` and reading what it says.
+//! Runs `pollux` and parses its output.
 
 use std::process::{ExitStatus, Output};
 
 use serde::de::DeserializeOwned;
 
-use crate::views::Complaint;
+use crate::views::CliErrorOutput;
 
-/// The documented exit codes that stories expect.
+/// The documented exit codes that the tests expect.
 pub mod exit {
     /// Done.
     pub const OK: i32 = 0;
@@ -20,17 +20,17 @@ pub mod exit {
     pub const FAILED: i32 = 7;
     /// The operation was cancelled.
     pub const CANCELLED: i32 = 8;
-    /// Waited in vain.
+    /// Timed out.
     pub const TIMED_OUT: i32 = 9;
     /// Compared, and replicas differ.
     pub const DIFFERS: i32 = 10;
 }
 
-/// The end of one run of `pollux`.
+/// The result of one run of `pollux`.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct CliOutput {
     /// The command line, for messages.
-    pub asked: String,
+    pub command_line: String,
     /// The exit code; `-1`: ended by a signal.
     pub code: i32,
     /// Standard output.
@@ -39,10 +39,10 @@ pub struct Answer {
     pub err: String,
 }
 
-impl Answer {
-    pub(crate) fn new(asked: String, output: &Output) -> Self {
+impl CliOutput {
+    pub(crate) fn new(command_line: String, output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Self { asked, code: code_of(output.status), out: text(&output.stdout), err: text(&output.stderr) }
+        Self { command_line, code: exit_code(output.status), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
     /// Expects this exit code.
@@ -52,17 +52,17 @@ impl Answer {
     #[must_use]
     #[track_caller]
     pub fn code(self, expected: i32) -> Self {
-        assert_eq!(self.code, expected, "exit code of `{}`:\n{}{}", self.asked, self.out, self.err);
+        assert_eq!(self.code, expected, "exit code of `{}`:\n{}{}", self.command_line, self.out, self.err);
         self
     }
 
-    /// Expects success, and reads the JSON.
+    /// Expects success and parses the JSON output.
     ///
     /// # Panics
-    /// If it failed, or said something else.
+    /// If the command failed or the output does not parse.
     #[track_caller]
     pub fn json<T: DeserializeOwned>(&self) -> T {
-        assert_eq!(self.code, exit::OK, "exit code of `{}`:\n{}{}", self.asked, self.out, self.err);
+        assert_eq!(self.code, exit::OK, "exit code of `{}`:\n{}{}", self.command_line, self.out, self.err);
         self.value()
     }
 
@@ -73,46 +73,51 @@ impl Answer {
     #[track_caller]
     pub fn value<T: DeserializeOwned>(&self) -> T {
         serde_json::from_str(&self.out).unwrap_or_else(|error| {
-            panic!("`{}` printed no such JSON ({error}):\n{}{}", self.asked, self.out, self.err)
+            panic!("`{}` printed unexpected JSON ({error}):\n{}{}", self.command_line, self.out, self.err)
         })
     }
 
-    /// The JSON of a success; what was said instead otherwise.
+    /// Parses the JSON output of a successful command.
     ///
     /// # Errors
-    /// The command failed, or its output is no such JSON: the error has what was said.
+    /// The command failed or its output does not parse. The error contains the output.
     pub fn try_json<T: DeserializeOwned>(&self) -> Result<T, String> {
-        let said = || format!("`{}` ended with {}: {}{}", self.asked, self.code, self.out, self.err);
-        if self.code == exit::OK { serde_json::from_str(&self.out).map_err(|_| said()) } else { Err(said()) }
+        let describe = || format!("`{}` exited with {}: {}{}", self.command_line, self.code, self.out, self.err);
+        if self.code == exit::OK { serde_json::from_str(&self.out).map_err(|_| describe()) } else { Err(describe()) }
     }
 
-    /// The program's complaint.
+    /// Parses the error printed on standard error.
     ///
     /// # Panics
-    /// If it did not, or if the complaint names another exit code than the process ended with.
+    /// If there is none, or its exit code differs from the process's.
     #[track_caller]
-    pub fn complaint(&self) -> Complaint {
-        let found = self.err.lines().rev().find_map(|line| serde_json::from_str::<Complaint>(line).ok());
-        let complaint =
-            found.unwrap_or_else(|| panic!("`{}` ended with {} and no complaint: {}", self.asked, self.code, self.err));
-        assert_eq!(complaint.exit_code, self.code, "`{}` says one exit code and ends with another", self.asked);
-        complaint
+    pub fn error_report(&self) -> CliErrorOutput {
+        let found = self.err.lines().rev().find_map(|line| serde_json::from_str::<CliErrorOutput>(line).ok());
+        let report = found.unwrap_or_else(|| {
+            panic!("`{}` exited with {} but reported no error: {}", self.command_line, self.code, self.err)
+        });
+        assert_eq!(
+            report.exit_code, self.code,
+            "`{}` reported one exit code and exited with another",
+            self.command_line
+        );
+        report
     }
 
-    /// Expects this exit code and a complaint that names all of `named`.
+    /// Expects this exit code and an error that contains all of `named`.
     ///
     /// # Panics
-    /// If it is not so.
+    /// Otherwise.
     #[track_caller]
-    pub fn refused(&self, expected: i32, named: &[&str]) {
-        assert_eq!(self.code, expected, "exit code of `{}`:\n{}{}", self.asked, self.out, self.err);
-        let complaint = self.complaint();
+    pub fn assert_refused(&self, expected: i32, named: &[&str]) {
+        assert_eq!(self.code, expected, "exit code of `{}`:\n{}{}", self.command_line, self.out, self.err);
+        let report = self.error_report();
         for name in named {
-            assert!(complaint.error.contains(name), "`{}` does not name {name:?}: {complaint:?}", self.asked);
+            assert!(report.error.contains(name), "`{}` does not name {name:?}: {report:?}", self.command_line);
         }
     }
 }
 
-pub(crate) fn code_of(status: ExitStatus) -> i32 {
+pub(crate) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or(-1)
 }

@@ -1,4 +1,4 @@
-//! A client outside the guest, in the namespace where clients are.
+//! A client of the test guest, in the lab's client namespace.
 
 use std::{
     io,
@@ -6,72 +6,72 @@ use std::{
     time::Duration,
 };
 
-use pollux_lab::Host;
-use pollux_probe::guest::{Guest, Hello, Ran, TCP_PORT};
+use pollux_lab::LabHost;
+use pollux_probe::guest::{GuestClient, Hello, ShellOutput, TCP_PORT};
 
-use crate::World;
+use crate::TestCluster;
 
-/// Longest wait for a guest to boot; it takes about 10 s without hardware help on a busy machine.
-const BOOT: Duration = Duration::from_secs(90);
-/// Longest wait for one answer. Longer than any blackout and shorter than a test may hang.
-const ANSWER: Duration = Duration::from_secs(40);
+/// A boot takes about 10 s without KVM on a busy machine.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Longer than any downtime, and shorter than the test timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Longest wait for what a guest says before it is gone.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+/// Timeout for the reply of a guest that is about to go down.
+const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The guest of one VM, as clients see it.
 #[derive(Clone, Debug)]
-pub struct Client {
-    lan: Host,
+pub struct VmClient {
+    lan: LabHost,
     address: SocketAddr,
 }
 
-impl Client {
-    /// The guest at this address.
+impl VmClient {
+    /// Creates a client for the guest at `address`.
     ///
     /// # Panics
-    /// If there is no place where clients are.
+    /// If the client namespace does not exist.
     #[track_caller]
     #[must_use]
-    pub fn at(world: &World, address: Ipv4Addr) -> Self {
-        Self::new(world.host("lan"), address)
+    pub fn at(cluster: &TestCluster, address: Ipv4Addr) -> Self {
+        Self::new(cluster.host("lan"), address)
     }
 
-    pub(crate) fn new(lan: Host, address: Ipv4Addr) -> Self {
+    pub(crate) fn new(lan: LabHost, address: Ipv4Addr) -> Self {
         Self { lan, address: (address, TCP_PORT).into() }
     }
 
-    /// Waits until the guest answers, and returns which boot it is.
+    /// Waits until the guest responds, and returns its boot ID.
     ///
     /// # Panics
-    /// If it does not within the time a boot takes.
+    /// On timeout.
     #[track_caller]
-    pub fn boot(&self) -> String {
+    pub fn boot_id(&self) -> String {
         self.hello().boot
     }
 
-    /// Waits until the guest answers, and returns what it says of itself.
+    /// Waits until the guest responds, and returns its greeting.
     ///
     /// # Panics
-    /// If it does not within the time a boot takes.
+    /// On timeout.
     #[track_caller]
     pub fn hello(&self) -> Hello {
-        self.hello_within(BOOT)
+        self.hello_within(BOOT_TIMEOUT)
     }
 
     #[track_caller]
     pub(crate) fn hello_within(&self, limit: Duration) -> Hello {
-        let hello = self.within(|| Guest::wait(self.address, limit));
+        let hello = self.in_namespace(|| GuestClient::wait(self.address, limit));
         hello.unwrap_or_else(|error| panic!("no guest answers at {}: {error}", self.address))
     }
 
-    /// Nobody answers at this moment.
+    /// True if the guest does not respond right now.
     ///
     /// # Panics
-    /// If the place where clients are is gone.
+    /// If the client namespace is gone.
     #[must_use]
-    pub fn is_silent(&self) -> bool {
-        self.within(|| Guest::wait(self.address, Duration::ZERO)).is_err()
+    pub fn is_unreachable(&self) -> bool {
+        self.in_namespace(|| GuestClient::wait(self.address, Duration::ZERO)).is_err()
     }
 
     /// One request on a connection of its own, and its answer. Waits for a guest that does not answer yet.
@@ -79,53 +79,53 @@ impl Client {
     /// # Panics
     /// If the guest refuses it or does not answer.
     #[track_caller]
-    pub fn ask(&self, request: &str) -> String {
-        let answer = self.within(|| {
-            Guest::wait(self.address, ANSWER)?;
-            Guest::connect(self.address, ANSWER)?.ask(request)
+    pub fn request(&self, request: &str) -> String {
+        let reply = self.in_namespace(|| {
+            GuestClient::wait(self.address, REPLY_TIMEOUT)?;
+            GuestClient::connect(self.address, REPLY_TIMEOUT)?.request(request)
         });
-        let answer = answer.unwrap_or_else(|error| panic!("{} did not answer {request}: {error}", self.address));
-        assert!(!answer.starts_with("ERR"), "{} refused {request}: {answer}", self.address);
-        answer
+        let reply = reply.unwrap_or_else(|error| panic!("{} did not answer {request}: {error}", self.address));
+        assert!(!reply.starts_with("ERR"), "{} refused {request}: {reply}", self.address);
+        reply
     }
 
-    /// A shell in the guest carries a command out, as root; waits at most `limit` for its end.
+    /// Runs a shell command in the guest as root, for at most `limit`.
     ///
     /// # Panics
-    /// If the guest does not say what came of it.
+    /// If the guest returns no result.
     #[track_caller]
-    pub fn run(&self, command: &str, limit: Duration) -> Ran {
-        let ran = self.within(|| {
-            Guest::wait(self.address, ANSWER)?;
-            Guest::connect(self.address, limit)?.run(command)
+    pub fn run(&self, command: &str, limit: Duration) -> ShellOutput {
+        let ran = self.in_namespace(|| {
+            GuestClient::wait(self.address, REPLY_TIMEOUT)?;
+            GuestClient::connect(self.address, limit)?.run(command)
         });
-        ran.unwrap_or_else(|error| panic!("{} did not say what came of {command}: {error}", self.address))
+        ran.unwrap_or_else(|error| panic!("{} returned no result for {command}: {error}", self.address))
     }
 
-    /// One request whose answer may not come, for the guest is to be gone after it.
+    /// Sends a request that takes the guest down, so no reply is required.
     ///
     /// # Panics
-    /// If the guest cannot be reached.
+    /// If the guest is unreachable.
     #[track_caller]
-    pub fn tell(&self, request: &str) {
-        let told = self.within(|| {
-            Guest::wait(self.address, ANSWER)?;
-            let mut guest = Guest::connect(self.address, LAST_WORDS)?;
+    pub fn send(&self, request: &str) {
+        let sent = self.in_namespace(|| {
+            GuestClient::wait(self.address, REPLY_TIMEOUT)?;
+            let mut guest = GuestClient::connect(self.address, LAST_REPLY_TIMEOUT)?;
             // Its answer may be cut off with it.
-            let _ = guest.ask(request);
+            let _ = guest.request(request);
             Ok(())
         });
-        told.unwrap_or_else(|error| panic!("{} could not be told {request}: {error}", self.address));
+        sent.unwrap_or_else(|error| panic!("{} did not receive {request}: {error}", self.address));
     }
 
-    /// The guest reads back its whole buffer and finds every word as it must be.
+    /// Has the guest verify its entire memory buffer.
     ///
     /// # Panics
-    /// If it does not.
+    /// If it is corrupt.
     #[track_caller]
     pub fn check_memory(&self) {
-        let answer = self.ask("CHECK");
-        assert!(answer.starts_with("OK "), "the guest's memory is not what it wrote: {answer}");
+        let reply = self.request("CHECK");
+        assert!(reply.starts_with("OK "), "the guest's memory is not what it wrote: {reply}");
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
@@ -136,7 +136,7 @@ impl Client {
         self.address
     }
 
-    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        self.lan.within(work).expect("clients have a place of their own")
+    pub(crate) fn in_namespace<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        self.lan.in_netns(work).expect("the client namespace exists")
     }
 }

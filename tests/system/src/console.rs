@@ -1,4 +1,4 @@
-//! A console that a test sits at, through pipes.
+//! Attaches a test to a guest's serial console through pipes.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -10,58 +10,58 @@ use std::{
 
 /// A `pollux vm console` that runs. Dropping it detaches.
 #[derive(Debug)]
-pub struct Console {
+pub struct ConsoleSession {
     child: Child,
     keys: Option<ChildStdin>,
-    said: Arc<Said>,
+    output: Arc<SharedOutput>,
 }
 
 #[derive(Debug, Default)]
-struct Said {
-    text: Mutex<Text>,
+struct SharedOutput {
+    text: Mutex<ConsoleText>,
     more: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Text {
+struct ConsoleText {
     /// The guest's output.
     screen: String,
-    /// The words of `pollux` beside it.
+    /// Notices from `pollux` on standard error.
     notes: String,
 }
 
-impl Said {
-    fn text(&self) -> MutexGuard<'_, Text> {
+impl SharedOutput {
+    fn text(&self) -> MutexGuard<'_, ConsoleText> {
         self.text.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, add: impl FnOnce(&mut Text)) {
+    fn add(&self, add: impl FnOnce(&mut ConsoleText)) {
         add(&mut self.text());
         self.more.notify_all();
     }
 }
 
-impl Console {
+impl ConsoleSession {
     pub(crate) fn attach(mut command: Command) -> Self {
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("`pollux` can be started");
         let (keys, mut screen) = (child.stdin.take(), child.stdout.take().expect("a pipe"));
         let notes = child.stderr.take().expect("a pipe");
-        let said = Arc::new(Said::default());
-        let shown = Arc::clone(&said);
+        let output = Arc::new(SharedOutput::default());
+        let shown = Arc::clone(&output);
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = screen.read(&mut buffer) {
                 shown.add(|text| text.screen += &String::from_utf8_lossy(&buffer[..count]));
             }
         });
-        let noted = Arc::clone(&said);
+        let noted = Arc::clone(&output);
         thread::spawn(move || {
             for line in BufReader::new(notes).lines().map_while(Result::ok) {
                 noted.add(|text| text.notes += &format!("{}\n", line.trim()));
             }
         });
-        Self { child, keys, said }
+        Self { child, keys, output }
     }
 
     /// Types.
@@ -79,40 +79,40 @@ impl Console {
     /// # Panics
     /// If it does not within `limit`.
     #[track_caller]
-    pub fn shows(&self, what: &str, limit: Duration) {
+    pub fn expect_output(&self, what: &str, limit: Duration) {
         self.until(what, limit, |text| text.screen.contains(what));
     }
 
-    /// Waits until `pollux` has said this beside it.
+    /// Waits until `pollux` has printed this notice.
     ///
     /// # Panics
     /// If it does not within `limit`.
     #[track_caller]
-    pub fn notes(&self, what: &str, limit: Duration) {
+    pub fn expect_notice(&self, what: &str, limit: Duration) {
         self.until(what, limit, |text| text.notes.contains(what));
     }
 
     /// The number of times that the guest has written this.
     #[must_use]
-    pub fn times(&self, what: &str) -> usize {
-        self.said.text().screen.matches(what).count()
+    pub fn count(&self, what: &str) -> usize {
+        self.output.text().screen.matches(what).count()
     }
 
     #[track_caller]
-    fn until(&self, what: &str, limit: Duration, seen: impl Fn(&Text) -> bool) {
+    fn until(&self, what: &str, limit: Duration, seen: impl Fn(&ConsoleText) -> bool) {
         let end = Instant::now() + limit;
-        let mut text = self.said.text();
+        let mut text = self.output.text();
         while !seen(&text) {
             let left = end.saturating_duration_since(Instant::now());
-            assert!(!left.is_zero(), "the console has not said {what:?}, but {:?} and {:?}", text.screen, text.notes);
-            text = self.said.more.wait_timeout(text, left).unwrap_or_else(PoisonError::into_inner).0;
+            assert!(!left.is_zero(), "expected {what:?} on the console, got {:?} and {:?}", text.screen, text.notes);
+            text = self.output.more.wait_timeout(text, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
-    /// Ends the pipe that is typed through, and waits until the program has ended by itself. Returns its exit code.
+    /// Closes standard input, waits for the program to exit and returns its exit code.
     ///
     /// # Panics
-    /// If it cannot be waited for.
+    /// If the wait fails.
     #[must_use]
     pub fn hang_up(mut self) -> Option<i32> {
         drop(self.keys.take());
@@ -120,7 +120,7 @@ impl Console {
     }
 }
 
-impl Drop for Console {
+impl Drop for ConsoleSession {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.child.kill();

@@ -1,22 +1,22 @@
-//! A VM in lockstep, as the stories look at it.
+//! Test helpers for lockstep VMs.
 
 use crate::{
-    World,
+    TestCluster,
     views::Vm,
-    waiting::{SETTLE, until},
+    wait::{SETTLE, wait_for},
 };
 
-impl World {
-    /// Has `web` protected, and waits until it is. Returns where it runs and where its copy is.
+impl TestCluster {
+    /// Enables lockstep for `web` and waits for it. Returns the primary and the secondary.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// If that fails.
     #[track_caller]
-    pub fn protects(&self, via: &str) -> (String, String) {
+    pub fn enable_lockstep(&self, via: &str) -> (String, String) {
         let _ = self.pollux(via, &["vm", "protect", "web", "lockstep"]).code(0);
         let vm = self.vm(via, "web");
         let secondary = vm.secondary.as_ref().filter(|secondary| secondary.protects);
-        (vm.on().to_owned(), secondary.expect("the command has waited for it").node.clone())
+        (vm.owner().to_owned(), secondary.expect("the command has waited for it").node.clone())
     }
 
     /// Has the copy of `web` compared with its guest.
@@ -24,21 +24,21 @@ impl World {
     /// # Panics
     /// If it has none, or a page differs.
     #[track_caller]
-    pub fn copy_is_right(&self, via: &str) {
+    pub fn verify_secondary(&self, via: &str) {
         let compared: serde_json::Value = self.pollux(via, &["vm", "verify", "web"]).json();
         assert_eq!(compared["secondary"]["comparison"]["differed_bytes"], 0, "{compared}");
     }
 
-    /// Waits until `web` runs and is protected by the second node `by`, without asking for that. Returns its owner.
+    /// Waits until `web` is running with `by` as its secondary, without requesting that. Returns its owner.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// On timeout.
     #[track_caller]
-    pub fn is_protected_by(&self, via: &str, by: &str) -> String {
-        until(&format!("{by} to protect web"), SETTLE, || {
+    pub fn wait_protected_by(&self, via: &str, by: &str) -> String {
+        wait_for(&format!("{by} to protect web"), SETTLE, || {
             let vm: Vm = self.pollux(via, &["vm", "show", "web"]).try_json()?;
             let protects = vm.secondary.as_ref().is_some_and(|second| second.protects && second.node == by);
-            if protects && vm.runtime == "running" { Ok(vm.on().to_owned()) } else { Err(format!("{vm:?}")) }
+            if protects && vm.runtime == "running" { Ok(vm.owner().to_owned()) } else { Err(format!("{vm:?}")) }
         })
     }
 
@@ -47,19 +47,19 @@ impl World {
     /// # Panics
     /// If there is none.
     #[must_use]
-    pub fn third(&self, owner: &str, secondary: &str) -> String {
+    pub fn third_node(&self, owner: &str, secondary: &str) -> String {
         let third = self.nodes().into_iter().find(|node| *node != owner && *node != secondary);
         third.expect("three nodes").to_owned()
     }
 
-    /// Waits until `web` runs on another node than `from`, and returns that.
+    /// Waits until `web` runs on a node other than `from`, and returns that node.
     ///
     /// # Panics
-    /// If it does not for long.
+    /// On timeout.
     #[track_caller]
     #[must_use]
-    pub fn runs_elsewhere(&self, via: &str, from: &str) -> String {
-        until("web to run elsewhere", SETTLE, || {
+    pub fn wait_running_elsewhere(&self, via: &str, from: &str) -> String {
+        wait_for("web to run elsewhere", SETTLE, || {
             let vm = self.vm(via, "web");
             match vm.node.as_deref().filter(|node| *node != from && vm.runtime == "running") {
                 Some(node) => Ok(node.to_owned()),
@@ -68,13 +68,14 @@ impl World {
         })
     }
 
-    /// Waits until the cluster has recorded that `web` outlived `from`, by `lockstep` or `restart`. Returns for how long it was out, in milliseconds.
+    /// Waits until a `lockstep` or `restart` failover of `web` away from `from` is recorded. Returns the outage in
+    /// milliseconds.
     ///
     /// # Panics
-    /// If it has not for long.
+    /// On timeout.
     #[track_caller]
-    pub fn outlived(&self, via: &str, kind: &str, from: &str) -> u64 {
-        until("the failover to be on record", SETTLE, || {
+    pub fn wait_failover(&self, via: &str, kind: &str, from: &str) -> u64 {
+        wait_for("the failover to be on record", SETTLE, || {
             let cluster: serde_json::Value = self.pollux(via, &["cluster", "status"]).try_json()?;
             let last = &cluster["failovers"][kind];
             let outage_ms = last["outage_ms"].as_u64().filter(|_| last["vm"] == "web" && last["from"] == from);
@@ -82,13 +83,13 @@ impl World {
         })
     }
 
-    /// Waits until `web` runs on `node`, with a second node or without one.
+    /// Waits until `web` runs on `node`, with or without a secondary.
     ///
     /// # Panics
-    /// If it does not for long.
+    /// On timeout.
     #[track_caller]
-    pub fn runs_on(&self, node: &str) -> Vm {
-        until("web to run there", SETTLE, || {
+    pub fn wait_running_on(&self, node: &str) -> Vm {
+        wait_for("web to run there", SETTLE, || {
             let vm = self.vm(node, "web");
             if vm.node.as_deref() == Some(node) && vm.runtime == "running" { Ok(vm) } else { Err(format!("{vm:?}")) }
         })

@@ -1,42 +1,42 @@
-//! Somebody in front of a guest's screen, with one connection for the whole story.
+//! A VNC viewer that keeps one connection for an entire test.
 
 use pollux_http::console::Duplex;
-use pollux_screen::{Chord, Picture, Viewer};
+use pollux_screen::{HeadlessViewer, KeyChord, Screenshot};
 use tokio::runtime::Runtime;
 
 use crate::{
-    World,
-    waiting::{SETTLE, until},
+    TestCluster,
+    wait::{SETTLE, wait_for},
 };
 
-/// See the module's text. Its methods panic if the connection ends.
-pub struct Screen {
-    viewer: Viewer<Box<dyn Duplex>>,
+/// A connection to a guest's screen. Methods panic if it closes.
+pub struct ScreenSession {
+    viewer: HeadlessViewer<Box<dyn Duplex>>,
     runtime: Runtime,
 }
 
 #[track_caller]
-fn within<T>(runtime: &Runtime, work: impl Future<Output = std::io::Result<T>>) -> T {
+fn block_on<T>(runtime: &Runtime, work: impl Future<Output = std::io::Result<T>>) -> T {
     let done = runtime.block_on(async { tokio::time::timeout(SETTLE, work).await });
     done.expect("the screen answers").expect("the connection to the screen lasts")
 }
 
-impl World {
+impl TestCluster {
     /// Opens the screen of a VM through a node.
     ///
     /// # Panics
     /// If that is refused.
     #[must_use]
-    pub fn screen(&self, via: &str, name: &str) -> Screen {
+    pub fn screen(&self, via: &str, name: &str) -> ScreenSession {
         let (client, runtime) = self.api(via);
         let stream = runtime.block_on(client.screen(name)).expect("the VM has a screen");
-        Screen { viewer: within(&runtime, Viewer::new(stream)), runtime }
+        ScreenSession { viewer: block_on(&runtime, HeadlessViewer::new(stream)), runtime }
     }
 
     /// Waits until a guest has written this to its serial console, and returns all that it wrote.
     #[track_caller]
-    pub fn has_written(&self, via: &str, name: &str, text: &str) -> String {
-        until(&format!("{name} to write {text:?}"), SETTLE, || {
+    pub fn wait_console_output(&self, via: &str, name: &str, text: &str) -> String {
+        wait_for(&format!("{name} to write {text:?}"), SETTLE, || {
             let log = self.command(via, &["vm", "log", name]).output().map_err(|error| error.to_string())?;
             let log = String::from_utf8_lossy(&log.stdout).into_owned();
             if log.contains(text) { Ok(log) } else { Err(log) }
@@ -44,30 +44,30 @@ impl World {
     }
 }
 
-impl Screen {
+impl ScreenSession {
     /// Types a text, and does not wait for the guest.
     ///
     /// # Panics
     /// If a keyboard has no keys for it.
     #[track_caller]
-    pub fn types(&mut self, text: &str) {
-        for chord in Chord::of_text(text).expect("there are keys for it") {
-            within(&self.runtime, self.viewer.press(&chord));
+    pub fn type_text(&mut self, text: &str) {
+        for chord in KeyChord::from_text(text).expect("there are keys for it") {
+            block_on(&self.runtime, self.viewer.press(&chord));
         }
     }
 
     /// The screen now.
     #[track_caller]
-    pub fn picture(&mut self) -> Picture {
-        within(&self.runtime, self.viewer.picture()).clone()
+    pub fn picture(&mut self) -> Screenshot {
+        block_on(&self.runtime, self.viewer.screenshot()).clone()
     }
 
     /// Waits for a picture of which this is true.
     #[track_caller]
-    pub fn shows(&mut self, what: &str, is_it: impl Fn(&Picture) -> bool) -> Picture {
-        until(what, SETTLE, || {
+    pub fn wait_for(&mut self, what: &str, predicate: impl Fn(&Screenshot) -> bool) -> Screenshot {
+        wait_for(what, SETTLE, || {
             let picture = self.picture();
-            if is_it(&picture) { Ok(picture) } else { Err(format!("{picture:?}")) }
+            if predicate(&picture) { Ok(picture) } else { Err(format!("{picture:?}")) }
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A node whose log is on a small file system of its own, which a story can fill and freeze.
+//! Puts a node's Raft log on a small file system that a test can fill and freeze.
 
 use std::{
     fs,
@@ -8,46 +8,46 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use crate::{World, ballast, small_pool::carried_out};
+use crate::{TestCluster, ballast, small_pool::run_program};
 
-/// The file system with a node's log, mounted where only its daemon sees it, for as long as that lives.
+/// The file system of a node's log. It is mounted only in the daemon's namespace, until the daemon exits.
 #[derive(Debug)]
-pub struct SmallLog {
-    /// As seen from here.
+pub struct SmallLogDisk {
+    /// The path from the test's namespace.
     directory: PathBuf,
 }
 
-impl World {
+impl TestCluster {
     /// Restarts a node's daemon with its log on a file system of so many bytes.
     ///
     /// # Panics
     /// If that cannot be made.
     #[track_caller]
     #[must_use]
-    pub fn small_log(&self, node: &str, bytes: u64) -> SmallLog {
+    pub fn small_log(&self, node: &str, bytes: u64) -> SmallLogDisk {
         let dir = self.host(node).dir().expect("a node has a directory").to_owned();
         let (log, image, program) = (dir.join("log"), dir.join("log.img"), dir.join("with-small-log/pollux"));
         self.kill(node);
         fs::create_dir(dir.join("with-small-log")).expect("a directory can be made");
         fs::File::create(&image).and_then(|file| file.set_len(bytes)).expect("a file can be made");
         let (from, to) = (log.to_string_lossy(), image.to_string_lossy());
-        carried_out("mkfs.ext4", &["-q", "-F", "-m", "0", "-d", &from, &to]);
-        // The daemon has a mount namespace of its own, with which the mount and its loop device go.
+        run_program("mkfs.ext4", &["-q", "-F", "-m", "0", "-d", &from, &to]);
+        // The mount and its loop device disappear with the daemon's mount namespace.
         let mount = format!("[ \"$1 $2\" != 'node run' ] || mount -o loop '{to}' '{from}' || exit 1");
         let script = format!("#!/bin/sh\n{mount}\nexec '{}' \"$@\"\n", self.program().display());
         fs::write(&program, script).expect("a file can be written");
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("it is ours");
         self.install(node, &program);
-        self.start_again(node);
-        let seen =
-            Path::new(&format!("/proc/{}/root", self.daemon(node))).join(log.strip_prefix("/").expect("a whole path"));
-        assert!(seen.join("lost+found").exists(), "{} is no file system of its own", seen.display());
-        SmallLog { directory: seen }
+        self.start_node(node);
+        let seen = Path::new(&format!("/proc/{}/root", self.daemon_pid(node)))
+            .join(log.strip_prefix("/").expect("an absolute path"));
+        assert!(seen.join("lost+found").exists(), "{} is not a separate file system", seen.display());
+        SmallLogDisk { directory: seen }
     }
 }
 
-impl SmallLog {
-    /// Takes all the room there is, but for the reserve of the log.
+impl SmallLogDisk {
+    /// Allocates all free space except the log's reserve.
     ///
     /// # Panics
     /// If that fails.
@@ -61,45 +61,46 @@ impl SmallLog {
     /// # Panics
     /// If there is none.
     #[track_caller]
-    pub fn fill_to_the_brim(&self) {
+    pub fn fill_reserve(&self) {
         fs::remove_file(self.directory.join("reserve")).expect("there is a reserve");
-        ballast::make_room(&self.directory);
+        ballast::free_space(&self.directory);
         ballast::fill(&self.directory);
     }
 
-    /// Gives back what was taken.
+    /// Frees the allocated space.
     ///
     /// # Panics
-    /// If nothing was.
+    /// If the disk was not filled.
     #[track_caller]
-    pub fn make_room(&self) {
-        ballast::make_room(&self.directory);
+    pub fn free_space(&self) {
+        ballast::free_space(&self.directory);
     }
 
-    /// From now on whoever writes there waits, as for a disk that does not answer.
+    /// Blocks all writes, like a hung disk.
     ///
     /// # Panics
-    /// If that cannot be done.
+    /// If that fails.
     #[track_caller]
     #[must_use]
-    pub fn hang(&self) -> Hanging {
-        // It ends when its input does: also when this process is killed, for nobody could kill who waits for such a disk.
+    pub fn freeze(&self) -> FrozenDisk {
+        // The script unfreezes when its input closes, so even if this process is killed: writers blocked on a frozen
+        // disk cannot be killed.
         let script = "fsfreeze --freeze \"$1\" && echo hangs && read -r _; fsfreeze --unfreeze \"$1\"";
         let mut command = Command::new("sh");
         command.args(["-c", script, "sh"]).arg(&self.directory).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("a shell can be started");
-        let mut said = String::new();
-        BufReader::new(child.stdout.take().expect("it was asked for")).read_line(&mut said).expect("text");
-        assert_eq!(said, "hangs\n", "{} does not freeze", self.directory.display());
-        Hanging(child)
+        let mut output = String::new();
+        BufReader::new(child.stdout.take().expect("it is piped")).read_line(&mut output).expect("text");
+        assert_eq!(output, "hangs\n", "{} does not freeze", self.directory.display());
+        FrozenDisk(child)
     }
 }
 
-/// A disk that does not answer until this is dropped.
+/// Keeps a disk frozen until dropped.
 #[derive(Debug)]
-pub struct Hanging(Child);
+pub struct FrozenDisk(Child);
 
-impl Drop for Hanging {
+impl Drop for FrozenDisk {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         let _ = self.0.wait();

@@ -1,4 +1,4 @@
-//! A pool with little room, which a story can take and give back.
+//! A small pool that a test can fill and free.
 
 use std::{
     fs,
@@ -7,11 +7,11 @@ use std::{
 };
 
 use crate::{
-    World, ballast,
-    waiting::{SETTLE, until},
+    TestCluster, ballast,
+    wait::{SETTLE, wait_for},
 };
 
-/// A pool that can be filled: a file system of its own in a file, mounted where only the node's daemon sees it, for as long as that lives.
+/// A pool on a loop device. It is mounted only in the daemon's namespace, until the daemon exits.
 #[derive(Debug)]
 pub struct SmallPool {
     image: PathBuf,
@@ -20,14 +20,14 @@ pub struct SmallPool {
 }
 
 /// Its name.
-pub const SMALL: &str = "small";
+pub const SMALL_POOL: &str = "small";
 
-impl World {
+impl TestCluster {
     /// The directory of a node's small pool, as seen from here.
-    pub(crate) fn small_pool_seen(&self, node: &str) -> PathBuf {
-        let at = self.host(node).dir().expect("a node has a directory").join(SMALL);
-        let daemon = self.daemon(node);
-        Path::new(&format!("/proc/{daemon}/root")).join(at.strip_prefix("/").expect("a whole path"))
+    pub(crate) fn small_pool_dir(&self, node: &str) -> PathBuf {
+        let at = self.host(node).dir().expect("a node has a directory").join(SMALL_POOL);
+        let daemon = self.daemon_pid(node);
+        Path::new(&format!("/proc/{daemon}/root")).join(at.strip_prefix("/").expect("an absolute path"))
     }
 
     /// Gives a node a pool of so many bytes.
@@ -37,34 +37,34 @@ impl World {
     #[track_caller]
     #[must_use]
     pub fn small_pool(&self, node: &str, bytes: u64) -> SmallPool {
-        self.own_pool(node, bytes, &["mkfs.ext4", "-q", "-F", "-m", "0"])
+        self.loop_pool(node, bytes, &["mkfs.ext4", "-q", "-F", "-m", "0"])
     }
 
-    /// Gives a node a pool on XFS, where copies of files share their data.
+    /// Adds a pool on XFS, which supports reflinks.
     ///
     /// # Panics
-    /// If it cannot be made.
+    /// If that fails.
     #[track_caller]
     #[must_use]
-    pub fn sharing_pool(&self, node: &str) -> SmallPool {
+    pub fn reflink_pool(&self, node: &str) -> SmallPool {
         // The smallest that XFS takes.
-        self.own_pool(node, 300 << 20, &["mkfs.xfs", "-q"])
+        self.loop_pool(node, 300 << 20, &["mkfs.xfs", "-q"])
     }
 
     #[track_caller]
-    fn own_pool(&self, node: &str, bytes: u64, format: &[&str]) -> SmallPool {
+    fn loop_pool(&self, node: &str, bytes: u64, format: &[&str]) -> SmallPool {
         let dir = self.host(node).dir().expect("a node has a directory").to_owned();
-        let (image, at) = (dir.join("small.img"), dir.join(SMALL));
+        let (image, at) = (dir.join("small.img"), dir.join(SMALL_POOL));
         fs::create_dir(&at).expect("a directory can be made");
         fs::File::create(&image).and_then(|file| file.set_len(bytes)).expect("a file can be made");
-        carried_out(format[0], &[&format[1..], &[&image.to_string_lossy()]].concat());
-        let daemon = self.daemon(node);
+        run_program(format[0], &[&format[1..], &[&image.to_string_lossy()]].concat());
+        let daemon = self.daemon_pid(node);
         let (namespace, from, to) =
             (format!("--mount=/proc/{daemon}/ns/mnt"), image.to_string_lossy(), at.to_string_lossy());
         // The loop device goes with the mount, and that with the namespace.
-        carried_out("nsenter", &[&namespace, "mount", "-o", "loop", &from, &to]);
-        let _: serde_json::Value = self.pollux(node, &["pool", "add", SMALL, &to]).json();
-        SmallPool { image, directory: self.small_pool_seen(node) }
+        run_program("nsenter", &[&namespace, "mount", "-o", "loop", &from, &to]);
+        let _: serde_json::Value = self.pollux(node, &["pool", "add", SMALL_POOL, &to]).json();
+        SmallPool { image, directory: self.small_pool_dir(node) }
     }
 }
 
@@ -75,7 +75,7 @@ impl SmallPool {
         &self.directory
     }
 
-    /// Takes all the room there is.
+    /// Allocates all free space.
     ///
     /// # Panics
     /// If that fails.
@@ -84,23 +84,23 @@ impl SmallPool {
         ballast::fill(&self.directory);
     }
 
-    /// Gives it back.
+    /// Frees the allocated space.
     ///
     /// # Panics
-    /// If it was not taken.
+    /// If the pool was not filled.
     #[track_caller]
-    pub fn make_room(&self) {
-        ballast::make_room(&self.directory);
+    pub fn free_space(&self) {
+        ballast::free_space(&self.directory);
     }
 
-    /// Nothing of it is left: for the end of a story, when the lab is down.
+    /// Waits for the loop device to disappear. Call it after the lab is down.
     ///
     /// # Panics
-    /// If its loop device is.
+    /// On timeout.
     #[track_caller]
-    pub fn is_gone(&self) {
+    pub fn wait_detached(&self) {
         let image = self.image.to_string_lossy();
-        until("the loop device to be gone", SETTLE, || {
+        wait_for("the loop device to be gone", SETTLE, || {
             let devices = fs::read_dir("/sys/block").map_err(|error| error.to_string())?.flatten();
             let files = devices.filter_map(|it| fs::read_to_string(it.path().join("loop/backing_file")).ok());
             files.filter(|file| file.contains(&*image)).map(Err).next().unwrap_or(Ok(()))
@@ -110,8 +110,8 @@ impl SmallPool {
 
 /// Runs a program of the host.
 #[track_caller]
-pub(crate) fn carried_out(program: &str, words: &[&str]) {
-    let output = Command::new(program).args(words).output();
+pub(crate) fn run_program(program: &str, args: &[&str]) {
+    let output = Command::new(program).args(args).output();
     let output = output.unwrap_or_else(|error| panic!("{program} cannot be started: {error}"));
-    assert!(output.status.success(), "{program} {words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }

@@ -21,7 +21,7 @@ pub(crate) fn print(lab: &Lab) {
         for node in lab.status().map(|status| status.nodes).unwrap_or_default() {
             if let DaemonState::Running { pid } | DaemonState::Paused { pid } = node.daemon {
                 scope.spawn(move || {
-                    let stacks = stacks_of(pid);
+                    let stacks = dump_stacks(pid);
                     eprintln!("--- stacks of the daemon of {} (process {pid}):\n{stacks}", node.name);
                 });
             }
@@ -44,16 +44,16 @@ pub(crate) fn print_on_sigterm(lab: LabName) {
 }
 
 /// Without source lines: reading them can take longer than the timeout on a busy machine.
-fn stacks_of(pid: i32) -> String {
+fn dump_stacks(pid: i32) -> String {
     match Command::new("sh").args(["-c", &format!("timeout {TIMEOUT} eu-stack --raw --pid {pid} | c++filt")]).output() {
         // It reports an error for a thread that ends meanwhile, and still prints the others.
-        Ok(output) => grouped(&String::from_utf8_lossy(&output.stdout)) + &String::from_utf8_lossy(&output.stderr),
+        Ok(output) => group_stacks(&String::from_utf8_lossy(&output.stdout)) + &String::from_utf8_lossy(&output.stderr),
         Err(error) => format!("cannot run eu-stack: {error}"),
     }
 }
 
 /// The output of `eu-stack` with each distinct stack once: most threads are idle in the same place.
-fn grouped(output: &str) -> String {
+fn group_stacks(output: &str) -> String {
     let mut threads: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (id, stack) in output.split("\nTID ").skip(1).filter_map(|thread| thread.split_once(":\n")) {
         threads.entry(stack.trim_end()).or_default().push(id);

@@ -1,25 +1,25 @@
-//! The fault table of volumes: every phase of a replica's move x what can be done to it there, under a guest that writes.
+//! The storage migration fault table: every fault in every phase, while a guest writes.
 //!
-//! A cell holds the move in its phase, does its fault, lets the move go on, and looks: the operation ended as it must, the guest
-//! saw no error and has all that it flushed, the replicas are where they belong and equal byte for byte, and no pool holds anything
-//! else.
+//! Each case suspends the migration in a phase, injects a fault and resumes. It then checks the operation's result,
+//! that the guest saw no error and lost no flushed write, that the replicas are identical and in the right pools, and
+//! that the pools hold nothing else.
 
 use std::{collections::BTreeSet, fs, net::Ipv4Addr};
 
 use crate::{
-    World,
-    client::Client,
-    disks::{POOL, Volume},
-    faults::{Hold, Place},
+    TestCluster,
+    client::VmClient,
+    migration_faults::{Failpoint, FailpointGuard},
+    storage::{POOL, Volume},
     views::{Operation, OperationResult},
-    waiting::{SETTLE, until},
+    wait::{SETTLE, wait_for},
 };
 
-/// A phase of a move, and where in it it is held.
+/// The phase in which a storage migration is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// The new replica is made, and nothing was copied to it.
-    Reaching,
+pub enum VolumeMigrationPhase {
+    /// The new replica exists but is still empty.
+    Connecting,
     /// All was copied, and the new replica is not in the set.
     Joining,
     /// It is in the set, and is about to be compared.
@@ -30,19 +30,19 @@ pub enum Phase {
     Ending,
 }
 
-impl Phase {
+impl VolumeMigrationPhase {
     /// All of them, in order.
-    pub const ALL: [Self; 5] = [Self::Reaching, Self::Joining, Self::Comparing, Self::Kept, Self::Ending];
+    pub const ALL: [Self; 5] = [Self::Connecting, Self::Joining, Self::Comparing, Self::Kept, Self::Ending];
 
-    /// The place at which the writer is held, where it has to be.
-    const fn place(self) -> Option<Place> {
+    /// The writer's failpoint for this phase, if it needs one.
+    const fn failpoint(self) -> Option<Failpoint> {
         match self {
-            Self::Reaching => Some(Place::VolumeReach),
-            Self::Joining => Some(Place::VolumeJoin),
-            Self::Comparing => Some(Place::VolumeCompare),
-            // It is as long as somebody wished.
+            Self::Connecting => Some(Failpoint::VolumeReach),
+            Self::Joining => Some(Failpoint::VolumeJoin),
+            Self::Comparing => Some(Failpoint::VolumeCompare),
+            // This phase lasts as long as `--keep` specifies.
             Self::Kept => None,
-            Self::Ending => Some(Place::VolumeEnd),
+            Self::Ending => Some(Failpoint::VolumeEnd),
         }
     }
 
@@ -50,25 +50,25 @@ impl Phase {
     const fn keep(self) -> &'static str {
         match self {
             Self::Kept => "15s",
-            Self::Reaching | Self::Joining | Self::Comparing | Self::Ending => "0s",
+            Self::Connecting | Self::Joining | Self::Comparing | Self::Ending => "0s",
         }
     }
 }
 
-/// A strike at a volume's move.
+/// A fault injected into a storage migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Strike {
-    /// Nothing: the move goes on.
+pub enum VolumeMigrationFault {
+    /// No fault.
     Nothing,
     /// A user cancels it.
     Cancel,
     /// The daemon of the node that writes is killed, and its VM with it; and started again.
     Writer,
-    /// That of the node with the replica that goes.
+    /// The source replica's daemon is killed and restarted.
     Source,
-    /// That of the node with the replica that comes.
+    /// The target replica's daemon is killed and restarted.
     Target,
-    /// That of the leader, whoever it is.
+    /// The leader's daemon is killed and restarted.
     Leader,
 }
 
@@ -77,10 +77,10 @@ const BLOCKS: u32 = 4096;
 const RATE: u32 = 100;
 const SIZE: &str = "64M";
 
-/// A cluster in which cell after cell is played.
-pub struct VolumeTable {
-    world: World,
-    guest: Client,
+/// A cluster that runs one case after another.
+pub struct VolumeFaultTable {
+    world: TestCluster,
+    guest: VmClient,
     boot: String,
 }
 
@@ -92,60 +92,64 @@ struct Roles {
     target: String,
 }
 
-impl VolumeTable {
+impl VolumeFaultTable {
     /// A cluster with a guest that has a mirrored disk and writes to it.
     #[must_use]
-    pub fn lay() -> Self {
-        let world = World::start(3);
-        world.have_pools();
-        world.make_volume("data", SIZE, &["n1", "n2"]);
-        let guest = world.create("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-        let boot = guest.boot();
-        guest.works_on_disk(BLOCKS, RATE);
-        Self { world, guest, boot }
+    pub fn start() -> Self {
+        let cluster = TestCluster::start(3);
+        cluster.add_pools();
+        cluster.create_volume("data", SIZE, &["n1", "n2"]);
+        let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+        let boot = guest.boot_id();
+        guest.start_disk_workload(BLOCKS, RATE);
+        Self { world: cluster, guest, boot }
     }
 
-    /// Plays one cell.
+    /// Runs one case.
     ///
     /// # Panics
-    /// If anything is not as it must be.
+    /// If a check fails.
     #[track_caller]
-    pub fn play(&mut self, phase: Phase, strike: Strike) {
-        eprintln!("=== {strike:?} at {phase:?}");
+    pub fn run_case(&mut self, phase: VolumeMigrationPhase, fault: VolumeMigrationFault) {
+        eprintln!("=== {fault:?} at {phase:?}");
         let roles = self.roles();
         let Roles { writer, source, target } = &roles;
-        self.guest.disk_goes_on(SETTLE);
-        let flushed = self.guest.flushes_disk();
+        self.guest.wait_disk_progress(SETTLE);
+        let flushed = self.guest.flush_disk();
 
-        let hold = phase.place().map(|place| Hold::make(&self.world, writer, place));
+        let hold = phase.failpoint().map(|point| FailpointGuard::arm(&self.world, writer, point));
         let begun = self.begin(source, target, phase.keep());
         match &hold {
-            Some(hold) => hold.is_reached(&self.world, writer, &begun),
-            None => self.is_kept(writer),
+            Some(hold) => hold.wait_reached_by(&self.world, writer, &begun),
+            None => self.wait_kept(writer),
         }
-        let killed = self.strike(strike, &roles, &begun, hold);
+        let killed = self.inject(fault, &roles, &begun, hold);
 
-        let via = self.world.somebody(&[writer, source, target]);
-        let ended = self.world.ended(&via, &begun);
-        let there = match strike {
-            Strike::Cancel => {
+        let via = self.world.node_with_quorum(&[writer, source, target]);
+        let ended = self.world.wait_operation(&via, &begun);
+        let there = match fault {
+            VolumeMigrationFault::Cancel => {
                 assert_eq!(ended.result, Some(OperationResult::Cancelled), "{ended:?}");
                 source
             }
-            Strike::Nothing | Strike::Writer | Strike::Source | Strike::Target | Strike::Leader => {
+            VolumeMigrationFault::Nothing
+            | VolumeMigrationFault::Writer
+            | VolumeMigrationFault::Source
+            | VolumeMigrationFault::Target
+            | VolumeMigrationFault::Leader => {
                 assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
                 target
             }
         };
-        self.guest_is_well(killed.as_ref() == Some(writer), flushed);
-        self.replicas_are(&via, &[writer, there]);
-        self.world.healthy();
+        self.check_guest(killed.as_ref() == Some(writer), flushed);
+        self.check_replicas(&via, &[writer, there]);
+        self.world.wait_healthy();
     }
 
     /// The VM, and where its volume is.
     fn roles(&self) -> Roles {
         let volume = self.world.volume("n1", "data");
-        let writer = self.world.settled("n1").on().to_owned();
+        let writer = self.world.wait_settled("n1").owner().to_owned();
         let is_at = |node: &str| volume.replicas.iter().any(|replica| replica.node == node);
         let others: Vec<&str> = self.world.nodes().into_iter().filter(|node| *node != writer).collect();
         let (there, away): (Vec<&str>, Vec<&str>) = others.into_iter().partition(|node| is_at(node));
@@ -155,91 +159,94 @@ impl VolumeTable {
 
     fn begin(&self, source: &str, target: &str, keep: &str) -> String {
         let (from, to) = (format!("{source}:{POOL}"), format!("{target}:{POOL}"));
-        let words = ["volume", "move", "data", "--from", &from, "--to", &to, "--keep", keep, "--detach"];
-        let begun: Operation = self.world.pollux("n1", &words).json();
+        let args = ["volume", "move", "data", "--from", &from, "--to", &to, "--keep", keep, "--detach"];
+        let begun: Operation = self.world.pollux("n1", &args).json();
         begun.id
     }
 
-    fn is_kept(&self, via: &str) {
-        until("the old replica to be kept", SETTLE, || {
+    fn wait_kept(&self, via: &str) {
+        wait_for("the old replica to be kept", SETTLE, || {
             let volume: Volume = self.world.pollux(via, &["volume", "show", "data"]).try_json()?;
             let kept = volume.moving.as_ref().is_some_and(|moving| moving.phase == "kept");
             if kept { Ok(()) } else { Err(format!("{volume:?}")) }
         });
     }
 
-    /// Carries out a strike. Returns the node whose daemon was killed, if any.
-    fn strike(&self, strike: Strike, roles: &Roles, begun: &str, hold: Option<Hold>) -> Option<String> {
+    /// Injects a fault. Returns the node whose daemon was killed, if any.
+    fn inject(
+        &self,
+        fault: VolumeMigrationFault,
+        roles: &Roles,
+        begun: &str,
+        hold: Option<FailpointGuard>,
+    ) -> Option<String> {
         let leader = self.world.leader(&roles.writer);
-        let killed = match strike {
-            Strike::Nothing | Strike::Cancel => None,
-            Strike::Writer => Some(roles.writer.clone()),
-            Strike::Source => Some(roles.source.clone()),
-            Strike::Target => Some(roles.target.clone()),
-            Strike::Leader => Some(leader),
+        let killed = match fault {
+            VolumeMigrationFault::Nothing | VolumeMigrationFault::Cancel => None,
+            VolumeMigrationFault::Writer => Some(roles.writer.clone()),
+            VolumeMigrationFault::Source => Some(roles.source.clone()),
+            VolumeMigrationFault::Target => Some(roles.target.clone()),
+            VolumeMigrationFault::Leader => Some(leader),
         };
-        if strike == Strike::Cancel {
+        if fault == VolumeMigrationFault::Cancel {
             let _ = self.world.pollux(&roles.target, &["op", "cancel", begun]).code(crate::cli::exit::OK);
         }
         if let Some(node) = &killed {
             self.world.kill(node);
-            until("its QEMUs to die with it", SETTLE, || self.world.has(node, 0));
+            wait_for("its QEMUs to die with it", SETTLE, || self.world.check_vm_count(node, 0));
         }
-        // Before it is back: what it was about to do it does not do any more.
+        // Disarm before the restart: the interrupted step died with the daemon.
         drop(hold);
         if let Some(node) = &killed {
-            self.world.start_again(node);
+            self.world.start_node(node);
         }
         killed
     }
 
     /// It has seen no error, and has what it flushed.
-    fn guest_is_well(&mut self, was_killed: bool, flushed: u64) {
-        let boot = self.guest.boot();
+    fn check_guest(&mut self, was_killed: bool, flushed: u64) {
+        let boot = self.guest.boot_id();
         assert_eq!(boot != self.boot, was_killed, "the guest lives as long as its node's daemon");
         if was_killed {
             self.boot = boot;
-            let found = self.guest.adopts_disk(BLOCKS);
-            assert!(
-                found >= flushed,
-                "the blocks' numbers came to {flushed} when they were flushed, and to {found} now"
-            );
-            self.guest.works_on_disk(BLOCKS, RATE);
+            let found = self.guest.adopt_disk(BLOCKS);
+            assert!(found >= flushed, "block sequence numbers reached {flushed} at the flush, but only {found} now");
+            self.guest.start_disk_workload(BLOCKS, RATE);
         }
-        self.guest.disk_goes_on(SETTLE);
-        assert_eq!(self.guest.disk_work().errors, 0);
+        self.guest.wait_disk_progress(SETTLE);
+        assert_eq!(self.guest.disk_stats().errors, 0);
     }
 
     /// In sync on exactly these nodes, equal, and nothing else is in any pool.
-    fn replicas_are(&self, via: &str, nodes: &[&str]) {
-        self.world.in_sync(via, "data", nodes);
-        self.guest.works_on_disk(BLOCKS, 0);
-        self.guest.ask("DISKFLUSH");
-        self.guest.checks_disk();
-        self.world.replicas_are_equal(via, "data");
-        self.guest.works_on_disk(BLOCKS, RATE);
-        pools_hold_nothing_else(&self.world, via, &[POOL]);
+    fn check_replicas(&self, via: &str, nodes: &[&str]) {
+        self.world.wait_in_sync(via, "data", nodes);
+        self.guest.start_disk_workload(BLOCKS, 0);
+        self.guest.request("DISKFLUSH");
+        self.guest.check_disk();
+        self.world.assert_replicas_equal(via, "data");
+        self.guest.start_disk_workload(BLOCKS, RATE);
+        wait_no_stray_replicas(&self.world, via, &[POOL]);
     }
 }
 
-/// In the pools called so on all nodes there are the replicas of volume `data`, and nothing else.
+/// Waits until the named pools on all nodes hold exactly the replicas of volume `data`.
 ///
 /// # Panics
-/// If that is not so before long.
+/// On timeout.
 #[track_caller]
-pub fn pools_hold_nothing_else(world: &World, via: &str, pools: &[&str]) {
-    until("the pools to hold nothing but the replicas", SETTLE, || {
-        let volume: Volume = world.pollux(via, &["volume", "show", "data"]).try_json()?;
-        let directory = |replica| world.data_of(&volume, replica).with_file_name("");
+pub fn wait_no_stray_replicas(cluster: &TestCluster, via: &str, pools: &[&str]) {
+    wait_for("the pools to hold nothing but the replicas", SETTLE, || {
+        let volume: Volume = cluster.pollux(via, &["volume", "show", "data"]).try_json()?;
+        let directory = |replica| cluster.replica_data_path(&volume, replica).with_file_name("");
         let wanted: BTreeSet<_> = volume.replicas.iter().map(directory).collect();
         let mut found = BTreeSet::new();
-        for node in world.nodes() {
+        for node in cluster.nodes() {
             for pool in pools {
                 let entries =
-                    fs::read_dir(world.pool_at(&format!("{node}:{pool}"))).map_err(|error| error.to_string())?;
+                    fs::read_dir(cluster.pool_dir_at(&format!("{node}:{pool}"))).map_err(|error| error.to_string())?;
                 for entry in entries {
                     let path = entry.map_err(|error| error.to_string())?.path();
-                    // What marks it as a pool.
+                    // Skip the pool's marker file.
                     if path.is_dir() {
                         found.insert(path);
                     }

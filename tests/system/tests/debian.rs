@@ -1,10 +1,10 @@
-//! The Debian guest on volumes: it boots from an image that was imported, moves, works on while replicas die, are cut off, sleep and run
-//! full, and has after a power failure what it acknowledged.
+//! The Debian guest on volumes: it boots from an imported image, migrates, survives crashed, partitioned, frozen and
+//! full replicas, and keeps acknowledged data after a power failure.
 //!
-//! They take minutes each: `deploy/test --all` runs them.
+//! Each test takes minutes; `deploy/test --all` runs them.
 //!
-//! They cannot show that a flush which was acknowledged too early is lost. Killing daemons and QEMUs leaves the hosts' page caches as
-//! they are; `pollux-sim volume` has disks that lose what was not synced, and a control that acknowledges too early.
+//! They cannot detect a flush that was acknowledged too early, because killing processes leaves the host's page cache
+//! intact. `pollux-sim volume` covers that, with disks that lose unsynced data and a negative control.
 
 use std::{
     collections::BTreeSet,
@@ -17,335 +17,335 @@ use std::{
 };
 
 use pollux_system_tests::{
-    World,
-    client::Client,
-    disks::{POOL, Replica, differ},
-    image,
-    ledger::Ledger,
-    small_pool::{SMALL, SmallPool},
+    TestCluster,
+    client::VmClient,
+    guest_image,
+    postgres_ledger::PostgresLedger,
+    small_pool::{SMALL_POOL, SmallPool},
+    storage::{POOL, Replica, first_difference},
     views::{Problem, Vm, in_sync_nodes},
-    waiting::{SETTLE, until},
+    wait::{SETTLE, wait_for},
 };
 
-/// Time for which a host sleeps. The one with the guest sleeps no longer than clients wait.
-const SLEEP: Duration = Duration::from_secs(60);
-const NAP: Duration = Duration::from_secs(20);
-/// Room in a pool that is to run full: more than the guest ever writes.
-const ROOM: u64 = 896 << 20;
-/// A guest whose last pool is full stands still for so long: longer than a request is held.
-const FULL: Duration = Duration::from_secs(40);
-/// The workload has gone on by then, with little to spare of two processors.
-const GOES_ON: Duration = Duration::from_secs(120);
+/// How long a host is frozen. For the guest's own host this is within the client timeout.
+const FREEZE_TIME: Duration = Duration::from_secs(60);
+const OWNER_FREEZE_TIME: Duration = Duration::from_secs(20);
+/// Size of a pool that the test fills; more than the guest ever writes.
+const POOL_BYTES: u64 = 896 << 20;
+/// How long the last pool stays full; longer than a request is held.
+const POOL_FULL_TIME: Duration = Duration::from_secs(40);
+/// Timeout for workload progress on two busy CPUs.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A VM of which nobody says more than needed.
+/// Uses default settings wherever possible.
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
 fn debian_can_be_installed_from_its_iso_image() {
-    let world = World::start(1);
-    world.have_pool("n1", POOL);
-    let image = world.host("n1").dir().expect("a node has a directory").join("installer.iso");
-    image::installer(&image);
-    world.import("installer", &image, &["n1"]);
-    world.make_volume("root", "4G", &["n1"]);
-    let words = ["vm", "create", "web", "--volume", "installer", "--volume", "root", "--memory", "1G", "--nic", "br0"];
-    let _: serde_json::Value = world.pollux("n1", &words).json();
+    let cluster = TestCluster::start(1);
+    cluster.add_pool("n1", POOL);
+    let image = cluster.host("n1").dir().expect("a node has a directory").join("installer.iso");
+    guest_image::installer_iso(&image);
+    cluster.import("installer", &image, &["n1"]);
+    cluster.create_volume("root", "4G", &["n1"]);
+    let args = ["vm", "create", "web", "--volume", "installer", "--volume", "root", "--memory", "1G", "--nic", "br0"];
+    let _: serde_json::Value = cluster.pollux("n1", &args).json();
 
-    world.console("n1", "web", &[]).shows("Select a language", GOES_ON);
+    cluster.console("n1", "web", &[]).expect_output("Select a language", PROGRESS_TIMEOUT);
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_boots_from_an_imported_image_and_takes_its_volume_along() {
-    let world = World::start(3);
-    world.have_pools();
-    let image = world.debian_image("n1");
+fn debian_boots_from_imported_image_and_migrates() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    let image = cluster.debian_image("n1");
     let packed = image.with_extension("qcow2");
-    let words = ["convert", "-q", "-f", "raw", "-O", "qcow2", "-c"];
-    let converted = Command::new("qemu-img").args(words).args([&image, &packed]).status();
+    let args = ["convert", "-q", "-f", "raw", "-O", "qcow2", "-c"];
+    let converted = Command::new("qemu-img").args(args).args([&image, &packed]).status();
     assert!(converted.as_ref().is_ok_and(std::process::ExitStatus::success), "{converted:?}");
 
-    // Of either format every replica becomes what is in the image.
-    world.import("raw", &image, &["n1", "n2"]);
-    world.import("root", &packed, &["n1", "n2"]);
+    // With either format, every replica matches the image.
+    cluster.import("raw", &image, &["n1", "n2"]);
+    cluster.import("root", &packed, &["n1", "n2"]);
     for name in ["raw", "root"] {
         for node in ["n1", "n2"] {
-            assert_eq!(differ(&image, &world.replica_file("n1", name, node)), None, "{name} on {node}");
+            assert_eq!(first_difference(&image, &cluster.replica_file("n1", name, node)), None, "{name} on {node}");
         }
     }
 
-    // It boots from it, and lives on elsewhere.
-    let (guest, boot) = world.boot_debian("n1", &["root"]);
-    guest.must("head -c 8M /dev/urandom > /var/tmp/before && sync && sha256sum /var/tmp/before > /run/sum");
-    world.moves("n1", "n2");
-    assert_eq!(world.vm("n3", "web").on(), "n2");
-    assert_eq!(guest.is_up(), boot, "it is the same guest");
-    guest.must("echo 3 > /proc/sys/vm/drop_caches && sha256sum --quiet -c /run/sum");
-    guest.must("cp /var/tmp/before /var/tmp/after && sync && echo 3 > /proc/sys/vm/drop_caches");
-    guest.must("cmp /var/tmp/before /var/tmp/after");
-    guest.disks_are_well();
-    world.in_sync("n1", "root", &["n1", "n2"]);
+    // The guest boots from it and survives a migration.
+    let (guest, boot) = cluster.boot_debian("n1", &["root"]);
+    guest.run_ok("head -c 8M /dev/urandom > /var/tmp/before && sync && sha256sum /var/tmp/before > /run/sum");
+    cluster.migrate("n1", "n2");
+    assert_eq!(cluster.vm("n3", "web").owner(), "n2");
+    assert_eq!(guest.wait_for_boot(), boot, "it is the same guest");
+    guest.run_ok("echo 3 > /proc/sys/vm/drop_caches && sha256sum --quiet -c /run/sum");
+    guest.run_ok("cp /var/tmp/before /var/tmp/after && sync && echo 3 > /proc/sys/vm/drop_caches");
+    guest.run_ok("cmp /var/tmp/before /var/tmp/after");
+    guest.assert_no_disk_errors();
+    cluster.wait_in_sync("n1", "root", &["n1", "n2"]);
 
-    // Switched off in order, both replicas hold the same; and a byte that only one of them has would have been found.
-    world.switch_off("n1");
-    world.replicas_are_equal("n1", "root");
-    let spoilt = world.replica_file("n1", "root", "n2");
-    flip_a_byte(&spoilt, 700 << 20);
-    let found = world.compare_replicas("n1", "root");
+    // After a clean shutdown the replicas are identical, and the comparison would detect a single differing byte.
+    cluster.shut_down_vm("n1");
+    cluster.assert_replicas_equal("n1", "root");
+    let corrupted = cluster.replica_file("n1", "root", "n2");
+    flip_a_byte(&corrupted, 700 << 20);
+    let found = cluster.compare_replicas("n1", "root");
     assert!(found.as_ref().is_err_and(|why| why.ends_with(&format!("at byte {}", 700 << 20))), "{found:?}");
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_works_on_while_replicas_die_are_cut_off_and_sleep() {
-    let world = World::start(3);
-    let (guest, boot) = with_data(&world);
-    let data = world.data_disk("n1", "data");
-    guest.settles_on(&data);
-    let ledger = Ledger::start(&guest);
-    guest.fio_begins();
-    let goes_on = || {
-        ledger.goes_on(GOES_ON);
-        guest.fio_goes_on(GOES_ON);
+fn debian_survives_replica_crash_partition_and_freeze() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = boot_with_data_volume(&cluster);
+    let data = cluster.data_disk("n1", "data");
+    guest.set_up_data_disk(&data);
+    let ledger = PostgresLedger::start(&guest);
+    guest.start_fio();
+    let wait_progress = || {
+        ledger.wait_progress(PROGRESS_TIMEOUT);
+        guest.wait_fio_progress(PROGRESS_TIMEOUT);
     };
-    goes_on();
+    wait_progress();
 
     // A replica's node is killed, and comes back.
-    world.kill("n2");
-    world.in_sync("n1", "data", &["n1"]);
-    goes_on();
-    world.start_again("n2");
-    world.in_sync("n1", "data", &["n1", "n2"]);
+    cluster.kill("n2");
+    cluster.wait_in_sync("n1", "data", &["n1"]);
+    wait_progress();
+    cluster.start_node("n2");
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
 
-    // The way to it is cut, and mended.
-    world.cut("n1:n2");
-    world.in_sync("n1", "data", &["n1"]);
-    goes_on();
-    world.heal();
-    world.in_sync("n1", "data", &["n1", "n2"]);
+    // The link to it is cut and restored.
+    cluster.cut("n1:n2");
+    cluster.wait_in_sync("n1", "data", &["n1"]);
+    wait_progress();
+    cluster.heal();
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
 
-    // Its host stops in its tracks for a minute, and wakes up with requests of then.
+    // Its host freezes for a minute and resumes with stale requests.
     let began = Instant::now();
-    world.pause("n2");
-    world.in_sync("n1", "data", &["n1"]);
-    goes_on();
-    thread::sleep(SLEEP.saturating_sub(began.elapsed()));
-    world.resume("n2");
-    world.in_sync("n1", "data", &["n1", "n2"]);
+    cluster.pause("n2");
+    cluster.wait_in_sync("n1", "data", &["n1"]);
+    wait_progress();
+    thread::sleep(FREEZE_TIME.saturating_sub(began.elapsed()));
+    cluster.resume("n2");
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
 
-    // The guest's own host does.
-    world.pause("n1");
-    thread::sleep(NAP);
-    world.resume("n1");
-    goes_on();
-    world.in_sync("n1", "data", &["n1", "n2"]);
+    // The guest's own host freezes.
+    cluster.pause("n1");
+    thread::sleep(OWNER_FREEZE_TIME);
+    cluster.resume("n1");
+    wait_progress();
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
 
-    assert_eq!(guest.is_up(), boot, "it is the same guest");
-    guest.fio_ends();
+    assert_eq!(guest.wait_for_boot(), boot, "it is the same guest");
+    guest.stop_fio();
     let entries = ledger.close();
-    entries.are_in(&guest);
-    guest.disks_are_well();
-    guest.leaves(&data);
-    world.switch_off("n1");
-    world.replicas_are_equal("n1", "data");
+    entries.assert_present(&guest);
+    guest.assert_no_disk_errors();
+    guest.unmount_and_check(&data);
+    cluster.shut_down_vm("n1");
+    cluster.assert_replicas_equal("n1", "data");
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_has_what_it_acknowledged_after_all_hosts_lost_their_power() {
-    let world = World::start(3);
-    let (guest, boot) = with_data(&world);
-    let data = world.data_disk("n1", "data");
-    guest.settles_on(&data);
-    guest.seals();
-    let ledger = Ledger::start(&guest);
-    guest.fio_begins();
-    ledger.goes_on(GOES_ON);
-    guest.fio_goes_on(GOES_ON);
+fn debian_keeps_commits_after_total_outage() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = boot_with_data_volume(&cluster);
+    let data = cluster.data_disk("n1", "data");
+    guest.set_up_data_disk(&data);
+    guest.write_canary();
+    let ledger = PostgresLedger::start(&guest);
+    guest.start_fio();
+    ledger.wait_progress(PROGRESS_TIMEOUT);
+    guest.wait_fio_progress(PROGRESS_TIMEOUT);
 
-    for node in world.nodes() {
-        world.kill(node);
+    for node in cluster.nodes() {
+        cluster.kill(node);
     }
-    for node in world.nodes() {
-        until("all to be gone", SETTLE, || world.has(node, 0));
+    for node in cluster.nodes() {
+        wait_for("all to be gone", SETTLE, || cluster.check_vm_count(node, 0));
     }
     let entries = ledger.close();
-    for node in world.nodes() {
-        world.start_again(node);
+    for node in cluster.nodes() {
+        cluster.start_node(node);
     }
 
-    assert_ne!(guest.is_up(), boot, "its memory is gone");
-    guest.settles_again_on(&data);
-    guest.seal_is_whole();
-    entries.are_in(&guest);
-    guest.disks_are_well();
-    world.in_sync("n1", "data", &["n1", "n2"]);
-    guest.leaves(&data);
-    world.switch_off("n1");
-    world.replicas_are_equal("n1", "data");
+    assert_ne!(guest.wait_for_boot(), boot, "its memory is gone");
+    guest.remount_data_disk(&data);
+    guest.verify_canary();
+    entries.assert_present(&guest);
+    guest.assert_no_disk_errors();
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
+    guest.unmount_and_check(&data);
+    cluster.shut_down_vm("n1");
+    cluster.assert_replicas_equal("n1", "data");
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_has_what_it_acknowledged_after_restarts_of_its_daemon_and_of_itself() {
-    let world = World::start(3);
-    world.run_with("n1", &["--keep-guests", "2m"]);
-    world.have_pools();
-    let image = world.debian_image("n1");
-    world.import("root", &image, &["n1", "n2"]);
-    world.make_volume("data", "768M", &["n1", "n2"]);
-    let (guest, boot) = world.boot_debian("n1", &["root", "data"]);
-    let data = world.data_disk("n1", "data");
-    guest.settles_on(&data);
-    let _: Vm = world.pollux("n3", &["vm", "protect", "web", "restart"]).json();
-    let ledger = Ledger::start(&guest);
-    ledger.goes_on(GOES_ON);
+fn debian_keeps_commits_after_daemon_and_ha_restarts() {
+    let cluster = TestCluster::start(3);
+    cluster.restart_with("n1", &["--keep-guests", "2m"]);
+    cluster.add_pools();
+    let image = cluster.debian_image("n1");
+    cluster.import("root", &image, &["n1", "n2"]);
+    cluster.create_volume("data", "768M", &["n1", "n2"]);
+    let (guest, boot) = cluster.boot_debian("n1", &["root", "data"]);
+    let data = cluster.data_disk("n1", "data");
+    guest.set_up_data_disk(&data);
+    let _: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    let ledger = PostgresLedger::start(&guest);
+    ledger.wait_progress(PROGRESS_TIMEOUT);
 
-    // Its daemon alone: a pause.
+    // A daemon restart only pauses the guest.
     for _ in 0..2 {
-        world.stop("n1");
-        world.start_again("n1");
-        ledger.goes_on(GOES_ON);
+        cluster.stop("n1");
+        cluster.start_node("n1");
+        ledger.wait_progress(PROGRESS_TIMEOUT);
     }
-    assert_eq!(guest.is_up(), boot, "it is the same guest");
+    assert_eq!(guest.wait_for_boot(), boot, "it is the same guest");
 
-    // Its host: it is started elsewhere, from what its disks hold.
-    world.kill("n1");
+    // After a host failure it reboots elsewhere from its disks.
+    cluster.kill("n1");
     let entries = ledger.close();
-    assert_eq!(world.runs_elsewhere("n3", "n1"), "n2");
-    assert_ne!(guest.is_up(), boot, "its memory is gone");
-    guest.settles_again_on(&data);
-    entries.are_in(&guest);
-    guest.disks_are_well();
+    assert_eq!(cluster.wait_running_elsewhere("n3", "n1"), "n2");
+    assert_ne!(guest.wait_for_boot(), boot, "its memory is gone");
+    guest.remount_data_disk(&data);
+    entries.assert_present(&guest);
+    guest.assert_no_disk_errors();
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_waits_for_room_and_sees_no_error() {
-    let world = World::start(3);
-    world.have_pools();
-    let pools = [world.small_pool("n1", ROOM), world.small_pool("n2", ROOM)];
+fn debian_pauses_on_full_pool_without_io_errors() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    let pools = [cluster.small_pool("n1", POOL_BYTES), cluster.small_pool("n2", POOL_BYTES)];
     let [here, there] = &pools;
-    let image = world.debian_image("n1");
-    world.import("root", &image, &["n1"]);
-    world.make_volume_in(SMALL, "data", "768M", &["n1", "n2"]);
-    let (guest, boot) = world.boot_debian("n1", &["root", "data"]);
-    let data = world.data_disk("n1", "data");
-    guest.settles_on(&data);
-    let ledger = Ledger::start(&guest);
-    guest.files_begin();
-    let goes_on = || {
-        ledger.goes_on(GOES_ON);
-        guest.files_go_on(GOES_ON);
+    let image = cluster.debian_image("n1");
+    cluster.import("root", &image, &["n1"]);
+    cluster.create_volume_in(SMALL_POOL, "data", "768M", &["n1", "n2"]);
+    let (guest, boot) = cluster.boot_debian("n1", &["root", "data"]);
+    let data = cluster.data_disk("n1", "data");
+    guest.set_up_data_disk(&data);
+    let ledger = PostgresLedger::start(&guest);
+    guest.start_file_writes();
+    let wait_progress = || {
+        ledger.wait_progress(PROGRESS_TIMEOUT);
+        guest.wait_file_progress(PROGRESS_TIMEOUT);
     };
-    goes_on();
+    wait_progress();
 
-    // One of two pools is full: its replica leaves the set, the guest goes on with the other and waits for nothing.
+    // One of two pools is full: its replica leaves the set, and the guest continues on the other.
     there.fill();
-    until("the replica to be left behind, and why", SETTLE, || {
-        let volume = world.volume("n1", "data");
+    wait_for("the replica to be left behind, and why", SETTLE, || {
+        let volume = cluster.volume("n1", "data");
         let full =
             |it: &Replica| it.node == "n2" && it.why.as_deref().is_some_and(|why| why.contains("the pool is full"));
         let left = in_sync_nodes(&volume) == ["n1"].into() && volume.replicas.iter().any(full);
         if left { Ok(()) } else { Err(format!("{volume:?}")) }
     });
-    goes_on();
-    let vm = world.vm("n2", "web");
+    wait_progress();
+    let vm = cluster.vm("n2", "web");
     assert_eq!((vm.runtime.as_str(), vm.trouble), ("running", None));
 
-    // So is the last one: the guest stands still, and whoever asks is told why.
+    // The last pool is full too: the guest is paused, and the reason is reported.
     here.fill();
-    let stands_still = || {
-        let vm = world.vm("n3", "web");
+    let is_paused = || {
+        let vm = cluster.vm("n3", "web");
         let why = vm.trouble.as_deref().is_some_and(|why| why.contains("volume data: the pool is full"));
         if vm.runtime == "paused" && vm.phase == "running" && why { Ok(()) } else { Err(format!("{vm:?}")) }
     };
-    until("the guest to stand still, and why", SETTLE, stands_still);
-    until("the cluster to say so", SETTLE, || {
-        let told = world.cluster("n2").problems;
+    wait_for("the guest to be paused with a reason", SETTLE, is_paused);
+    wait_for("the cluster to say so", SETTLE, || {
+        let problems = cluster.status("n2").problems;
         let named = |it: &Problem| it.what.contains("VM web is paused") && it.what.contains("the pool is full");
-        if told.iter().any(named) { Ok(()) } else { Err(format!("{told:?}")) }
+        if problems.iter().any(named) { Ok(()) } else { Err(format!("{problems:?}")) }
     });
     let (since, before) = (Instant::now(), ledger.acknowledged());
-    while since.elapsed() < FULL {
-        let vm = world.vm("n3", "web");
-        assert!(vm.runtime == "paused" && vm.trouble.is_some(), "it does not stand still any more: {vm:?}");
+    while since.elapsed() < POOL_FULL_TIME {
+        let vm = cluster.vm("n3", "web");
+        assert!(vm.runtime == "paused" && vm.trouble.is_some(), "it is no longer paused: {vm:?}");
     }
     let meanwhile = ledger.acknowledged() - before;
 
-    // There is room again: it goes on by itself, and the other replica is given what it missed once there is room for that.
-    here.make_room();
-    goes_on();
-    until("nothing to be told any more", SETTLE, || {
-        let vm = world.vm("n3", "web");
+    // With free space the guest resumes automatically. The other replica resyncs once its pool has space too.
+    here.free_space();
+    wait_progress();
+    wait_for("the problem to clear", SETTLE, || {
+        let vm = cluster.vm("n3", "web");
         if vm.runtime == "running" && vm.trouble.is_none() { Ok(()) } else { Err(format!("{vm:?}")) }
     });
-    eprintln!("    {meanwhile} commits in {} s without room", FULL.as_secs());
-    world.in_sync("n1", "data", &["n1"]);
-    there.make_room();
-    world.in_sync("n1", "data", &["n1", "n2"]);
-    goes_on();
+    eprintln!("    {meanwhile} commits in {} s with a full pool", POOL_FULL_TIME.as_secs());
+    cluster.wait_in_sync("n1", "data", &["n1"]);
+    there.free_space();
+    cluster.wait_in_sync("n1", "data", &["n1", "n2"]);
+    wait_progress();
 
-    assert_eq!(guest.is_up(), boot, "it is the same guest");
+    assert_eq!(guest.wait_for_boot(), boot, "it is the same guest");
     let entries = ledger.close();
-    guest.files_are_whole();
-    entries.are_in(&guest);
-    guest.disks_are_well();
-    guest.leaves(&data);
-    world.switch_off("n1");
-    world.replicas_are_equal("n1", "data");
-    drop(world);
-    pools.iter().for_each(SmallPool::is_gone);
+    guest.verify_files();
+    entries.assert_present(&guest);
+    guest.assert_no_disk_errors();
+    guest.unmount_and_check(&data);
+    cluster.shut_down_vm("n1");
+    cluster.assert_replicas_equal("n1", "data");
+    drop(cluster);
+    pools.iter().for_each(SmallPool::wait_detached);
 }
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_in_lockstep_commits_on_while_its_hosts_die() {
-    let world = World::start(3);
-    world.have_pools();
-    let image = world.debian_image("n1");
+fn debian_in_lockstep_keeps_committing_through_failovers() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    let image = cluster.debian_image("n1");
     let everywhere = ["n1", "n2", "n3"];
-    world.import("root", &image, &everywhere);
-    let (guest, boot) = world.boot_debian("n1", &["root"]);
-    until("its agent to tell its address", SETTLE, || {
-        let vm = world.vm("n2", "web");
+    cluster.import("root", &image, &everywhere);
+    let (guest, boot) = cluster.boot_debian("n1", &["root"]);
+    wait_for("its agent to report its address", SETTLE, || {
+        let vm = cluster.vm("n2", "web");
         if vm.addresses == Some(vec!["10.78.0.10".to_owned()]) { Ok(()) } else { Err(format!("{vm:?}")) }
     });
-    guest.pgbench_begins();
-    let ledger = Ledger::start(&guest);
-    let goes_on = || {
-        ledger.goes_on(GOES_ON);
-        guest.pgbench_goes_on(GOES_ON);
+    guest.start_pgbench();
+    let ledger = PostgresLedger::start(&guest);
+    let wait_progress = || {
+        ledger.wait_progress(PROGRESS_TIMEOUT);
+        guest.wait_pgbench_progress(PROGRESS_TIMEOUT);
     };
-    let (mut owner, mut secondary) = world.protects("n1");
-    goes_on();
+    let (mut owner, mut secondary) = cluster.enable_lockstep("n1");
+    wait_progress();
 
     for _ in 0..3 {
-        world.kill(&owner);
-        world.runs_on(&secondary);
-        goes_on();
-        world.start_again(&owner);
-        world.in_sync(&secondary, "root", &everywhere);
-        (owner, secondary) = world.protects(&secondary);
-        goes_on();
+        cluster.kill(&owner);
+        cluster.wait_running_on(&secondary);
+        wait_progress();
+        cluster.start_node(&owner);
+        cluster.wait_in_sync(&secondary, "root", &everywhere);
+        (owner, secondary) = cluster.enable_lockstep(&secondary);
+        wait_progress();
     }
 
-    assert_eq!(guest.is_up(), boot, "it is the same guest");
+    assert_eq!(guest.wait_for_boot(), boot, "it is the same guest");
     let entries = ledger.close();
     assert_eq!(entries.unknown, BTreeSet::new(), "no connection ever broke");
-    entries.are_in(&guest);
-    assert!(guest.pgbench_adds_up());
-    guest.disks_are_well();
-    world.switch_off(&owner);
-    world.replicas_are_equal(&owner, "root");
+    entries.assert_present(&guest);
+    assert!(guest.stop_and_check_pgbench());
+    guest.assert_no_disk_errors();
+    cluster.shut_down_vm(&owner);
+    cluster.assert_replicas_equal(&owner, "root");
 }
 
 /// The guest up on n1, with its root there alone, and a volume `data` with replicas on n1 and n2 as its second disk.
-fn with_data(world: &World) -> (Client, String) {
-    world.have_pools();
-    let image = world.debian_image("n1");
-    world.import("root", &image, &["n1"]);
-    world.make_volume("data", "768M", &["n1", "n2"]);
-    world.boot_debian("n1", &["root", "data"])
+fn boot_with_data_volume(cluster: &TestCluster) -> (VmClient, String) {
+    cluster.add_pools();
+    let image = cluster.debian_image("n1");
+    cluster.import("root", &image, &["n1"]);
+    cluster.create_volume("data", "768M", &["n1", "n2"]);
+    cluster.boot_debian("n1", &["root", "data"])
 }
 
 fn flip_a_byte(path: &Path, at: u64) {

@@ -1,14 +1,14 @@
-//! Faults on purpose that need a whole host: a kernel of its own, and systemd. The host is the Debian guest with the package, and joins the
-//! cluster on which it runs.
+//! Injected faults that need a full host, with its own kernel and systemd. The host is the Debian guest with the
+//! package installed; it joins the cluster it runs on.
 
 use std::time::Duration;
 
 use pollux_system_tests::{
-    World,
-    client::Client,
-    image,
+    TestCluster,
+    client::VmClient,
+    guest_image,
     views::{Cluster, Node},
-    waiting::until,
+    wait::wait_for,
 };
 use serde_json::Value;
 
@@ -16,73 +16,73 @@ use serde_json::Value;
 const NAME: &str = "n4";
 const ADDRESS: &str = "10.78.0.10";
 /// Longest wait for it: without hardware virtualisation it boots for a minute.
-const BACK: Duration = Duration::from_secs(400);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(400);
 
 #[test]
 #[ignore = "takes minutes: deploy/test --all"]
-fn debian_as_a_host_comes_back_by_itself_after_a_kill_and_a_reset() {
-    let world = World::start(3);
-    let (host, boot) = joins(&world);
-    let score = host.must("cat /proc/$(systemctl show --value -p MainPID pollux)/oom_score_adj");
+fn debian_host_recovers_from_kill_and_reset() {
+    let cluster = TestCluster::start(3);
+    let (host, boot) = boot_and_join(&cluster);
+    let score = host.run_ok("cat /proc/$(systemctl show --value -p MainPID pollux)/oom_score_adj");
     assert_eq!(score.trim(), "-1000", "the OOM killer must spare the daemon");
     let inject =
-        |words: &[&str]| world.pollux("n1", &[&["chaos", "inject", NAME], words, &["--accept", NAME]].concat());
+        |args: &[&str]| cluster.pollux("n1", &[&["chaos", "inject", NAME], args, &["--accept", NAME]].concat());
     let allow = |faults| {
-        world.pollux("n1", &["chaos", "allow", "1h", "--node", NAME, "--faults", faults, "--operator", "test"])
+        cluster.pollux("n1", &["chaos", "allow", "1h", "--node", NAME, "--faults", faults, "--operator", "test"])
     };
 
     // systemd starts a killed daemon again. A reset has to be allowed by name.
     let _: Value = allow("kill").json();
-    inject(&["reset"]).refused(4, &["reset"]);
-    let before = world.node("n1", NAME);
+    inject(&["reset"]).assert_refused(4, &["reset"]);
+    let before = cluster.node("n1", NAME);
     let _: Value = inject(&["kill", "--for", "5s"]).json();
-    let before = is_back(&world, &before);
-    assert_eq!(host.is_up(), boot, "only the daemon was killed");
+    let before = wait_rejoined(&cluster, &before);
+    assert_eq!(host.wait_for_boot(), boot, "only the daemon was killed");
 
-    // The kernel resets the host, and writes nothing out before.
-    let _: Value = world.pollux("n1", &["chaos", "abort", "--operator", "test"]).json();
+    // The kernel resets the host without syncing.
+    let _: Value = cluster.pollux("n1", &["chaos", "abort", "--operator", "test"]).json();
     let _: Value = allow("reset").json();
     let _: Value = inject(&["reset"]).json();
-    is_back(&world, &before);
-    assert_ne!(host.is_up(), boot, "the host was not reset");
-    let mounted = host.must("cat /run/initramfs/fsck.log; dmesg | grep EXT4-fs");
-    assert!(mounted.contains("recover"), "its file system was unmounted in order: {mounted}");
+    wait_rejoined(&cluster, &before);
+    assert_ne!(host.wait_for_boot(), boot, "the host was not reset");
+    let mounted = host.run_ok("cat /run/initramfs/fsck.log; dmesg | grep EXT4-fs");
+    assert!(mounted.contains("recover"), "its file system was cleanly unmounted: {mounted}");
 }
 
 /// Boots the guest on n1, installs the package in it, and has it join as the manual says. Returns the guest and its boot.
-fn joins(world: &World) -> (Client, String) {
-    world.have_pools();
-    let dir = world.host("n1").dir().expect("a node has a directory").to_owned();
-    // The network of the nodes and that of the guests are one for it.
-    image::debian_disk(&dir.join("debian.img"), &format!("pollux.ip={ADDRESS}/8"));
-    for node in world.nodes() {
-        let routed = world.host(node).command(&["ip", "route", "add", ADDRESS, "dev", "br0"]).status();
+fn boot_and_join(cluster: &TestCluster) -> (VmClient, String) {
+    cluster.add_pools();
+    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    // With /8 it reaches both the node and the guest network.
+    guest_image::debian_disk(&dir.join("debian.img"), &format!("pollux.ip={ADDRESS}/8"));
+    for node in cluster.nodes() {
+        let routed = cluster.host(node).command(&["ip", "route", "add", ADDRESS, "dev", "br0"]).status();
         assert!(routed.as_ref().is_ok_and(std::process::ExitStatus::success), "{routed:?}");
     }
-    image::package_disk(&dir.join("package.img"), world.program());
-    world.import("root", &dir.join("debian.img"), &["n1"]);
-    world.import("package", &dir.join("package.img"), &["n1"]);
-    let (host, boot) = world.boot_debian("n1", &["root", "package"]);
+    guest_image::package_disk(&dir.join("package.img"), cluster.program());
+    cluster.import("root", &dir.join("debian.img"), &["n1"]);
+    cluster.import("package", &dir.join("package.img"), &["n1"]);
+    let (host, boot) = cluster.boot_debian("n1", &["root", "package"]);
 
-    host.must("mount -o ro /dev/vdb /mnt && dpkg --install /mnt/pollux_*.deb");
-    let token: Value = world.pollux("n1", &["cluster", "token", "--node", NAME]).json();
+    host.run_ok("mount -o ro /dev/vdb /mnt && dpkg --install /mnt/pollux_*.deb");
+    let token: Value = cluster.pollux("n1", &["cluster", "token", "--node", NAME]).json();
     let token = token["token"].as_str().expect("a token");
-    host.must(&format!(
+    host.run_ok(&format!(
         "pollux node join --token {token} --listen {ADDRESS}:7700 && systemctl enable --now pollux && sync"
     ));
-    is_back(world, &Node::default());
+    wait_rejoined(cluster, &Node::default());
     (host, boot)
 }
 
 /// Waits until the node has a later daemon than `before`, and no fault any more.
 #[track_caller]
-fn is_back(world: &World, before: &Node) -> Node {
-    until("the host to take part", BACK, || {
-        let cluster: Cluster = world.pollux("n1", &["cluster", "status"]).try_json()?;
+fn wait_rejoined(world: &TestCluster, before: &Node) -> Node {
+    wait_for("the host to rejoin", REJOIN_TIMEOUT, || {
+        let status: Cluster = world.pollux("n1", &["cluster", "status"]).try_json()?;
         let chaos: Value = world.pollux("n1", &["chaos", "list"]).try_json()?;
         let is_new =
             |node: &&Node| node.name == NAME && node.health == "alive" && node.incarnation > before.incarnation;
-        let node = cluster.nodes.iter().find(is_new).filter(|_| chaos["fault"].is_null());
-        node.cloned().ok_or_else(|| format!("{:?} {}", cluster.nodes, chaos["fault"]))
+        let node = status.nodes.iter().find(is_new).filter(|_| chaos["fault"].is_null());
+        node.cloned().ok_or_else(|| format!("{:?} {}", status.nodes, chaos["fault"]))
     })
 }

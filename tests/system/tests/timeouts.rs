@@ -14,8 +14,8 @@ use nix::{
 };
 use pollux_lab::{LabName, leftovers};
 use pollux_system_tests::{
-    World,
-    waiting::{SETTLE, until},
+    TestCluster,
+    wait::{SETTLE, wait_for},
 };
 
 /// Set for the child process that plays the test which times out: `wait` or `hang`.
@@ -45,19 +45,19 @@ fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
         assert!(!output.status.success(), "{role}: {printed}");
         let (_, stacks) = printed.split_once("stacks of the daemon of n1").unwrap_or_else(|| panic!("{printed}"));
         assert!(stacks.contains("pollux::main") && stacks.contains("pollux_raft::store::"), "{role}: {stacks}");
-        until("its lab to be gone", SETTLE, || match &leftovers(&lab)[..] {
+        wait_for("its lab to be gone", SETTLE, || match &leftovers(&lab)[..] {
             [] => Ok(()),
             left => Err(left.join("; ")),
         });
     }
 }
 
-/// Starts a cluster, and then either waits in vain or hangs until it is terminated.
+/// Starts a cluster, then either times out in a wait or hangs until terminated.
 fn time_out(role: &str) -> ! {
-    let world = World::start(1);
-    println!("{LAB}{}", world.lab().name());
+    let cluster = TestCluster::start(1);
+    println!("{LAB}{}", cluster.lab().name());
     if role == "wait" {
-        until("what never happens", Duration::ZERO, || Err::<(), _>("nothing".to_owned()));
+        wait_for("what never happens", Duration::ZERO, || Err::<(), _>("nothing".to_owned()));
     }
     loop {
         thread::park();

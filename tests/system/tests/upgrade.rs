@@ -1,97 +1,97 @@
-//! Hosts are upgraded one after the other, and the VMs go on.
+//! Rolling upgrades keep the VMs running.
 
 use std::{env, net::Ipv4Addr, path::PathBuf};
 
-use pollux_system_tests::{World, waiting::SETTLE};
+use pollux_system_tests::{TestCluster, wait::SETTLE};
 use serde_json::Value;
 
 /// The variable that names the directory in which `deploy/test --all` has the programs of the release before this one.
 const PREVIOUS: &str = "POLLUX_PREVIOUS";
 
 /// Three nodes.
-fn of_the_last_release() -> World {
+fn start_previous_release() -> TestCluster {
     let previous = env::var_os(PREVIOUS).unwrap_or_else(|| panic!("set {PREVIOUS}=$(tests/releases/build)"));
-    World::start_of(&PathBuf::from(previous).join("pollux"), 3)
+    TestCluster::start_with(&PathBuf::from(previous).join("pollux"), 3)
 }
 
 #[test]
 #[ignore = "builds the release before this one first: deploy/test --all"]
-fn nodes_of_two_successive_releases_are_one_cluster_and_a_vm_moves_between_them() {
-    let world = of_the_last_release();
-    let newer = World::newest();
-    let (guest, boot) = world.boot("n1");
-    let level = world.cluster("n1").level;
+fn vm_migrates_between_successive_releases() {
+    let cluster = start_previous_release();
+    let newer = TestCluster::current_binary();
+    let (guest, boot) = cluster.boot_vm("n1");
+    let level = cluster.status("n1").level;
 
     for (node, aside) in [("n1", "n2"), ("n2", "n3"), ("n3", "n1")] {
-        if world.vm(node, "web").on() == node {
-            world.moves(aside, aside);
+        if cluster.vm(node, "web").owner() == node {
+            cluster.migrate(aside, aside);
         }
-        world.stop(node);
-        world.install(node, &newer);
-        world.start_again(node);
-        world.complete();
+        cluster.stop(node);
+        cluster.install(node, &newer);
+        cluster.start_node(node);
+        cluster.wait_all_alive();
         // From the old to the new, and back where there still is an old one.
-        world.moves(aside, node);
-        world.moves(node, aside);
-        assert_eq!(guest.boot(), boot, "with {node} upgraded");
-        assert!(world.cluster(aside).level >= level);
+        cluster.migrate(aside, node);
+        cluster.migrate(node, aside);
+        assert_eq!(guest.boot_id(), boot, "with {node} upgraded");
+        assert!(cluster.status(aside).level >= level);
     }
-    world.healthy();
-    world.settled("n2");
+    cluster.wait_healthy();
+    cluster.wait_settled("n2");
 }
 
 #[test]
 #[ignore = "builds the release before this one first: deploy/test --all"]
-fn nodes_of_two_successive_releases_are_in_lockstep_and_each_takes_over_from_the_other() {
-    let world = of_the_last_release();
-    world.have_pools();
-    world.make_volume("data", "16M", &["n1", "n2"]);
-    let guest = world.create("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot();
-    guest.ask("FILL 8 random");
-    guest.ask("DIRTY 8 2");
-    guest.works_on_disk(1024, 50);
-    assert_eq!(world.protects("n1"), ("n1".into(), "n2".into()));
-    let watch = world.watch(&guest);
-    watch.is_under_way();
-    let is_pair = |owner: &str, second: &str| {
-        // Asked for again, it is tried at once: the faults before cost pair after pair.
-        let _ = world.pollux("n3", &["vm", "protect", "web", "lockstep", "--detach"]).code(0);
-        assert_eq!(world.is_protected_by("n3", second), owner);
-        world.copy_is_right("n3");
-        assert_eq!(guest.boot(), boot);
+fn lockstep_fails_over_between_successive_releases() {
+    let cluster = start_previous_release();
+    cluster.add_pools();
+    cluster.create_volume("data", "16M", &["n1", "n2"]);
+    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let boot = guest.boot_id();
+    guest.request("FILL 8 random");
+    guest.request("DIRTY 8 2");
+    guest.start_disk_workload(1024, 50);
+    assert_eq!(cluster.enable_lockstep("n1"), ("n1".into(), "n2".into()));
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+    let is_pair = |owner: &str, secondary: &str| {
+        // Repeating the request skips the backoff built up by earlier faults.
+        let _ = cluster.pollux("n3", &["vm", "protect", "web", "lockstep", "--detach"]).code(0);
+        assert_eq!(cluster.wait_protected_by("n3", secondary), owner);
+        cluster.verify_secondary("n3");
+        assert_eq!(guest.boot_id(), boot);
     };
     let upgrade = |node| {
-        world.install(node, &World::newest());
-        world.restart_under_guests(node);
-        world.complete();
+        cluster.install(node, &TestCluster::current_binary());
+        cluster.restart_keeping_guests(node);
+        cluster.wait_all_alive();
     };
 
     upgrade("n2");
     is_pair("n1", "n2");
-    // From its second death on, n2 returns with a remnant, of which n1 knows nothing.
-    for (dies, owner, second) in [("n1", "n2", "n1"), ("n2", "n1", "n2"), ("n2", "n1", "n2")] {
-        eprintln!("=== {dies} dies");
-        world.restart(dies);
-        is_pair(owner, second);
+    // From its second crash on, n2 returns with retained memory that n1 knows nothing about.
+    for (victim, owner, secondary) in [("n1", "n2", "n1"), ("n2", "n1", "n2"), ("n2", "n1", "n2")] {
+        eprintln!("=== {victim} dies");
+        cluster.restart(victim);
+        is_pair(owner, secondary);
     }
-    for (owner, second) in [("n2", "n1"), ("n1", "n2")] {
+    for (owner, secondary) in [("n2", "n1"), ("n1", "n2")] {
         eprintln!("=== a failover to {owner}");
-        let _ = world.pollux("n2", &["vm", "failover", "web"]).code(0);
-        is_pair(owner, second);
+        let _ = cluster.pollux("n2", &["vm", "failover", "web"]).code(0);
+        is_pair(owner, secondary);
     }
 
     upgrade("n1");
     is_pair("n2", "n1");
-    // If this version has a higher level, it rises under this pair, which then changes places without a copy.
+    // If this version has a higher level, it rises while this pair exists. The pair then swaps roles without a copy.
     upgrade("n3");
     is_pair("n2", "n1");
-    let moved: Value = world.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).json();
+    let moved: Value = cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).json();
     assert_eq!(moved["report"]["wire_bytes"], 0, "{moved}");
-    world.kill("n1");
-    world.runs_on("n2");
-    guest.disk_goes_on(SETTLE);
-    guest.checks_disk();
+    cluster.kill("n1");
+    cluster.wait_running_on("n2");
+    guest.wait_disk_progress(SETTLE);
+    guest.check_disk();
     guest.check_memory();
-    watch.finish().nothing_lost(&boot);
+    monitor.finish().assert_nothing_lost(&boot);
 }

@@ -1,22 +1,22 @@
-//! Calls: one request and one answer on a stream of their own. If there is no answer, the caller has to know whether
-//! the call may have been executed. A receiver executes only complete requests. So a failure before the last byte is
-//! handed to the transport means *surely not executed*; after that the outcome is *unknown* (safety rule 2).
+//! RPC calls: one request and one response on a dedicated stream. Without a response, the caller has to know whether
+//! the call may have run. A receiver executes only complete requests, so a failure before the last byte is handed to
+//! the transport means *definitely not executed*; after that the outcome is *unknown* (safety rule 2).
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use pollux_wire::{
-    frame::{Opening, StreamKind},
+    frame::{RequestHeader, StreamKind},
     limits, method as methods,
 };
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    dial::{self, To},
+    dial::{self, PeerAddress},
     endpoint::Endpoint,
     error::{CallError, NotSent, Unknown},
-    exchange::{self, Answer, AnswerError},
-    service::Class,
+    framing::{self, ResponseError, RpcResponse},
+    service::TrafficClass,
     stream::{DEADLINE, RecvStream, SendStream, StreamError},
 };
 
@@ -29,8 +29,8 @@ impl Endpoint {
     /// The error shows whether the call may have been executed: [`CallError::is_unknown`].
     pub async fn call(
         &self,
-        to: &To,
-        class: Class,
+        to: &PeerAddress,
+        class: TrafficClass,
         method: u16,
         body: Bytes,
         deadline: Duration,
@@ -45,12 +45,12 @@ impl Endpoint {
             .send(to, class, method, body, deadline, until)
             .await
             .map_err(|reason| CallError::NotSent { node: to.node, method, reason })?;
-        let answer = answer(&mut send, recv, deadline, until, limit_bytes).await;
+        let answer = await_response(&mut send, recv, deadline, until, limit_bytes).await;
         let node = to.node;
         match answer.map_err(|reason| CallError::Unknown { node, method, reason })? {
-            Answer::Done(body) => Ok(body),
-            Answer::Fault(fault) => Err(CallError::Fault { node, method, fault }),
-            Answer::Refused(fault) => Err(CallError::Refused { node, method, fault }),
+            RpcResponse::Done(body) => Ok(body),
+            RpcResponse::Fault(fault) => Err(CallError::Fault { node, method, fault }),
+            RpcResponse::Refused(fault) => Err(CallError::Refused { node, method, fault }),
         }
     }
 
@@ -58,8 +58,8 @@ impl Endpoint {
     /// sending again is safe.
     async fn send(
         &self,
-        to: &To,
-        class: Class,
+        to: &PeerAddress,
+        class: TrafficClass,
         method: u16,
         body: Bytes,
         deadline: Duration,
@@ -69,11 +69,11 @@ impl Endpoint {
         for _ in 0..2 {
             let connection = dial::connection(self.shared(), to, class, until).await?;
             let left = until.saturating_duration_since(Instant::now());
-            let opening = Opening {
+            let opening = RequestHeader {
                 kind: StreamKind::Call,
                 method,
                 body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
-                patience_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+                timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             };
             match timeout_at(until, request(&connection, opening, body.clone())).await {
                 Ok(Ok(streams)) => return Ok(streams),
@@ -87,12 +87,12 @@ impl Endpoint {
 
 async fn request(
     connection: &quinn::Connection,
-    opening: Opening,
+    opening: RequestHeader,
     body: Bytes,
 ) -> Result<(SendStream, RecvStream), StreamError> {
     let (send, recv) = connection.open_bi().await.map_err(|error| StreamError::Lost(error.to_string()))?;
     let (mut send, recv) = (SendStream::new(send), RecvStream::new(recv));
-    match exchange::write_opening(&mut send, opening, body).await {
+    match framing::write_request(&mut send, opening, body).await {
         // The receiver does not want the rest; its answer has the reason.
         Ok(()) | Err(StreamError::Abandoned(_)) => {}
         Err(error) => return Err(error),
@@ -102,18 +102,18 @@ async fn request(
     Ok((send, recv))
 }
 
-async fn answer(
+async fn await_response(
     send: &mut SendStream,
     mut recv: RecvStream,
     deadline: Duration,
     until: Instant,
     limit_bytes: usize,
-) -> Result<Answer, Unknown> {
-    match timeout_at(until, exchange::read_answer(&mut recv, limit_bytes)).await {
+) -> Result<RpcResponse, Unknown> {
+    match timeout_at(until, framing::read_response(&mut recv, limit_bytes)).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(AnswerError::Stream(error))) => Err(Unknown::Lost(error)),
-        Ok(Err(AnswerError::Malformed)) => Err(Unknown::Malformed),
-        Ok(Err(AnswerError::TooLarge { size_bytes })) => Err(Unknown::TooLarge { size_bytes, limit_bytes }),
+        Ok(Err(ResponseError::Stream(error))) => Err(Unknown::Lost(error)),
+        Ok(Err(ResponseError::Malformed)) => Err(Unknown::Malformed),
+        Ok(Err(ResponseError::TooLarge { size_bytes })) => Err(Unknown::TooLarge { size_bytes, limit_bytes }),
         Err(_) => {
             send.reset(DEADLINE);
             recv.stop(DEADLINE);

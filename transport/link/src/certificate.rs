@@ -10,16 +10,16 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::role::Role;
+use crate::role::PeerRole;
 
-/// A certificate without the contents of a node's certificate.
+/// The certificate is not a valid node certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// Not X.509 in DER.
     #[error("it is not an X.509 certificate")]
     Unreadable,
     /// Without an identity, or with more than one.
-    #[error("it carries no single pollux://CLUSTER/ROLE/NODE identity")]
+    #[error("it does not contain exactly one pollux://CLUSTER/ROLE/NODE identity")]
     NoIdentity,
     /// Without a common name.
     #[error("it carries no node name")]
@@ -28,14 +28,14 @@ pub enum CertificateError {
 
 /// The contents of a node's certificate. Trust them only if the certificate was verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Claims {
+pub(crate) struct CertificateClaims {
     pub(crate) cluster: ClusterId,
-    pub(crate) role: Role,
+    pub(crate) role: PeerRole,
     pub(crate) node: NodeId,
     pub(crate) name: String,
 }
 
-impl Claims {
+impl CertificateClaims {
     pub(crate) fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| CertificateError::Unreadable)?;
         let names = certificate.subject_alternative_name().ok().flatten().ok_or(CertificateError::NoIdentity)?.value;
@@ -68,7 +68,7 @@ impl Claims {
     }
 }
 
-fn parse_uri(uri: &str) -> Option<(ClusterId, Role, NodeId)> {
+fn parse_uri(uri: &str) -> Option<(ClusterId, PeerRole, NodeId)> {
     let mut parts = uri.strip_prefix("pollux://")?.split('/');
     let (cluster, role, node) = (parts.next()?, parts.next()?, parts.next()?);
     let id = NodeId(node.parse().ok()?);
@@ -76,7 +76,7 @@ fn parse_uri(uri: &str) -> Option<(ClusterId, Role, NodeId)> {
     if parts.next().is_some() || id.0 == 0 || id.0.to_string() != node {
         return None;
     }
-    Some((cluster.parse().ok()?, Role::parse(role)?, id))
+    Some((cluster.parse().ok()?, PeerRole::parse(role)?, id))
 }
 
 /// The server name for which a node's certificate is checked.
@@ -91,7 +91,7 @@ pub struct Fingerprint(pub [u8; 32]);
 impl Fingerprint {
     /// The fingerprint of these bytes.
     #[must_use]
-    pub fn of(der: &[u8]) -> Self {
+    pub fn compute(der: &[u8]) -> Self {
         Self(sha256(der))
     }
 }
@@ -119,11 +119,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_has_one_spelling() {
+    fn identity_uri_must_be_canonical() {
         let cluster = "000102030405060708090a0b0c0d0e0f";
         let good = format!("pollux://{cluster}/witness/17");
         let (id, role, node) = parse_uri(&good).unwrap();
-        assert_eq!((id.to_string().as_str(), role, node), (cluster, Role::Witness, NodeId(17)));
+        assert_eq!((id.to_string().as_str(), role, node), (cluster, PeerRole::Witness, NodeId(17)));
         for bad in [
             format!("pollux://{cluster}/witness/017"),
             format!("pollux://{cluster}/witness/0"),

@@ -1,7 +1,7 @@
-//! Cubic congestion control that steps aside when the endpoint closes. Quinn delays the closing packet while the window
-//! is full, and a closing connection never learns that its window has room again (quinn 2785, fixed after 0.11.19): a
-//! peer in the middle of a transfer would have to wait for its idle timeout. After the endpoint closes, only that
-//! packet is left to send, so the window no longer matters.
+//! Cubic congestion control that is bypassed when the endpoint closes. Quinn delays the close packet while the window
+//! is full, and a closing connection never sees its window reopen (quinn 2785, fixed after 0.11.19), so a peer in
+//! mid-transfer would wait for its idle timeout. After the close only that packet is left to send, so the window no
+//! longer matters.
 
 use std::{
     any::Any,
@@ -15,7 +15,7 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use crate::transport::MTU_MAX;
+use crate::quic_config::MTU_MAX;
 
 /// Initial congestion window, in bytes: twenty of the largest datagrams. Nodes are close to each other, and a gigabit
 /// link carries this in a millisecond; quinn's 12,000 bytes have room for only one such datagram.
@@ -23,40 +23,40 @@ const INITIAL_WINDOW_BYTES: u64 = 20 * MTU_MAX as u64;
 
 /// True while the endpoint is closing; shared by all of its connections.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Closing(Arc<AtomicBool>);
+pub(crate) struct ClosingFlag(Arc<AtomicBool>);
 
-impl Closing {
+impl ClosingFlag {
     pub(crate) fn begin(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-pub(crate) struct Congestion {
-    closing: Closing,
+pub(crate) struct CongestionFactory {
+    closing: ClosingFlag,
     cubic: Arc<CubicConfig>,
 }
 
-impl Congestion {
-    pub(crate) fn new(closing: Closing) -> Self {
+impl CongestionFactory {
+    pub(crate) fn new(closing: ClosingFlag) -> Self {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(INITIAL_WINDOW_BYTES);
         Self { closing, cubic: Arc::new(cubic) }
     }
 }
 
-impl ControllerFactory for Congestion {
+impl ControllerFactory for CongestionFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let inner = self.cubic.clone().build(now, current_mtu);
-        Box::new(Closable { closing: self.closing.clone(), inner })
+        Box::new(ClosableController { closing: self.closing.clone(), inner })
     }
 }
 
-struct Closable {
-    closing: Closing,
+struct ClosableController {
+    closing: ClosingFlag,
     inner: Box<dyn Controller>,
 }
 
-impl Controller for Closable {
+impl Controller for ClosableController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.inner.on_sent(now, bytes, last_packet_number);
     }

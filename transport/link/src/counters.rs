@@ -1,5 +1,4 @@
-//! The counters of an endpoint, from its binding on. A refusal is counted by the refusing side, and is an error for the
-//! other.
+//! Counters of an endpoint since it was bound. The refusing side counts a refusal; the other side gets an error.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +6,7 @@ use serde::Serialize;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A reading of all counters. They only increase.
+        /// A snapshot of all counters. They only increase.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
         pub struct Counters {
             $($(#[$doc])* pub $name: u64,)*
@@ -22,7 +21,7 @@ macro_rules! counters {
 
         #[derive(Debug, Default)]
         pub(crate) struct Counting {
-            $(pub(crate) $name: Count,)*
+            $(pub(crate) $name: AtomicCounter,)*
         }
 
         impl Counting {
@@ -35,10 +34,10 @@ macro_rules! counters {
 
 /// One counter.
 #[derive(Debug, Default)]
-pub(crate) struct Count(AtomicU64);
+pub(crate) struct AtomicCounter(AtomicU64);
 
-impl Count {
-    pub(crate) fn add(&self) {
+impl AtomicCounter {
+    pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -18,30 +18,30 @@ use rustix::net::sockopt;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    congestion::Closing,
+    congestion::ClosingFlag,
     counters::{Counters, Counting},
     dial::{self, PathStats},
     error::BindError,
-    faults::{Disturbance, Faults},
-    identity::Identity,
-    repeated::Repeated,
-    serve,
-    service::{Class, Service},
+    fault_injection::{LinkFault, LinkFaultInjector},
+    identity::NodeIdentity,
+    listener,
+    log_limiter::PeerLogLimiter,
+    quic_config,
+    service::{LinkService, TrafficClass},
     simulation,
-    socket::WatchedSocket,
-    tls::Tls,
-    transport,
+    socket::InspectingSocket,
+    tls::TlsConfigs,
 };
 
-/// Maximum time for closing: until peers know of it and all tasks have ended.
-const CLOSE_MAX: Duration = Duration::from_secs(3);
+/// Time limit for notifying peers of the close and for all tasks to finish.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Size of the socket's buffer in each direction, in bytes. The usual 208 KiB overflow before a busy host gets round to
 /// reading.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The limits of an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct EndpointLimits {
     /// Peers to which this node has a connection, or is opening one.
     pub peers: usize,
     /// Connections from peers.
@@ -56,7 +56,7 @@ pub struct Limits {
     pub sessions_per_connection: usize,
 }
 
-impl Default for Limits {
+impl Default for EndpointLimits {
     fn default() -> Self {
         Self {
             peers: 256,
@@ -72,55 +72,62 @@ impl Default for Limits {
 /// The parameters of an endpoint.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Binding {
+pub struct EndpointOptions {
     /// The address to listen on; port 0 selects any free port.
     pub address: SocketAddr,
     /// The identity of this node.
-    pub identity: Identity,
+    pub identity: NodeIdentity,
     /// The limits.
-    pub limits: Limits,
+    pub limits: EndpointLimits,
     /// New addresses of peers that have moved, by their old ones.
     pub moved: BTreeMap<SocketAddr, SocketAddr>,
     /// A simulated network instead of the kernel's.
-    pub socket: Option<simulation::Socket>,
+    pub socket: Option<simulation::SimulatedSocket>,
     /// The protocol version to use: [`VERSION`]. Other values only serve to test the refusal of other versions.
     pub version: u8,
 }
 
-impl Binding {
-    /// Parameters with the ordinary limits, on the kernel's network.
+impl EndpointOptions {
+    /// Options with the default limits, on a real socket.
     #[must_use]
-    pub fn new(address: SocketAddr, identity: Identity) -> Self {
-        Self { address, identity, limits: Limits::default(), moved: BTreeMap::new(), socket: None, version: VERSION }
+    pub fn new(address: SocketAddr, identity: NodeIdentity) -> Self {
+        Self {
+            address,
+            identity,
+            limits: EndpointLimits::default(),
+            moved: BTreeMap::new(),
+            socket: None,
+            version: VERSION,
+        }
     }
 }
 
 /// A bound endpoint. Clones are the same endpoint; when the last one is dropped it closes without waiting.
 #[derive(Clone)]
 pub struct Endpoint {
-    handle: Arc<Handle>,
+    handle: Arc<EndpointHandle>,
 }
 
-/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`Shared`], not this.
-struct Handle {
-    shared: Arc<Shared>,
+/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`EndpointState`], not this.
+struct EndpointHandle {
+    shared: Arc<EndpointState>,
 }
 
 /// The state that the endpoint's tasks share.
-pub(crate) struct Shared {
-    pub(crate) identity: Identity,
-    pub(crate) limits: Limits,
+pub(crate) struct EndpointState {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) limits: EndpointLimits,
     pub(crate) version: u8,
-    pub(crate) tls: Tls,
-    pub(crate) counting: Arc<Counting>,
-    pub(crate) service: Arc<dyn Service>,
-    pub(crate) peers: Mutex<HashMap<(NodeId, Class), dial::State>>,
+    pub(crate) tls: TlsConfigs,
+    pub(crate) counters: Arc<Counting>,
+    pub(crate) service: Arc<dyn LinkService>,
+    pub(crate) peers: Mutex<HashMap<(NodeId, TrafficClass), dial::DialState>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    pub(crate) closing: Closing,
+    pub(crate) closing: ClosingFlag,
     pub(crate) moved: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
-    pub(crate) strangers: Repeated,
-    faults: Arc<Faults>,
+    pub(crate) rejection_log: PeerLogLimiter,
+    faults: Arc<LinkFaultInjector>,
     local: SocketAddr,
     quinn: Mutex<Option<quinn::Endpoint>>,
 }
@@ -137,13 +144,13 @@ impl Endpoint {
     ///
     /// # Errors
     /// If the address cannot be bound or the identity cannot be used.
-    pub fn bind(binding: Binding, service: Arc<dyn Service>) -> Result<Self, BindError> {
-        let Binding { address, identity, limits, moved, socket, version } = binding;
+    pub fn bind(options: EndpointOptions, service: Arc<dyn LinkService>) -> Result<Self, BindError> {
+        let EndpointOptions { address, identity, limits, moved, socket, version } = options;
         let at = |source| BindError::Socket { address, source };
-        let counting = Arc::new(Counting::default());
-        let tls = Tls::new(&identity, counting.clone())?;
+        let counters = Arc::new(Counting::default());
+        let tls = TlsConfigs::new(&identity, counters.clone())?;
         let tasks = TaskTracker::new();
-        let closing = Closing::default();
+        let closing = ClosingFlag::default();
         let runtime: Arc<dyn Runtime> = Arc::new(TrackedRuntime { tasks: tasks.clone() });
         let seed = socket.as_ref().map(|socket| socket.seed);
         let socket = match socket {
@@ -151,33 +158,33 @@ impl Endpoint {
             None => open_socket(address).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(at)?,
         };
         let local = socket.local_addr().map_err(at)?;
-        let faults = Arc::new(Faults::new(&socket));
+        let faults = Arc::new(LinkFaultInjector::new(&socket));
         let quinn = quinn::Endpoint::new_with_abstract_socket(
-            transport::endpoint(&identity, counting.clone(), seed),
-            Some(transport::server(&tls, closing.clone())?),
-            Arc::new(WatchedSocket::new(socket, counting.clone(), faults.clone())),
+            quic_config::endpoint(&identity, counters.clone(), seed),
+            Some(quic_config::server(&tls, closing.clone())?),
+            Arc::new(InspectingSocket::new(socket, counters.clone(), faults.clone())),
             runtime,
         )
         .map_err(at)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EndpointState {
             identity,
             limits,
             version,
             tls,
-            counting,
+            counters,
             service,
             peers: Mutex::default(),
             tasks,
             stop: CancellationToken::new(),
             closing,
             moved: Mutex::new(moved),
-            strangers: Repeated::default(),
+            rejection_log: PeerLogLimiter::default(),
             faults,
             local,
             quinn: Mutex::new(Some(quinn.clone())),
         });
-        shared.tasks.spawn(serve::accept(shared.clone(), quinn));
-        Ok(Self { handle: Arc::new(Handle { shared }) })
+        shared.tasks.spawn(listener::accept(shared.clone(), quinn));
+        Ok(Self { handle: Arc::new(EndpointHandle { shared }) })
     }
 
     /// The address on which it listens.
@@ -188,20 +195,20 @@ impl Endpoint {
 
     /// The identity of this node.
     #[must_use]
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.shared().identity
     }
 
     /// The counters since it was bound.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        self.shared().counting.read()
+        self.shared().counters.read()
     }
 
     /// Statistics of the connection to a peer. `None` if this node has not opened one.
     #[must_use]
-    pub fn path(&self, node: NodeId, class: Class) -> Option<PathStats> {
-        dial::path(self.shared(), node, class)
+    pub fn path_stats(&self, node: NodeId, class: TrafficClass) -> Option<PathStats> {
+        dial::path_stats(self.shared(), node, class)
     }
 
     /// Drops the new addresses of moved peers, once every node knows them.
@@ -215,15 +222,15 @@ impl Endpoint {
         dial::forget(self.shared(), node);
     }
 
-    /// Disturbs the traffic with some peers on purpose, until a deadline. This replaces an earlier disturbance.
-    pub fn disturb(&self, disturbance: Disturbance) {
+    /// Injects a fault into the traffic with some peers, until a deadline. Replaces any earlier fault.
+    pub fn inject_fault(&self, fault: LinkFault) {
         let shared = self.shared();
-        let delivering = shared.faults.begin(disturbance);
+        let delivering = shared.faults.begin(fault);
         shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(delivering));
     }
 
-    /// Ends a disturbance before its time.
-    pub fn calm(&self) {
+    /// Ends an injected fault early.
+    pub fn clear_fault(&self) {
         self.shared().faults.end();
     }
 
@@ -231,7 +238,7 @@ impl Endpoint {
     /// peers know of it and every task has ended. The address is free afterwards. Closing twice is allowed.
     pub async fn close(&self) {
         let shared = self.shared();
-        let quinn = shared.shut();
+        let quinn = shared.shut_down();
         shared.tasks.close();
         let ended = async {
             if let Some(quinn) = quinn {
@@ -239,30 +246,30 @@ impl Endpoint {
             }
             shared.tasks.wait().await;
         };
-        if tokio::time::timeout(CLOSE_MAX, ended).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, ended).await.is_err() {
             tracing::warn!(local = %shared.local, tasks = shared.tasks.len(), "closed with tasks still running");
         }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<EndpointState> {
         &self.handle.shared
     }
 }
 
-impl Drop for Handle {
+impl Drop for EndpointHandle {
     fn drop(&mut self) {
-        self.shared.shut();
+        self.shared.shut_down();
         self.shared.tasks.close();
     }
 }
 
-impl Shared {
+impl EndpointState {
     /// `None` once closed.
     pub(crate) fn quinn(&self) -> Option<quinn::Endpoint> {
         self.quinn.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn shut(&self) -> Option<quinn::Endpoint> {
+    fn shut_down(&self) -> Option<quinn::Endpoint> {
         self.stop.cancel();
         self.closing.begin();
         let quinn = self.quinn.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -3,11 +3,11 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use pollux_wire::{
-    handshake::Verdict,
+    handshake::HandshakeVerdict,
     id::{ClusterId, NodeId},
 };
 
-use crate::{service::Fault, stream::StreamError, tls::TlsError};
+use crate::{service::RpcFault, stream::StreamError, tls::TlsError};
 
 /// An endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum BindError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
     /// Nobody answered.
-    #[error("nobody answers at {address} (UDP, waited {waited:?}): is pollux running there, and is the port open?")]
+    #[error("no response from {address} (UDP, waited {waited:?}): is pollux running there, and is the port open?")]
     Unreachable {
         /// The address.
         address: SocketAddr,
@@ -54,7 +54,7 @@ pub enum DialError {
         theirs: Option<ClusterId>,
     },
     /// Another node answers at that address.
-    #[error("at {address} answers {}, not {expected}: was the address given to another host?", found.map_or("somebody else".to_owned(), |id| id.to_string()))]
+    #[error("found {} at {address} instead of {expected}: was the address reassigned to another host?", found.map_or("an unknown peer".to_owned(), |id| id.to_string()))]
     WrongNode {
         /// The address.
         address: SocketAddr,
@@ -79,18 +79,18 @@ pub enum DialError {
         /// The address.
         address: SocketAddr,
         /// The verdict.
-        verdict: Verdict,
+        verdict: HandshakeVerdict,
     },
     /// The other side does not speak the protocol.
     #[error("the service at {address} does not speak the Pollux protocol: {detail}")]
     NotPollux {
         /// The address.
         address: SocketAddr,
-        /// The deviation.
+        /// The protocol violation.
         detail: String,
     },
     /// The connection broke during its setup.
-    #[error("the connection to {address} broke while it was set up: {detail}")]
+    #[error("the connection to {address} failed during setup: {detail}")]
     Broken {
         /// The address.
         address: SocketAddr,
@@ -104,7 +104,7 @@ pub enum DialError {
         max: usize,
     },
     /// The caller's deadline passed first.
-    #[error("the connection to {address} was not open in time")]
+    #[error("timed out connecting to {address}")]
     Deadline {
         /// The address.
         address: SocketAddr,
@@ -117,7 +117,7 @@ pub enum DialError {
 /// A call ended without an answer.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Surely not executed: it was never sent completely.
+    /// Definitely not executed: it was never sent completely.
     #[error("call {method} did not reach {node}")]
     NotSent {
         /// The node that was called.
@@ -128,8 +128,8 @@ pub enum CallError {
         #[source]
         reason: NotSent,
     },
-    /// Surely not executed: larger than the method permits.
-    #[error("call {method} has {size_bytes} bytes, more than the {limit_bytes} it may have")]
+    /// Definitely not executed: larger than the method permits.
+    #[error("call {method} has {size_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge {
         /// The method.
         method: u16,
@@ -138,7 +138,7 @@ pub enum CallError {
         /// The limit, in bytes.
         limit_bytes: usize,
     },
-    /// Surely not executed: the receiver refused it before the service saw it.
+    /// Definitely not executed: the receiver refused it before the service saw it.
     #[error("{node} refused call {method}: {fault}")]
     Refused {
         /// The node that refused.
@@ -146,7 +146,7 @@ pub enum CallError {
         /// The method.
         method: u16,
         /// The fault.
-        fault: Fault,
+        fault: RpcFault,
     },
     /// Sent without an answer: it may have been executed, or may still be.
     #[error("the outcome of call {method} to {node} is unknown")]
@@ -160,14 +160,14 @@ pub enum CallError {
         reason: Unknown,
     },
     /// The service reported a failure.
-    #[error("{node} failed at call {method}: {fault}")]
+    #[error("call {method} failed on {node}: {fault}")]
     Fault {
         /// The node.
         node: NodeId,
         /// The method.
         method: u16,
         /// The fault that it reported.
-        fault: Fault,
+        fault: RpcFault,
     },
 }
 
@@ -178,10 +178,10 @@ impl CallError {
         matches!(self, Self::Unknown { .. })
     }
 
-    /// True if it was surely not executed. A fault does not settle that: the service was called, and the fault's code
-    /// has to tell what it did before it failed.
+    /// True if the call was definitely not executed. False for a fault: the service was called, and the fault code has
+    /// to show what it did before it failed.
     #[must_use]
-    pub const fn is_surely_not_executed(&self) -> bool {
+    pub const fn is_definitely_not_executed(&self) -> bool {
         matches!(self, Self::NotSent { .. } | Self::TooLarge { .. } | Self::Refused { .. })
     }
 }
@@ -204,16 +204,16 @@ pub enum NotSent {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Unknown {
     /// There was no answer before the deadline.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Deadline(Duration),
     /// The connection was lost, or the receiver gave up, before the answer arrived.
-    #[error("the connection was lost before the answer came")]
+    #[error("the connection was lost before the response arrived")]
     Lost(#[source] StreamError),
     /// The answer is malformed.
-    #[error("the answer is malformed")]
+    #[error("the response is malformed")]
     Malformed,
     /// The answer is too large.
-    #[error("the answer has {size_bytes} bytes, more than the {limit_bytes} it may have")]
+    #[error("the response has {size_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge {
         /// Its size, in bytes.
         size_bytes: usize,
@@ -237,7 +237,7 @@ pub enum OpenError {
         source: DialError,
     },
     /// The header is too large.
-    #[error("the header of session {kind} has {size_bytes} bytes, more than the {limit_bytes} it may have")]
+    #[error("the header of session {kind} has {size_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge {
         /// The kind.
         kind: u16,
@@ -254,10 +254,10 @@ pub enum OpenError {
         /// The kind.
         kind: u16,
         /// The fault.
-        fault: Fault,
+        fault: RpcFault,
     },
     /// It was not open before the deadline.
-    #[error("session {kind} to {node} was not open within {deadline:?}")]
+    #[error("session {kind} to {node} did not open within {deadline:?}")]
     Deadline {
         /// The node that was called.
         node: NodeId,
@@ -267,7 +267,7 @@ pub enum OpenError {
         deadline: Duration,
     },
     /// The connection was lost while the session was opened.
-    #[error("session {kind} to {node} was lost while it was opened")]
+    #[error("session {kind} to {node} was lost while opening")]
     Lost {
         /// The node that was called.
         node: NodeId,
@@ -278,7 +278,7 @@ pub enum OpenError {
         source: StreamError,
     },
     /// The answer is malformed.
-    #[error("{node} sent a malformed answer to session {kind}")]
+    #[error("{node} sent a malformed response to session {kind}")]
     Malformed {
         /// The node.
         node: NodeId,

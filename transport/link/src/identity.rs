@@ -1,5 +1,5 @@
-//! The identity of this node: its key, its certificate and the authority that it trusts, in one file, so that they
-//! cannot be replaced partially. Issued once (by the founder or by a join), then read at every start.
+//! The identity of this node: its key, its certificate and the CA that it trusts, in one file so that they are replaced
+//! atomically. Issued once (at bootstrap or join), then read at every start.
 
 use std::{io, path::Path, path::PathBuf};
 
@@ -8,10 +8,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    certificate::{CertificateError, Claims, Fingerprint},
-    keep::{self, Unread},
+    certificate::{CertificateClaims, CertificateError, Fingerprint},
     key::{KeyError, NodeKey},
-    role::Role,
+    role::PeerRole,
+    secret_file::{self, SecretReadError},
 };
 
 /// The file's name in a node's state directory.
@@ -21,7 +21,7 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// This node has none.
-    #[error("this node has no identity yet ({} does not exist): found a cluster or join one", .0.display())]
+    #[error("this node has no identity yet ({} does not exist): create a cluster or join one", .0.display())]
     Missing(PathBuf),
     /// The file cannot be read or written.
     #[error("cannot access the identity in {}", .path.display())]
@@ -33,7 +33,8 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// Users other than the owner can read the private key.
-    #[error("{} is open to others (mode bits {bits:03o}): the key may be known; set mode 0600 and consider a new identity", .path.display())]
+    #[error("{} is accessible to other users (mode bits {bits:03o}): the key may be compromised; set mode 0600 and \
+        consider a new identity", .path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -55,16 +56,16 @@ pub enum IdentityError {
 }
 
 impl NodeKey {
-    /// The key in `path`, with mode 0600; if there is none, a new one is made and written there. A joining node writes
-    /// its key before it sends its first request: if the answer is lost, the cluster recognises the node by the key.
+    /// Loads the key from `path` (mode 0600), or generates and saves one. A joining node saves its key before its first
+    /// request: if the response is lost, the cluster recognises the node by the key.
     ///
     /// # Errors
     /// If the file cannot be read or written, contains no key, or is accessible to others.
-    pub fn kept(path: &Path) -> Result<Self, IdentityError> {
-        match keep::read_private(path).map_err(|unread| IdentityError::unread(path, unread))? {
+    pub fn load_or_generate(path: &Path) -> Result<Self, IdentityError> {
+        match secret_file::read_private(path).map_err(|error| IdentityError::from_read_error(path, error))? {
             None => {
                 let key = Self::generate()?;
-                keep::write(path, &keep::pem("PRIVATE KEY", key.private_der().secret_der()))
+                secret_file::write(path, &secret_file::pem("PRIVATE KEY", key.private_der().secret_der()))
                     .map_err(|source| IdentityError::Io { path: path.to_owned(), source })?;
                 Ok(key)
             }
@@ -77,43 +78,43 @@ impl NodeKey {
 }
 
 impl IdentityError {
-    fn unread(path: &Path, unread: Unread) -> Self {
+    fn from_read_error(path: &Path, error: SecretReadError) -> Self {
         let path = path.to_owned();
-        match unread {
-            Unread::Io(source) => Self::Io { path, source },
-            Unread::Exposed(bits) => Self::Exposed { path, bits },
+        match error {
+            SecretReadError::Io(source) => Self::Io { path, source },
+            SecretReadError::Exposed(bits) => Self::Exposed { path, bits },
         }
     }
 }
 
 /// A node's identity. Its parts have been checked against each other.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct NodeIdentity {
     cluster: ClusterId,
     node: NodeId,
     name: String,
-    role: Role,
+    role: PeerRole,
     certificate: CertificateDer<'static>,
     ca: CertificateDer<'static>,
     key: NodeKey,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Combines the parts of an identity.
     ///
     /// # Errors
     /// If the certificate is not that of a node, or was issued by another authority or for another key.
     pub fn new(certificate: Vec<u8>, ca: Vec<u8>, key: NodeKey) -> Result<Self, IdentityError> {
-        let claims = Claims::read(&certificate)?;
+        let claims = CertificateClaims::read(&certificate)?;
         let (_, own) = X509Certificate::from_der(&certificate).map_err(|_| CertificateError::Unreadable)?;
         let (_, authority) = X509Certificate::from_der(&ca).map_err(|_| CertificateError::Unreadable)?;
         if own.public_key().subject_public_key.data.as_ref() != key.public() {
             return Err(IdentityError::Damaged("the certificate is for another key"));
         }
         if own.verify_signature(Some(authority.public_key())).is_err() {
-            return Err(IdentityError::Damaged("the certificate was issued by another authority"));
+            return Err(IdentityError::Damaged("the certificate was issued by another CA"));
         }
-        let Claims { cluster, role, node, name } = claims;
+        let CertificateClaims { cluster, role, node, name } = claims;
         Ok(Self { cluster, node, name, role, certificate: certificate.into(), ca: ca.into(), key })
     }
 
@@ -123,7 +124,7 @@ impl Identity {
     /// The directory has none, it is damaged, or others can read the key.
     pub fn load(directory: &Path) -> Result<Self, IdentityError> {
         let path = directory.join(IDENTITY_FILE);
-        let read = keep::read_private(&path).map_err(|unread| IdentityError::unread(&path, unread))?;
+        let read = secret_file::read_private(&path).map_err(|error| IdentityError::from_read_error(&path, error))?;
         Self::from_pem(&read.ok_or(IdentityError::Missing(path))?)
     }
 
@@ -148,20 +149,20 @@ impl Identity {
     pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
         let path = directory.join(IDENTITY_FILE);
         match Self::load(directory) {
-            Ok(there) if there.certificate == self.certificate => return Ok(()),
+            Ok(existing) if existing.certificate == self.certificate => return Ok(()),
             Err(IdentityError::Missing(_)) => {}
             Ok(_) | Err(_) => return Err(IdentityError::Exists(path)),
         }
-        keep::write(&path, &self.to_pem()).map_err(|source| IdentityError::Io { path, source })
+        secret_file::write(&path, &self.to_pem()).map_err(|source| IdentityError::Io { path, source })
     }
 
-    /// All of it, the private key too.
+    /// The identity as PEM, including the private key.
     #[must_use]
     pub fn to_pem(&self) -> String {
         [
-            keep::pem("PRIVATE KEY", self.key.private_der().secret_der()),
-            keep::pem("CERTIFICATE", &self.certificate),
-            keep::pem("CERTIFICATE", &self.ca),
+            secret_file::pem("PRIVATE KEY", self.key.private_der().secret_der()),
+            secret_file::pem("CERTIFICATE", &self.certificate),
+            secret_file::pem("CERTIFICATE", &self.ca),
         ]
         .concat()
     }
@@ -186,7 +187,7 @@ impl Identity {
 
     /// The role of the node.
     #[must_use]
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> PeerRole {
         self.role
     }
 
@@ -202,16 +203,16 @@ impl Identity {
         self.key.public()
     }
 
-    /// The cluster authority's certificate, X.509 in DER.
+    /// The cluster CA's certificate, X.509 in DER.
     #[must_use]
     pub fn ca(&self) -> &[u8] {
         &self.ca
     }
 
-    /// The fingerprint of the authority, which join tokens contain.
+    /// The CA's fingerprint, which join tokens contain.
     #[must_use]
     pub fn ca_fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.ca)
+        Fingerprint::compute(&self.ca)
     }
 
     /// The node's own certificate first, then the authority's: a joiner needs both to check its token.

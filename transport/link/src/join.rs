@@ -1,6 +1,5 @@
-//! The joining side of a join. The order matters: first the server proves that it belongs to the cluster, with a chain
-//! that ends in the authority that the token names; then the secret is sent; then the reply is checked before it is
-//! used.
+//! Client side of a join. The order matters: first the server proves that it belongs to the cluster, with a chain that
+//! ends in the token's CA; then the secret is sent; then the reply is verified before use.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -11,11 +10,11 @@ use std::{
 use bytes::Bytes;
 use pollux_wire::{
     VERSION, fault,
-    frame::{Opening, StreamKind},
-    handshake::{Hello, Purpose},
+    frame::{RequestHeader, StreamKind},
+    handshake::{ConnectionPurpose, Hello},
     id::NodeId,
     join::{JoinReply, JoinRequest},
-    limits::{JOIN_BYTES_MAX, Limit},
+    limits::{JOIN_BYTES_MAX, SizeLimit},
     record,
 };
 use tokio::time::{Instant, timeout_at};
@@ -23,21 +22,21 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     certificate::Fingerprint,
-    congestion::Closing,
+    congestion::ClosingFlag,
     dial::verified_claims,
+    dial_errors::{DialTarget, check_handshake, classify_error},
     endpoint::TrackedRuntime,
     error::DialError,
-    exchange::{self, Answer, AnswerError},
-    explain::{Destination, explain, explain_greeting},
-    greet,
-    identity::{Identity, IdentityError},
+    framing::{self, ResponseError, RpcResponse},
+    hello,
+    identity::{IdentityError, NodeIdentity},
     key::{KeyError, NodeKey},
-    role::Role,
-    service::{Class, Fault},
+    quic_config,
+    role::PeerRole,
+    service::{RpcFault, TrafficClass},
     stream::{RecvStream, SendStream},
-    tls::{self, Record},
-    token::Token,
-    transport,
+    tls::{self, RejectionSlot},
+    token::JoinToken,
 };
 
 /// Minimum time for an address of the token before the next one is tried.
@@ -45,10 +44,10 @@ const ATTEMPT_MIN: Duration = Duration::from_secs(2);
 
 /// A new member of the cluster.
 #[derive(Debug, Clone)]
-pub struct Joined {
+pub struct JoinedNode {
     /// The identity of this node. Not yet on disk.
-    pub identity: Identity,
-    /// The earlier members.
+    pub identity: NodeIdentity,
+    /// The existing members.
     pub members: Vec<(NodeId, SocketAddr)>,
 }
 
@@ -64,7 +63,7 @@ pub enum JoinError {
         found: String,
     },
     /// No address of the token led to the cluster. The secret was not sent.
-    #[error("no address in the token leads to the cluster; the last error was: {last}")]
+    #[error("cannot reach the cluster at any address in the token; last error: {last}")]
     Unreachable {
         /// The error of the address that was tried last.
         #[source]
@@ -72,9 +71,9 @@ pub enum JoinError {
     },
     /// The service at the address is not the cluster that the token names. The secret was not sent.
     #[error(
-        "the service at {address} is not the cluster that issued the token (it has another authority); the secret was not sent"
+        "the service at {address} is not the cluster that issued the token (it has a different CA); the secret was not sent"
     )]
-    WrongAuthority {
+    WrongCa {
         /// The address.
         address: SocketAddr,
     },
@@ -97,15 +96,17 @@ pub enum JoinError {
     TokenUsed,
     /// The cluster refused for another reason.
     #[error("the cluster refused: {0}")]
-    Refused(Fault),
-    /// The request was sent without an answer. The node may have been admitted; repeating the join with the same token
-    /// and the same key settles that, and returns the lost answer.
-    #[error("no answer to the join, so this node may have been admitted or not: run the same command again")]
+    Refused(RpcFault),
+    /// The request got no response, so the node may have been admitted. Retrying with the same token and key resolves
+    /// that, and returns the lost response.
+    #[error(
+        "no response to the join request, so this node may or may not have been admitted: run the same command again"
+    )]
     Unknown,
     /// The cluster's answer is inconsistent.
-    #[error("the cluster's answer is unusable: {0}")]
+    #[error("the cluster's response is invalid: {0}")]
     BadReply(&'static str),
-    /// The issued certificate does not make an identity.
+    /// The issued certificate is not a valid identity.
     #[error("the issued certificate is unusable")]
     Identity(#[from] IdentityError),
     /// The key cannot be used.
@@ -119,12 +120,12 @@ pub enum JoinError {
 /// # Errors
 /// Each error shows whether the token may have been used: only [`JoinError::Unknown`] leaves that open.
 pub async fn join(
-    token: &Token,
+    token: &JoinToken,
     name: &str,
     listen: SocketAddr,
     key: &NodeKey,
     deadline: Duration,
-) -> Result<Joined, JoinError> {
+) -> Result<JoinedNode, JoinError> {
     if token.node_name != name {
         return Err(JoinError::WrongName { expected: token.node_name.clone(), found: name.to_owned() });
     }
@@ -141,14 +142,14 @@ pub async fn join(
             until.saturating_duration_since(Instant::now()) / u32::try_from(token.addresses.len() - tried).unwrap_or(1);
         let dial_until = (Instant::now() + share.max(ATTEMPT_MIN)).min(until);
         let error = match attempt(token, *address, &request, dial_until, until).await {
-            Ok(reply) => return admitted(token, name, key, reply),
+            Ok(reply) => return verify_reply(token, name, key, reply),
             Err(error) => error,
         };
         tracing::warn!(%address, %error, "could not join through this address");
         // Other addresses are worth trying only if nothing was decided.
         let undecided = match &error {
-            JoinError::Unreachable { .. } | JoinError::WrongAuthority { .. } => true,
-            JoinError::Refused(fault) => matches!(fault.code, fault::ASK_ANOTHER | fault::BUSY | fault::CLOSING),
+            JoinError::Unreachable { .. } | JoinError::WrongCa { .. } => true,
+            JoinError::Refused(fault) => matches!(fault.code, fault::TRY_ANOTHER_NODE | fault::BUSY | fault::CLOSING),
             JoinError::WrongName { .. }
             | JoinError::Version { .. }
             | JoinError::TokenUnknown
@@ -162,16 +163,16 @@ pub async fn join(
         if !undecided {
             return Err(error);
         }
-        // An authority that does not match is more important than an address that does not answer.
-        if !matches!(last, Some(JoinError::WrongAuthority { .. })) {
+        // A CA mismatch is more important than an unreachable address.
+        if !matches!(last, Some(JoinError::WrongCa { .. })) {
             last = Some(error);
         }
     }
-    Err(last.unwrap_or(JoinError::BadReply("the token names no address")))
+    Err(last.unwrap_or(JoinError::BadReply("the token contains no address")))
 }
 
 async fn attempt(
-    token: &Token,
+    token: &JoinToken,
     address: SocketAddr,
     request: &JoinRequest,
     dial_until: Instant,
@@ -186,7 +187,7 @@ async fn attempt(
 }
 
 async fn exchange(
-    token: &Token,
+    token: &JoinToken,
     address: SocketAddr,
     request: &JoinRequest,
     dial_until: Instant,
@@ -197,90 +198,92 @@ async fn exchange(
     let dialled = timeout_at(dial_until, dial(token, address, tasks)).await;
     let connection = match dialled.unwrap_or(Err(DialError::Deadline { address })) {
         Ok(connection) => connection,
-        Err(DialError::WrongCluster { address, .. }) => return Err(JoinError::WrongAuthority { address }),
+        Err(DialError::WrongCluster { address, .. }) => return Err(JoinError::WrongCa { address }),
         Err(DialError::Version { ours, theirs, .. }) => return Err(JoinError::Version { ours, theirs }),
         Err(error) => return Err(unreachable(error)),
     };
     let broken = |detail: String| unreachable(DialError::Broken { address, detail });
 
-    let body = record::encode(request, Limit::Small).map_err(|error| broken(error.to_string()))?;
+    let body = record::encode(request, SizeLimit::Small).map_err(|error| broken(error.to_string()))?;
     let left = until.saturating_duration_since(Instant::now());
-    let opening = Opening {
+    let header = RequestHeader {
         kind: StreamKind::Join,
         method: 0,
         body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
-        patience_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+        timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
     };
     let (send, recv) = connection.open_bi().await.map_err(|error| broken(error.to_string()))?;
     let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
-    match timeout_at(until, exchange::write_opening(&mut send, opening, Bytes::from(body))).await {
+    match timeout_at(until, framing::write_request(&mut send, header, Bytes::from(body))).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return Err(broken(error.to_string())),
         Err(_) => return Err(unreachable(DialError::Deadline { address })),
     }
     let _ = send.finish();
-    let answer = timeout_at(until, exchange::read_answer(&mut recv, JOIN_BYTES_MAX)).await;
+    let response = timeout_at(until, framing::read_response(&mut recv, JOIN_BYTES_MAX)).await;
     connection.close(0_u32.into(), b"done");
-    match answer {
-        Ok(Ok(Answer::Done(bytes))) => {
-            record::decode(&bytes, Limit::Small).map_err(|_| JoinError::BadReply("not a join reply"))
+    match response {
+        Ok(Ok(RpcResponse::Done(bytes))) => {
+            record::decode(&bytes, SizeLimit::Small).map_err(|_| JoinError::BadReply("not a join reply"))
         }
-        Ok(Ok(Answer::Fault(fault) | Answer::Refused(fault))) => Err(match fault.code {
+        Ok(Ok(RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => Err(match fault.code {
             fault::TOKEN_UNKNOWN => JoinError::TokenUnknown,
             fault::TOKEN_EXPIRED => JoinError::TokenExpired,
             fault::TOKEN_USED => JoinError::TokenUsed,
             fault::JOIN_UNDECIDED => JoinError::Unknown,
             _ => JoinError::Refused(fault),
         }),
-        Ok(Err(AnswerError::Malformed | AnswerError::TooLarge { .. })) => Err(JoinError::BadReply("not a join reply")),
-        Ok(Err(AnswerError::Stream(_))) | Err(_) => Err(JoinError::Unknown),
+        Ok(Err(ResponseError::Malformed | ResponseError::TooLarge { .. })) => {
+            Err(JoinError::BadReply("not a join reply"))
+        }
+        Ok(Err(ResponseError::Stream(_))) | Err(_) => Err(JoinError::Unknown),
     }
 }
 
-/// Connects to a node of the token's cluster: authenticated and greeted, without revealing the secret.
-async fn dial(token: &Token, address: SocketAddr, tasks: &TaskTracker) -> Result<quinn::Connection, DialError> {
+/// Connects to a node of the token's cluster and completes TLS and the handshake, without revealing the secret.
+async fn dial(token: &JoinToken, address: SocketAddr, tasks: &TaskTracker) -> Result<quinn::Connection, DialError> {
     let broken = |detail: String| DialError::Broken { address, detail };
-    let record = Record::default();
-    let destination = Destination { address, cluster: token.cluster, node: None, record: record.clone() };
+    let record = RejectionSlot::default();
+    let destination = DialTarget { address, cluster: token.cluster, node: None, record: record.clone() };
     let any = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
     let socket = std::net::UdpSocket::bind(any).map_err(|error| broken(error.to_string()))?;
     let runtime = Arc::new(TrackedRuntime { tasks: tasks.clone() });
-    let endpoint = quinn::Endpoint::new(transport::plain_endpoint(&rand::random(), None), None, socket, runtime)
+    let endpoint = quinn::Endpoint::new(quic_config::plain_endpoint(&rand::random(), None), None, socket, runtime)
         .map_err(|error| broken(error.to_string()))?;
-    let crypto = tls::joining(token.authority(), record).map_err(|error| broken(error.to_string()))?;
+    let crypto = tls::join_config(token.pinned_ca(), record).map_err(|error| broken(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(transport::dialling(Closing::default(), Class::Bulk));
+    config.transport_config(quic_config::client(ClosingFlag::default(), TrafficClass::Bulk));
     let connection = endpoint
         .connect_with(config, address, &format!("join.{}.pollux", token.cluster))
         .map_err(|error| broken(error.to_string()))?
         .await
-        .map_err(|error| explain(&error, &destination))?;
+        .map_err(|error| classify_error(&error, &destination))?;
 
     // The certificate must be issued by the right authority, for a node that may admit others.
     let claims = verified_claims(&connection).filter(|claims| claims.cluster == token.cluster);
-    if claims.is_none_or(|claims| claims.role != Role::Member) {
+    if claims.is_none_or(|claims| claims.role != PeerRole::Member) {
         connection.close(1_u32.into(), b"not a member");
         return Err(DialError::NotPollux { address, detail: "its certificate is not a member's".to_owned() });
     }
-    let hello = Hello { version: VERSION, purpose: Purpose::Join, cluster: token.cluster, node: NodeId(0) };
-    let answer = greet::greet(&connection, hello).await;
-    explain_greeting(answer, &connection, &destination)?;
+    let hello = Hello { version: VERSION, purpose: ConnectionPurpose::Join, cluster: token.cluster, node: NodeId(0) };
+    let response = hello::send_hello(&connection, hello).await;
+    check_handshake(response, &connection, &destination)?;
     Ok(connection)
 }
 
-fn admitted(token: &Token, name: &str, key: &NodeKey, reply: JoinReply) -> Result<Joined, JoinError> {
-    if Fingerprint::of(&reply.ca) != token.authority() {
-        return Err(JoinError::BadReply("it names another authority than the token"));
+fn verify_reply(token: &JoinToken, name: &str, key: &NodeKey, reply: JoinReply) -> Result<JoinedNode, JoinError> {
+    if Fingerprint::compute(&reply.ca) != token.pinned_ca() {
+        return Err(JoinError::BadReply("its CA does not match the token"));
     }
-    let identity = Identity::new(reply.certificate, reply.ca, key.clone())?;
+    let identity = NodeIdentity::new(reply.certificate, reply.ca, key.clone())?;
     if identity.cluster() != token.cluster || identity.cluster() != reply.cluster {
         return Err(JoinError::BadReply("the certificate is for another cluster"));
     }
     if identity.node() != reply.node || identity.name() != name {
         return Err(JoinError::BadReply("the certificate is for another node"));
     }
-    Ok(Joined { identity, members: reply.members })
+    Ok(JoinedNode { identity, members: reply.members })
 }

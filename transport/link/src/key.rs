@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, KeyPair, PublicKeyData as _};
 use rustls::pki_types::{CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// The key pair could not be made, read or used.
+/// The key pair could not be generated, read or used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the key pair is unusable: {0}")]
 pub struct KeyError(pub(crate) String);
@@ -61,11 +61,11 @@ impl NodeKey {
     }
 }
 
-/// The raw public key in a signing request (PKCS #10 in DER), as [`NodeKey::public`] gives it.
+/// The raw public key in a signing request (PKCS #10 in DER), in the format of [`NodeKey::public`].
 ///
 /// # Errors
-/// The bytes are no request, or not signed with the key that they carry.
-pub fn request_key(signing_request: &[u8]) -> Result<Vec<u8>, KeyError> {
+/// If the request is malformed, or not signed with the key that it carries.
+pub fn csr_public_key(signing_request: &[u8]) -> Result<Vec<u8>, KeyError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(signing_request))?;
     Ok(request.public_key.der_bytes().to_vec())
 }

@@ -3,7 +3,7 @@
 //!
 //! An [`Endpoint`] is one UDP socket with the connections that this node opened, those that its peers opened, and the
 //! tasks that serve them. The daemon binds one when it starts and closes it when it ends. Calls and sessions to peers
-//! go through it; calls, sessions and joins from peers reach the daemon through the [`Service`]. A verified certificate
+//! go through it; calls, sessions and joins from peers reach the daemon through the [`LinkService`]. A verified certificate
 //! identifies each peer. Each call has a deadline and each message a size limit; each refusal is an error for the peer
 //! and is counted here.
 //!
@@ -13,58 +13,58 @@
 //!       └── accept ──> handshake: TLS, then version, cluster, identity ──> serve: one task per stream ──> Service
 //! ```
 //!
-//! A node that has no certificate yet uses [`join()`] with a [`Token`].
+//! A node that has no certificate yet uses [`join()`] with a [`JoinToken`].
 //!
 //! It must never depend on what travels, such as the log or a VM's pages: those who send it know.
 
-mod admit;
-mod authority;
+mod ca;
 mod call;
 mod certificate;
-mod cid;
 mod congestion;
+mod connection_id;
 mod counters;
 mod dial;
+mod dial_errors;
+mod dispatch;
 mod endpoint;
 mod error;
-mod exchange;
-mod explain;
-mod faults;
-mod greet;
+mod fault_injection;
+mod framing;
+mod hello;
 mod identity;
 mod join;
-mod keep;
+mod join_server;
 mod key;
-mod repeated;
+mod listener;
+mod log_limiter;
+mod quic_config;
 mod role;
-mod serve;
+mod secret_file;
 mod service;
 mod session;
 pub mod simulation;
 mod socket;
 mod stream;
-mod streams;
 mod tls;
 mod token;
-mod transport;
 
-pub use authority::{AUTHORITY_FILE, Authority, AuthorityError};
+pub use ca::{CA_KEY_FILE, ClusterCa, ClusterCaError};
 pub use certificate::{CertificateError, Fingerprint};
 pub use counters::Counters;
-pub use dial::{PathStats, To};
-pub use endpoint::{Binding, Endpoint, Limits};
+pub use dial::{PathStats, PeerAddress};
+pub use endpoint::{Endpoint, EndpointLimits, EndpointOptions};
 pub use error::{BindError, CallError, DialError, NotSent, OpenError, Unknown};
-pub use faults::{Disturbance, Harm, Way};
-pub use identity::{IDENTITY_FILE, Identity, IdentityError};
-pub use join::{JoinError, Joined, join};
-pub use key::{KeyError, NodeKey, request_key};
+pub use fault_injection::{LinkFault, LinkFaultKind, TrafficDirection};
+pub use identity::{IDENTITY_FILE, IdentityError, NodeIdentity};
+pub use join::{JoinError, JoinedNode, join};
+pub use key::{KeyError, NodeKey, csr_public_key};
 pub use pollux_wire::join::{JoinReply, JoinRequest};
-pub use role::{Role, Roles};
-pub use service::{Class, Fault, Peer, Service};
+pub use role::{AllowedRoles, PeerRole};
+pub use service::{LinkService, RpcFault, TrafficClass, VerifiedPeer};
 
+pub use quic_config::{
+    BULK_DIAL_TIMEOUT, BULK_IDLE, BULK_KEEP_ALIVE, CONSENSUS_DIAL_TIMEOUT, CONSENSUS_IDLE, CONSENSUS_KEEP_ALIVE,
+};
 pub use stream::{RecvStream, SendStream, StreamError};
 pub use tls::TlsError;
-pub use token::{Token, TokenError};
-pub use transport::{
-    BULK_DIAL_MAX, BULK_IDLE, BULK_KEEP_ALIVE, CONSENSUS_DIAL_MAX, CONSENSUS_IDLE, CONSENSUS_KEEP_ALIVE,
-};
+pub use token::{JoinToken, TokenError};

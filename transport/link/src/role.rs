@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 /// The role of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum PeerRole {
     /// Runs VMs and votes.
     Member,
     /// Votes, and runs nothing.
     Witness,
 }
 
-impl Role {
+impl PeerRole {
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Member => "member",
@@ -31,7 +31,7 @@ impl Role {
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for PeerRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -39,7 +39,7 @@ impl fmt::Display for Role {
 
 /// A set of roles with a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Roles {
+pub enum AllowedRoles {
     /// No role: there is no such method or session.
     None,
     /// Members only.
@@ -48,13 +48,13 @@ pub enum Roles {
     All,
 }
 
-impl Roles {
+impl AllowedRoles {
     /// True if a node of this role has the permission.
     #[must_use]
-    pub const fn contain(self, role: Role) -> bool {
+    pub const fn allows(self, role: PeerRole) -> bool {
         match (self, role) {
-            (Self::None, _) | (Self::Members, Role::Witness) => false,
-            (Self::Members, Role::Member) | (Self::All, _) => true,
+            (Self::None, _) | (Self::Members, PeerRole::Witness) => false,
+            (Self::Members, PeerRole::Member) | (Self::All, _) => true,
         }
     }
 }

@@ -12,14 +12,14 @@ use pollux_wire::{
 };
 
 use crate::{
-    role::{Role, Roles},
+    role::{AllowedRoles, PeerRole},
     stream::{RecvStream, SendStream},
 };
 
 /// The class of a connection. Each class has its own connection, so that a bulk transfer cannot delay a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Class {
+pub enum TrafficClass {
     /// Consensus calls: small, frequent, urgent.
     Consensus,
     /// VM sessions and calls between daemons.
@@ -28,11 +28,11 @@ pub enum Class {
 
 /// The peer, according to its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Peer {
+pub struct VerifiedPeer {
     /// The node.
     pub node: NodeId,
     /// Its role.
-    pub role: Role,
+    pub role: PeerRole,
     /// The source address of this connection; the node may listen on another one.
     pub address: SocketAddr,
 }
@@ -40,14 +40,14 @@ pub struct Peer {
 /// A failure that a service reports. `code` is one of [`pollux_wire::fault`] or the service's own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Fault {
+pub struct RpcFault {
     /// The kind of failure.
     pub code: u16,
-    /// A message for people, with the object and the remedy.
+    /// A human-readable message that names the object and the remedy.
     pub text: String,
 }
 
-impl Fault {
+impl RpcFault {
     /// A fault with its code.
     #[must_use]
     pub fn new(code: u16, text: impl Into<String>) -> Self {
@@ -73,12 +73,12 @@ impl Fault {
 /// futures are dropped when the endpoint closes; work that must not stop half-way belongs to an actor.
 ///
 /// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR 0044).
-pub trait Service: Send + Sync + 'static {
+pub trait LinkService: Send + Sync + 'static {
     /// The roles that may make this call.
-    fn allowed(&self, method: u16) -> Roles;
+    fn allowed(&self, method: u16) -> AllowedRoles;
 
     /// The roles that may open this kind of session.
-    fn allowed_session(&self, kind: u16) -> Roles;
+    fn allowed_session(&self, kind: u16) -> AllowedRoles;
 
     /// True while the node is part of the cluster. A certificate stays valid after its node's removal; this does not.
     fn admits(&self, node: NodeId) -> bool {
@@ -86,13 +86,26 @@ pub trait Service: Send + Sync + 'static {
         true
     }
 
-    /// Answers a call.
-    fn call(&self, peer: Peer, class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
+    /// Handles a call.
+    fn call(
+        &self,
+        peer: VerifiedPeer,
+        class: TrafficClass,
+        method: u16,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, RpcFault>>;
 
     /// Serves a session until it ends. Returning, or dropping a stream unfinished, resets it.
-    fn session(&self, peer: Peer, kind: u16, header: Bytes, send: SendStream, recv: RecvStream) -> BoxFuture<'_, ()>;
+    fn session(
+        &self,
+        peer: VerifiedPeer,
+        kind: u16,
+        header: Bytes,
+        send: SendStream,
+        recv: RecvStream,
+    ) -> BoxFuture<'_, ()>;
 
     /// Admits a node that holds a token, or refuses it with one of the token faults. The cluster state validates the
     /// token, its expiry and its single use.
-    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>>;
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>>;
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pollux_wire::{
-    frame::{Opening, StreamKind},
+    frame::{RequestHeader, StreamKind},
     limits::{self, SESSION_HEADER_BYTES_MAX},
 };
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    dial::{self, To},
+    dial::{self, PeerAddress},
     endpoint::Endpoint,
     error::OpenError,
-    exchange::{self, Answer, AnswerError},
-    service::Class,
+    framing::{self, ResponseError, RpcResponse},
+    service::TrafficClass,
     stream::{RecvStream, SendStream, StreamError},
 };
 
@@ -27,7 +27,7 @@ impl Endpoint {
     /// If the peer cannot be reached in time or refuses.
     pub async fn open(
         &self,
-        to: &To,
+        to: &PeerAddress,
         kind: u16,
         header: Bytes,
         priority: i32,
@@ -42,28 +42,28 @@ impl Endpoint {
         let until = Instant::now() + deadline;
         let mut lost = StreamError::Closed;
         for _ in 0..2 {
-            let connection = dial::connection(self.shared(), to, Class::Bulk, until)
+            let connection = dial::connection(self.shared(), to, TrafficClass::Bulk, until)
                 .await
                 .map_err(|source| OpenError::Dial { node, kind, source })?;
             let left = until.saturating_duration_since(Instant::now());
-            let opening = Opening {
+            let opening = RequestHeader {
                 kind: StreamKind::Session,
                 method: kind,
                 body_bytes: u32::try_from(header.len()).unwrap_or(u32::MAX),
-                patience_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+                timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             };
-            let opened = timeout_at(until, ask(&connection, opening, header.clone(), priority)).await;
+            let opened = timeout_at(until, request_session(&connection, opening, header.clone(), priority)).await;
             match opened.map_err(|_| OpenError::Deadline { node, kind, deadline })? {
-                Ok((send, recv, Answer::Done(_))) => return Ok((send, recv)),
-                Ok((_, _, Answer::Fault(fault) | Answer::Refused(fault))) => {
+                Ok((send, recv, RpcResponse::Done(_))) => return Ok((send, recv)),
+                Ok((_, _, RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => {
                     return Err(OpenError::Refused { node, kind, fault });
                 }
                 // A connection that was dead before anything was sent is replaced once.
-                Err(AskError::NotOpened(error)) => lost = error,
-                Err(AskError::Answer(AnswerError::Stream(source))) => {
+                Err(SessionRequestError::NotOpened(error)) => lost = error,
+                Err(SessionRequestError::Response(ResponseError::Stream(source))) => {
                     return Err(OpenError::Lost { node, kind, source });
                 }
-                Err(AskError::Answer(AnswerError::Malformed | AnswerError::TooLarge { .. })) => {
+                Err(SessionRequestError::Response(ResponseError::Malformed | ResponseError::TooLarge { .. })) => {
                     return Err(OpenError::Malformed { node, kind });
                 }
             }
@@ -72,26 +72,26 @@ impl Endpoint {
     }
 }
 
-enum AskError {
+enum SessionRequestError {
     NotOpened(StreamError),
-    Answer(AnswerError),
+    Response(ResponseError),
 }
 
-async fn ask(
+async fn request_session(
     connection: &quinn::Connection,
-    opening: Opening,
+    opening: RequestHeader,
     header: Bytes,
     priority: i32,
-) -> Result<(SendStream, RecvStream, Answer), AskError> {
-    let lost = |error: quinn::ConnectionError| AskError::NotOpened(StreamError::Lost(error.to_string()));
+) -> Result<(SendStream, RecvStream, RpcResponse), SessionRequestError> {
+    let lost = |error: quinn::ConnectionError| SessionRequestError::NotOpened(StreamError::Lost(error.to_string()));
     let (send, recv) = connection.open_bi().await.map_err(lost)?;
     let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
     send.set_priority(priority);
-    match exchange::write_opening(&mut send, opening, header).await {
+    match framing::write_request(&mut send, opening, header).await {
         // The receiver does not want the rest; its answer has the reason.
         Ok(()) | Err(StreamError::Abandoned(_)) => {}
-        Err(error) => return Err(AskError::Answer(AnswerError::Stream(error))),
+        Err(error) => return Err(SessionRequestError::Response(ResponseError::Stream(error))),
     }
-    let answer = exchange::read_answer(&mut recv, 0).await.map_err(AskError::Answer)?;
+    let answer = framing::read_response(&mut recv, 0).await.map_err(SessionRequestError::Response)?;
     Ok((send, recv, answer))
 }

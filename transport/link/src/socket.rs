@@ -1,5 +1,5 @@
-//! The socket for quinn, which examines each datagram. Received ones that cannot be QUIC are counted, since quinn drops
-//! them silently; and those that a fault on purpose concerns are lost or delayed.
+//! Socket wrapper that inspects each datagram for quinn. It counts received ones that cannot be QUIC, since quinn drops
+//! them silently, and drops or delays those affected by an injected fault.
 
 use std::{
     io::{self, IoSliceMut},
@@ -14,31 +14,31 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 
-use crate::{counters::Counting, faults::Faults};
+use crate::{counters::Counting, fault_injection::LinkFaultInjector};
 
 /// The version number of QUIC itself (RFC 9000, 15).
 pub(crate) const QUIC_V1: u32 = 1;
 
 #[derive(Debug)]
-pub(crate) struct WatchedSocket {
+pub(crate) struct InspectingSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    counting: Arc<Counting>,
-    faults: Arc<Faults>,
+    counters: Arc<Counting>,
+    faults: Arc<LinkFaultInjector>,
 }
 
-impl WatchedSocket {
-    pub(crate) fn new(inner: Arc<dyn AsyncUdpSocket>, counting: Arc<Counting>, faults: Arc<Faults>) -> Self {
-        Self { inner, counting, faults }
+impl InspectingSocket {
+    pub(crate) fn new(inner: Arc<dyn AsyncUdpSocket>, counters: Arc<Counting>, faults: Arc<LinkFaultInjector>) -> Self {
+        Self { inner, counters, faults }
     }
 }
 
-impl AsyncUdpSocket for WatchedSocket {
+impl AsyncUdpSocket for InspectingSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.faults.keeps(transmit) { Ok(()) } else { self.inner.try_send(transmit) }
+        if self.faults.intercept_send(transmit) { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
     fn poll_recv(
@@ -49,11 +49,11 @@ impl AsyncUdpSocket for WatchedSocket {
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.inner.poll_recv(context, buffers, meta))?;
         for (buffer, meta) in buffers.iter_mut().zip(meta.iter_mut()).take(received) {
-            self.faults.thin_out(buffer, meta);
+            self.faults.filter_received(buffer, meta);
             let bytes = &buffer[..meta.len.min(buffer.len())];
             for datagram in bytes.chunks(meta.stride.max(1)) {
                 if !could_be_quic(datagram) {
-                    self.counting.garbage.add();
+                    self.counters.garbage.increment();
                     tracing::debug!(from = %meta.addr, bytes = datagram.len(), "received a datagram that is not QUIC");
                 }
             }
@@ -66,8 +66,8 @@ impl AsyncUdpSocket for WatchedSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // A fault is about single datagrams.
-        if self.faults.is_on() { 1 } else { self.inner.max_transmit_segments() }
+        // Faults apply to individual datagrams.
+        if self.faults.is_active() { 1 } else { self.inner.max_transmit_segments() }
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -101,12 +101,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_quic_is_told_apart() {
+    fn non_quic_datagrams_are_detected() {
         assert!(could_be_quic(&[0xc0, 0, 0, 0, 1, 8]), "an initial packet");
         assert!(could_be_quic(&[0x80, 0, 0, 0, 0, 8]), "a version negotiation");
         assert!(could_be_quic(&[0x40, 1, 2, 3]), "a packet of an open connection");
         assert!(!could_be_quic(b""), "nothing");
-        assert!(!could_be_quic(&[0xc0, 0, 0]), "a cut header");
+        assert!(!could_be_quic(&[0xc0, 0, 0]), "a truncated header");
         assert!(!could_be_quic(&[0xc0, 0, 0, 0, 2, 8]), "another version");
         assert!(!could_be_quic(&[0x80, 0, 0, 0, 1, 8]), "without the fixed bit");
         assert!(!could_be_quic(b"\x16\x03\x01 a TLS record"), "without the fixed bit");

@@ -19,10 +19,10 @@ pub(crate) const DEADLINE: u32 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
     /// The other side reset its half, or told this side to stop.
-    #[error("the other side abandoned the stream (code {0})")]
+    #[error("the peer aborted the stream (code {0})")]
     Abandoned(u64),
     /// The connection is lost.
-    #[error("the connection is gone: {0}")]
+    #[error("the connection was lost: {0}")]
     Lost(String),
     /// The stream ended where more was expected.
     #[error("the stream ended early")]
@@ -36,7 +36,7 @@ impl From<quinn::WriteError> for StreamError {
     fn from(error: quinn::WriteError) -> Self {
         match error {
             quinn::WriteError::Stopped(code) => Self::Abandoned(code.into_inner()),
-            quinn::WriteError::ConnectionLost(why) => Self::Lost(why.to_string()),
+            quinn::WriteError::ConnectionLost(reason) => Self::Lost(reason.to_string()),
             quinn::WriteError::ClosedStream | quinn::WriteError::ZeroRttRejected => Self::Closed,
         }
     }
@@ -46,7 +46,7 @@ impl From<quinn::ReadError> for StreamError {
     fn from(error: quinn::ReadError) -> Self {
         match error {
             quinn::ReadError::Reset(code) => Self::Abandoned(code.into_inner()),
-            quinn::ReadError::ConnectionLost(why) => Self::Lost(why.to_string()),
+            quinn::ReadError::ConnectionLost(reason) => Self::Lost(reason.to_string()),
             quinn::ReadError::ClosedStream
             | quinn::ReadError::IllegalOrderedRead
             | quinn::ReadError::ZeroRttRejected => Self::Closed,
@@ -89,7 +89,7 @@ impl SendStream {
     /// # Errors
     /// As [`Self::send`].
     pub fn poll_send(&mut self, context: &mut Context<'_>, chunks: &mut [Bytes]) -> Poll<Result<usize, StreamError>> {
-        // The future keeps its state in the stream and the chunks, so it can be created anew for each poll.
+        // The future keeps its state in the stream and the chunks, so it can be recreated for each poll.
         let sending = std::pin::pin!(self.inner.write_chunks(chunks));
         sending.poll(context).map(|written| Ok(written?.chunks))
     }
@@ -116,11 +116,11 @@ impl SendStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn delivered(&mut self) -> Result<(), StreamError> {
+    pub async fn wait_delivered(&mut self) -> Result<(), StreamError> {
         match self.inner.stopped().await {
             Ok(None) => Ok(()),
             Ok(Some(code)) => Err(StreamError::Abandoned(code.into_inner())),
-            Err(quinn::StoppedError::ConnectionLost(why)) => Err(StreamError::Lost(why.to_string())),
+            Err(quinn::StoppedError::ConnectionLost(reason)) => Err(StreamError::Lost(reason.to_string())),
             Err(quinn::StoppedError::ZeroRttRejected) => Err(StreamError::Closed),
         }
     }
@@ -197,7 +197,7 @@ impl RecvStream {
         context: &mut Context<'_>,
         bytes_max: usize,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
-        // The future keeps its state in the stream, so it can be created anew for each poll.
+        // The future keeps its state in the stream, so it can be recreated for each poll.
         let reading = std::pin::pin!(self.inner.read_chunk(bytes_max, true));
         reading.poll(context).map(|chunk| Ok(chunk?.map(|chunk| chunk.bytes)))
     }

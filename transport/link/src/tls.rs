@@ -1,8 +1,8 @@
-//! TLS 1.3 in both directions, with the cluster's own authority as the only root. There are no session tickets and no
-//! early data: every connection is authenticated anew, and nothing can be replayed.
+//! Mutual TLS 1.3, with the cluster CA as the only root. There are no session tickets and no early data: every
+//! connection is fully authenticated, and nothing can be replayed.
 //!
-//! The verifiers are rustls's WebPki ones, wrapped in thin recorders: a failed handshake yields only an alert number,
-//! but an operator needs to know *whose* certificate was refused.
+//! The verifiers are thin recording wrappers around rustls's `WebPki` ones: a failed handshake yields only an alert
+//! number, but an operator needs to know *whose* certificate was refused.
 
 use std::sync::{Arc, Mutex};
 
@@ -24,9 +24,9 @@ use rustls::{
 };
 
 use crate::{
-    certificate::{Claims, Fingerprint},
+    certificate::{CertificateClaims, Fingerprint},
     counters::Counting,
-    identity::Identity,
+    identity::NodeIdentity,
 };
 
 /// The application protocol of nodes that have a certificate.
@@ -47,23 +47,23 @@ impl TlsError {
 
 /// The reason why the other side's certificate was refused, and the identity that it claims.
 #[derive(Debug, Clone)]
-pub(crate) struct Rejected {
+pub(crate) struct RejectedCertificate {
     pub(crate) error: Error,
-    pub(crate) claims: Option<Claims>,
+    pub(crate) claims: Option<CertificateClaims>,
 }
 
 /// The record of a rejected certificate, for a single dial.
-pub(crate) type Record = Arc<Mutex<Option<Rejected>>>;
+pub(crate) type RejectionSlot = Arc<Mutex<Option<RejectedCertificate>>>;
 
-/// The TLS side of an endpoint.
-pub(crate) struct Tls {
+/// The TLS configurations of an endpoint.
+pub(crate) struct TlsConfigs {
     client: rustls::ClientConfig,
     verifier: Arc<WebPkiServerVerifier>,
     server: Arc<rustls::ServerConfig>,
 }
 
-impl Tls {
-    pub(crate) fn new(identity: &Identity, counting: Arc<Counting>) -> Result<Self, TlsError> {
+impl TlsConfigs {
+    pub(crate) fn new(identity: &NodeIdentity, counters: Arc<Counting>) -> Result<Self, TlsError> {
         let provider = provider();
         let mut roots = RootCertStore::empty();
         roots.add(identity.ca_der().clone()).map_err(TlsError::from)?;
@@ -90,7 +90,7 @@ impl Tls {
         let mut server = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::from)?
-            .with_client_cert_verifier(Arc::new(CountingVerifier { inner, counting }))
+            .with_client_cert_verifier(Arc::new(CountingVerifier { inner, counters }))
             .with_single_cert(identity.chain(), identity.key().private_der())
             .map_err(TlsError::from)?;
         server.alpn_protocols = vec![ALPN_NODE.to_vec(), ALPN_JOIN.to_vec()];
@@ -100,7 +100,7 @@ impl Tls {
     }
 
     /// The configuration for one dial. A rejected certificate is left in `record`.
-    pub(crate) fn client(&self, record: Record) -> Result<QuicClientConfig, TlsError> {
+    pub(crate) fn client(&self, record: RejectionSlot) -> Result<QuicClientConfig, TlsError> {
         let mut config = self.client.clone();
         let verifier = RecordingVerifier { inner: self.verifier.clone(), record };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
@@ -113,7 +113,7 @@ impl Tls {
 }
 
 /// The configuration for a join: no certificate of its own, and a server whose authority has this fingerprint.
-pub(crate) fn joining(authority: Fingerprint, record: Record) -> Result<QuicClientConfig, TlsError> {
+pub(crate) fn join_config(authority: Fingerprint, record: RejectionSlot) -> Result<QuicClientConfig, TlsError> {
     let provider = provider();
     let verifier = PinnedVerifier { authority, provider: provider.clone(), record };
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
@@ -137,8 +137,8 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-fn leave(record: &Record, error: &Error, certificate: &CertificateDer<'_>) {
-    let rejected = Rejected { error: error.clone(), claims: Claims::read(certificate).ok() };
+fn record_rejection(record: &RejectionSlot, error: &Error, certificate: &CertificateDer<'_>) {
+    let rejected = RejectedCertificate { error: error.clone(), claims: CertificateClaims::read(certificate).ok() };
     *record.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(rejected);
 }
 
@@ -146,7 +146,7 @@ fn leave(record: &Record, error: &Error, certificate: &CertificateDer<'_>) {
 #[derive(Debug)]
 struct RecordingVerifier {
     inner: Arc<WebPkiServerVerifier>,
-    record: Record,
+    record: RejectionSlot,
 }
 
 impl ServerCertVerifier for RecordingVerifier {
@@ -160,7 +160,7 @@ impl ServerCertVerifier for RecordingVerifier {
     ) -> Result<ServerCertVerified, Error> {
         self.inner
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-            .inspect_err(|error| leave(&self.record, error, end_entity))
+            .inspect_err(|error| record_rejection(&self.record, error, end_entity))
     }
 
     fn verify_tls12_signature(
@@ -192,7 +192,7 @@ impl ServerCertVerifier for RecordingVerifier {
 struct PinnedVerifier {
     authority: Fingerprint,
     provider: Arc<CryptoProvider>,
-    record: Record,
+    record: RejectionSlot,
 }
 
 impl PinnedVerifier {
@@ -204,7 +204,7 @@ impl PinnedVerifier {
     ) -> Result<(), Error> {
         let authority = others
             .iter()
-            .find(|certificate| Fingerprint::of(certificate) == self.authority)
+            .find(|certificate| Fingerprint::compute(certificate) == self.authority)
             .ok_or(Error::InvalidCertificate(RustlsCertificate::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
@@ -225,7 +225,7 @@ impl ServerCertVerifier for PinnedVerifier {
     ) -> Result<ServerCertVerified, Error> {
         self.verify(end_entity, intermediates, now)
             .map(|()| ServerCertVerified::assertion())
-            .inspect_err(|error| leave(&self.record, error, end_entity))
+            .inspect_err(|error| record_rejection(&self.record, error, end_entity))
     }
 
     fn verify_tls12_signature(
@@ -255,7 +255,7 @@ impl ServerCertVerifier for PinnedVerifier {
 #[derive(Debug)]
 struct CountingVerifier {
     inner: Arc<dyn ClientCertVerifier>,
-    counting: Arc<Counting>,
+    counters: Arc<Counting>,
 }
 
 impl ClientCertVerifier for CountingVerifier {
@@ -275,11 +275,11 @@ impl ClientCertVerifier for CountingVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.inner.verify_client_cert(end_entity, intermediates, now).inspect_err(|error| {
-            let claims = Claims::read(end_entity).ok();
-            if is_foreign(error) {
-                self.counting.wrong_cluster.add();
+            let claims = CertificateClaims::read(end_entity).ok();
+            if is_unknown_ca(error) {
+                self.counters.wrong_cluster.increment();
             } else {
-                self.counting.handshakes_failed.add();
+                self.counters.handshakes_failed.increment();
             }
             tracing::warn!(?claims, %error, "refused a peer's certificate");
         })
@@ -309,12 +309,12 @@ impl ClientCertVerifier for CountingVerifier {
 }
 
 /// True if a certificate was rejected because another authority issued it.
-pub(crate) fn is_foreign(error: &Error) -> bool {
+pub(crate) fn is_unknown_ca(error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(RustlsCertificate::UnknownIssuer))
 }
 
 /// True if a certificate was rejected because it is for another name.
-pub(crate) fn is_other_name(error: &Error) -> bool {
+pub(crate) fn is_wrong_name(error: &Error) -> bool {
     matches!(
         error,
         Error::InvalidCertificate(

@@ -16,13 +16,13 @@ use crate::certificate::{Fingerprint, sha256};
 
 /// A join token. Its holder can join once, under the name in it, until it expires.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(
+pub struct JoinToken(
     /// Its fields.
     pub token::Token,
 );
 
-impl Token {
-    /// Makes a token with a new secret.
+impl JoinToken {
+    /// Creates a token with a new secret.
     ///
     /// # Errors
     /// If the name is not valid for a node, or there are no addresses or too many.
@@ -45,9 +45,9 @@ impl Token {
         Ok(Self(token))
     }
 
-    /// The fingerprint of the cluster's authority.
+    /// The fingerprint of the cluster CA.
     #[must_use]
-    pub fn authority(&self) -> Fingerprint {
+    pub fn pinned_ca(&self) -> Fingerprint {
         Fingerprint(self.ca_fingerprint)
     }
 
@@ -64,7 +64,7 @@ impl Token {
     }
 }
 
-impl Deref for Token {
+impl Deref for JoinToken {
     type Target = token::Token;
 
     fn deref(&self) -> &token::Token {
@@ -72,19 +72,19 @@ impl Deref for Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.write(sha256).map_err(|_| fmt::Error)?)
     }
 }
 
-impl FromStr for Token {
+impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
@@ -96,8 +96,8 @@ impl FromStr for Token {
 mod tests {
     use super::*;
 
-    fn token() -> Token {
-        let mut token = Token::create(
+    fn token() -> JoinToken {
+        let mut token = JoinToken::create(
             ClusterId([5; 16]),
             Fingerprint([6; 32]),
             "leda",
@@ -113,11 +113,11 @@ mod tests {
     fn a_token_survives_being_pasted() {
         let line = token().to_string();
         assert!(!line.contains(char::is_whitespace));
-        assert_eq!(format!("  {line}\n").parse::<Token>(), Ok(token()));
+        assert_eq!(format!("  {line}\n").parse::<JoinToken>(), Ok(token()));
     }
 
     #[test]
-    fn a_token_looks_as_it_did() {
+    fn token_format_is_unchanged() {
         assert_eq!(
             token().to_string(),
             "pollux1.BQUFBQUFBQUFBQUFBQUFBQYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBAAAAAAAAABsZWRhAgAAAAAAAAAAAAAACgAAAVgbAQAAAP0AAAAAAAAAAAAAAAAAAAFYGwkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJANJJawAAAABPOGiC"
@@ -129,7 +129,7 @@ mod tests {
         let line = token().to_string();
         let mistyped = line.replacen('C', "D", 1);
         assert_ne!(mistyped, line);
-        assert_eq!(mistyped.parse::<Token>(), Err(TokenError::Checksum));
+        assert_eq!(mistyped.parse::<JoinToken>(), Err(TokenError::Checksum));
     }
 
     #[test]
@@ -138,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn a_token_names_somebody_and_somewhere() {
+    fn token_needs_valid_name_and_address() {
         let expires = SystemTime::now();
         let create =
-            |name, addresses| Token::create(ClusterId([1; 16]), Fingerprint([1; 32]), name, addresses, expires);
+            |name, addresses| JoinToken::create(ClusterId([1; 16]), Fingerprint([1; 32]), name, addresses, expires);
         assert_eq!(create("leda", vec![]), Err(TokenError::Addresses));
         assert_eq!(create("leda!", vec!["10.0.0.1:1".parse().unwrap()]), Err(TokenError::Name));
     }

@@ -13,7 +13,7 @@ use bincode::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::limits::{self, Limit};
+use crate::limits::{self, SizeLimit};
 
 /// A value that cannot be encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum EncodeError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The message exceeds the limit of its class.
-    #[error("{found_bytes} bytes, more than the {limit_bytes} that this kind of message may have")]
+    #[error("{found_bytes} bytes, but the limit for this kind of message is {limit_bytes}")]
     TooLarge {
         /// Its size, in bytes.
         found_bytes: usize,
@@ -54,18 +54,18 @@ pub enum DecodeError {
     Malformed,
 }
 
-type Fixed = Configuration<LittleEndian, Fixint>;
-const FIXED: Fixed = config::standard().with_fixed_int_encoding();
+type FixedIntConfig = Configuration<LittleEndian, Fixint>;
+const FIXED: FixedIntConfig = config::standard().with_fixed_int_encoding();
 
 /// Encodes a value in at most `limit`.
 ///
 /// # Errors
 /// If it is larger, or its type has no encoding.
-pub fn encode<T: Serialize + ?Sized>(value: &T, limit: Limit) -> Result<Vec<u8>, EncodeError> {
-    let mut bounded = Bounded { bytes: Vec::new(), limit_bytes: limit.bytes(), overflown: false };
+pub fn encode<T: Serialize + ?Sized>(value: &T, limit: SizeLimit) -> Result<Vec<u8>, EncodeError> {
+    let mut bounded = BoundedWriter { bytes: Vec::new(), limit_bytes: limit.bytes(), overflowed: false };
     match bincode::serde::encode_into_writer(value, &mut bounded, FIXED) {
         Ok(()) => Ok(bounded.bytes),
-        Err(_) if bounded.overflown => Err(EncodeError::TooLarge { limit_bytes: limit.bytes() }),
+        Err(_) if bounded.overflowed => Err(EncodeError::TooLarge { limit_bytes: limit.bytes() }),
         Err(_) => Err(EncodeError::Unencodable),
     }
 }
@@ -75,15 +75,15 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, limit: Limit) -> Result<Vec<u8>,
 ///
 /// # Errors
 /// If there are too many or too few bytes, or invalid ones.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: Limit) -> Result<T, DecodeError> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: SizeLimit) -> Result<T, DecodeError> {
     if bytes.len() > limit.bytes() {
         return Err(DecodeError::TooLarge { found_bytes: bytes.len(), limit_bytes: limit.bytes() });
     }
     match limit {
-        Limit::Small => decode_with(bytes, FIXED.with_limit::<{ limits::SMALL_BYTES_MAX }>()),
-        Limit::Control => decode_with(bytes, FIXED.with_limit::<{ limits::CONTROL_BYTES_MAX }>()),
-        Limit::Consensus => decode_with(bytes, FIXED.with_limit::<{ limits::CONSENSUS_BYTES_MAX }>()),
-        Limit::State => decode_with(bytes, FIXED.with_limit::<{ limits::STATE_BYTES_MAX }>()),
+        SizeLimit::Small => decode_with(bytes, FIXED.with_limit::<{ limits::SMALL_BYTES_MAX }>()),
+        SizeLimit::Control => decode_with(bytes, FIXED.with_limit::<{ limits::CONTROL_BYTES_MAX }>()),
+        SizeLimit::Consensus => decode_with(bytes, FIXED.with_limit::<{ limits::CONSENSUS_BYTES_MAX }>()),
+        SizeLimit::State => decode_with(bytes, FIXED.with_limit::<{ limits::STATE_BYTES_MAX }>()),
     }
 }
 
@@ -104,16 +104,16 @@ fn classify(error: RawDecode) -> DecodeError {
 }
 
 /// A vector that refuses to grow beyond its limit, so that an oversized value is not built before it is measured.
-struct Bounded {
+struct BoundedWriter {
     bytes: Vec<u8>,
     limit_bytes: usize,
-    overflown: bool,
+    overflowed: bool,
 }
 
-impl Writer for Bounded {
+impl Writer for BoundedWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<(), RawEncode> {
         if bytes.len() > self.limit_bytes - self.bytes.len() {
-            self.overflown = true;
+            self.overflowed = true;
             return Err(RawEncode::Other("over the limit"));
         }
         self.bytes.extend_from_slice(bytes);
@@ -159,28 +159,28 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out(value in sample()) {
-            let bytes = encode(&value, Limit::Small).unwrap();
-            prop_assert_eq!(decode::<Sample>(&bytes, Limit::Small), Ok(value));
+        fn values_survive_a_round_trip(value in sample()) {
+            let bytes = encode(&value, SizeLimit::Small).unwrap();
+            prop_assert_eq!(decode::<Sample>(&bytes, SizeLimit::Small), Ok(value));
         }
 
         #[test]
-        fn garbage_is_refused_or_means_something(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(value) = decode::<Sample>(&bytes, Limit::Small) {
-                prop_assert_eq!(encode(&value, Limit::Small).unwrap(), bytes);
+        fn garbage_is_refused_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            if let Ok(value) = decode::<Sample>(&bytes, SizeLimit::Small) {
+                prop_assert_eq!(encode(&value, SizeLimit::Small).unwrap(), bytes);
             }
         }
 
         #[test]
-        fn a_cut_message_is_refused(value in sample(), cut in 1_usize..20) {
-            let bytes = encode(&value, Limit::Small).unwrap();
+        fn truncated_message_is_refused(value in sample(), cut in 1_usize..20) {
+            let bytes = encode(&value, SizeLimit::Small).unwrap();
             let short = &bytes[..bytes.len().saturating_sub(cut)];
-            prop_assert!(decode::<Sample>(short, Limit::Small).is_err());
+            prop_assert!(decode::<Sample>(short, SizeLimit::Small).is_err());
         }
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let value = Sample::Many {
             cluster: ClusterId([7; 16]),
             nodes: vec![NodeId(1), NodeId(0x0203)],
@@ -197,33 +197,33 @@ mod tests {
             &[1, 5, 0, 0, 0],
         ]
         .concat();
-        assert_eq!(encode(&value, Limit::Small).unwrap(), golden);
+        assert_eq!(encode(&value, SizeLimit::Small).unwrap(), golden);
     }
 
     #[test]
     fn trailing_bytes_are_refused() {
-        let mut bytes = encode(&Sample::Nothing, Limit::Small).unwrap();
+        let mut bytes = encode(&Sample::Nothing, SizeLimit::Small).unwrap();
         bytes.extend([0, 0]);
-        assert_eq!(decode::<Sample>(&bytes, Limit::Small), Err(DecodeError::Trailing { extra_bytes: 2 }));
+        assert_eq!(decode::<Sample>(&bytes, SizeLimit::Small), Err(DecodeError::Trailing { extra_bytes: 2 }));
     }
 
     #[test]
-    fn both_sides_know_the_limit() {
+    fn encoder_and_decoder_enforce_the_limit() {
         let fits = vec![1_u8; limits::SMALL_BYTES_MAX - 8];
-        let bytes = encode(&fits, Limit::Small).unwrap();
+        let bytes = encode(&fits, SizeLimit::Small).unwrap();
         assert_eq!(bytes.len(), limits::SMALL_BYTES_MAX);
-        assert_eq!(decode::<Vec<u8>>(&bytes, Limit::Small).unwrap(), fits);
+        assert_eq!(decode::<Vec<u8>>(&bytes, SizeLimit::Small).unwrap(), fits);
 
         let over = vec![1_u8; limits::SMALL_BYTES_MAX - 7];
         let refused = EncodeError::TooLarge { limit_bytes: limits::SMALL_BYTES_MAX };
-        assert_eq!(encode(&over, Limit::Small), Err(refused));
-        let bytes = encode(&over, Limit::Control).unwrap();
-        assert!(matches!(decode::<Vec<u8>>(&bytes, Limit::Small), Err(DecodeError::TooLarge { .. })));
+        assert_eq!(encode(&over, SizeLimit::Small), Err(refused));
+        let bytes = encode(&over, SizeLimit::Control).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(&bytes, SizeLimit::Small), Err(DecodeError::TooLarge { .. })));
     }
 
     #[test]
-    fn an_announced_length_is_not_believed() {
-        let boast = u64::MAX.to_le_bytes();
-        assert_eq!(decode::<String>(&boast, Limit::State), Err(DecodeError::Truncated));
+    fn declared_length_is_not_trusted() {
+        let huge_length = u64::MAX.to_le_bytes();
+        assert_eq!(decode::<String>(&huge_length, SizeLimit::State), Err(DecodeError::Truncated));
     }
 }

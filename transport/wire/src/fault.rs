@@ -1,5 +1,5 @@
-//! The codes of failures that a peer may report, if they mean the same to every service; services may use their own
-//! codes from [`SERVICE_FIRST`] on. Also builds the text of a fault.
+//! RPC error codes shared by all services, which may define their own from [`SERVICE_FIRST`] on. Also formats error
+//! chains.
 
 use alloc::{
     boxed::Box,
@@ -25,7 +25,7 @@ pub const BUSY: u16 = 6;
 pub const NOT_ADMITTED: u16 = 7;
 /// The receiver is shutting down.
 pub const CLOSING: u16 = 8;
-/// The answer would exceed the method's limit. The call *was* executed.
+/// The response would exceed the method's limit. The call *was* executed.
 pub const ANSWER_TOO_LARGE: u16 = 9;
 
 /// Join: the token was never issued, or was withdrawn.
@@ -36,8 +36,8 @@ pub const TOKEN_EXPIRED: u16 = 33;
 pub const TOKEN_USED: u16 = 34;
 /// Join: the token was issued for a node of another name.
 pub const TOKEN_NAME: u16 = 35;
-/// Join: this node cannot admit others now (no quorum, no authority here); ask another one.
-pub const ASK_ANOTHER: u16 = 36;
+/// Join: this node cannot admit others now (no quorum, no CA key here); try another one.
+pub const TRY_ANOTHER_NODE: u16 = 36;
 /// Join: the node may have been admitted. Repeating the request with the same token and the same key settles that.
 pub const JOIN_UNDECIDED: u16 = 37;
 
@@ -59,8 +59,8 @@ pub struct RemoteError(pub String);
 impl RemoteError {
     /// Prepares an error and its causes for a peer.
     #[must_use]
-    pub fn of(error: impl Error) -> Self {
-        Self(in_words(&error))
+    pub fn new(error: impl Error) -> Self {
+        Self(error_chain(&error))
     }
 }
 
@@ -70,14 +70,14 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// An error with its causes in one line, for peers and people. Omits a cause that the text contains already, since some
 /// errors repeat their cause.
 #[must_use]
-pub fn in_words(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let words = error.to_string();
-        if !text.contains(&words) {
+        let message = error.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&words);
+            text.push_str(&message);
         }
         cause = error.source();
     }
@@ -90,17 +90,18 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{text}")]
-    struct Caused {
+    struct ChainedError {
         text: &'static str,
         #[source]
-        by: Option<alloc::boxed::Box<Caused>>,
+        by: Option<alloc::boxed::Box<ChainedError>>,
     }
 
     #[test]
-    fn each_cause_is_told_once() {
+    fn each_cause_is_printed_once() {
         let chain = |texts: [&'static str; 3]| {
-            let by = texts.into_iter().rev().fold(None, |by, text| Some(alloc::boxed::Box::new(Caused { text, by })));
-            in_words(&by.expect("three of them"))
+            let by =
+                texts.into_iter().rev().fold(None, |by, text| Some(alloc::boxed::Box::new(ChainedError { text, by })));
+            error_chain(&by.expect("three of them"))
         };
         assert_eq!(chain(["no disk", "no file", "no rights"]), "no disk: no file: no rights");
         assert_eq!(chain(["no disk: no file", "no file", "no rights"]), "no disk: no file: no rights");

@@ -1,16 +1,16 @@
-//! The first bytes on every connection, on the first stream that the dialling side opens.
+//! The handshake of every connection, on the first stream that the dialling side opens.
 //!
 //! ```text
-//! Hello, 32 bytes                           Answer, 16 bytes
+//! Hello, 32 bytes                           Reply, 16 bytes
 //!  0  magic "PLUX"                           0  magic "PLUX"
-//!  4  version                                4  version of the answering side
+//!  4  version                                4  version of the accepting side
 //!  5  class                                  5  verdict
 //!  6  zero, 2 bytes                          6  zero, 2 bytes
-//!  8  cluster, 16 bytes                      8  node of the answering side, 8 bytes
+//!  8  cluster, 16 bytes                      8  node of the accepting side, 8 bytes
 //! 24  node of the dialling side, 8 bytes
 //! ```
-//! Integers are little-endian. Magic, version and length of both never change in any version, so that two builds of any
-//! age can tell each other that their versions differ.
+//! Integers are little-endian. The magic, version field and length of both are the same in every version, so that any
+//! two builds can detect a version mismatch.
 
 use zerocopy::{
     FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned,
@@ -23,12 +23,12 @@ use crate::id::{ClusterId, NodeId};
 pub const MAGIC: [u8; 4] = *b"PLUX";
 /// Size of a [`Hello`], in bytes.
 pub const HELLO_BYTES: usize = 32;
-/// Size of an [`Answer`], in bytes.
-pub const ANSWER_BYTES: usize = 16;
+/// Size of a [`HelloReply`], in bytes.
+pub const HELLO_REPLY_BYTES: usize = 16;
 
 /// The purpose of a connection. Each connection has a single class, so that a bulk transfer cannot delay a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Purpose {
+pub enum ConnectionPurpose {
     /// Consensus calls.
     Consensus,
     /// Everything between daemons that is not consensus: VM streams and daemon calls.
@@ -37,7 +37,7 @@ pub enum Purpose {
     Join,
 }
 
-impl Purpose {
+impl ConnectionPurpose {
     const fn to_byte(self) -> u8 {
         match self {
             Self::Consensus => 1,
@@ -62,7 +62,7 @@ pub struct Hello {
     /// Its version of the protocol.
     pub version: u8,
     /// The purpose of the connection.
-    pub purpose: Purpose,
+    pub purpose: ConnectionPurpose,
     /// The cluster to which it belongs, or which it wants to join.
     pub cluster: ClusterId,
     /// Its id; 0 when it joins.
@@ -71,7 +71,7 @@ pub struct Hello {
 
 /// The decision of the answering side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Verdict {
+pub enum HandshakeVerdict {
     /// The connection is open.
     #[error("accepted")]
     Accepted,
@@ -92,7 +92,7 @@ pub enum Verdict {
     Busy,
 }
 
-impl Verdict {
+impl HandshakeVerdict {
     const fn to_byte(self) -> u8 {
         match self {
             Self::Accepted => 1,
@@ -117,13 +117,13 @@ impl Verdict {
     }
 }
 
-/// The answer to a hello.
+/// The reply to a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct HelloReply {
     /// Its version of the protocol.
     pub version: u8,
     /// Its decision.
-    pub verdict: Verdict,
+    pub verdict: HandshakeVerdict,
     /// Its id.
     pub node: NodeId,
 }
@@ -160,7 +160,7 @@ struct RawHello {
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawAnswer {
+struct RawHelloReply {
     magic: [u8; 4],
     version: u8,
     verdict: u8,
@@ -168,7 +168,7 @@ struct RawAnswer {
     node: U64,
 }
 
-const _: () = assert!(size_of::<RawHello>() == HELLO_BYTES && size_of::<RawAnswer>() == ANSWER_BYTES);
+const _: () = assert!(size_of::<RawHello>() == HELLO_BYTES && size_of::<RawHelloReply>() == HELLO_REPLY_BYTES);
 
 impl Hello {
     /// The encoding for the wire.
@@ -196,7 +196,7 @@ impl Hello {
         if raw.version != ours {
             return Err(HandshakeError::Version { ours, theirs: raw.version });
         }
-        let purpose = Purpose::from_byte(raw.purpose).ok_or(HandshakeError::Malformed)?;
+        let purpose = ConnectionPurpose::from_byte(raw.purpose).ok_or(HandshakeError::Malformed)?;
         if raw.zero != U16::ZERO {
             return Err(HandshakeError::Malformed);
         }
@@ -204,11 +204,11 @@ impl Hello {
     }
 }
 
-impl Answer {
+impl HelloReply {
     /// The encoding for the wire.
     #[must_use]
-    pub fn to_bytes(self) -> [u8; ANSWER_BYTES] {
-        zerocopy::transmute!(RawAnswer {
+    pub fn to_bytes(self) -> [u8; HELLO_REPLY_BYTES] {
+        zerocopy::transmute!(RawHelloReply {
             magic: MAGIC,
             version: self.version,
             verdict: self.verdict.to_byte(),
@@ -221,15 +221,15 @@ impl Answer {
     ///
     /// # Errors
     /// If it is malformed, or the answering side uses another version.
-    pub fn parse(bytes: [u8; ANSWER_BYTES], ours: u8) -> Result<Self, HandshakeError> {
-        let raw: RawAnswer = zerocopy::transmute!(bytes);
+    pub fn parse(bytes: [u8; HELLO_REPLY_BYTES], ours: u8) -> Result<Self, HandshakeError> {
+        let raw: RawHelloReply = zerocopy::transmute!(bytes);
         if raw.magic != MAGIC || raw.version == 0 {
             return Err(HandshakeError::NotPollux);
         }
         if raw.version != ours {
             return Err(HandshakeError::Version { ours, theirs: raw.version });
         }
-        let verdict = Verdict::from_byte(raw.verdict).ok_or(HandshakeError::Malformed)?;
+        let verdict = HandshakeVerdict::from_byte(raw.verdict).ok_or(HandshakeError::Malformed)?;
         if raw.zero != U16::ZERO {
             return Err(HandshakeError::Malformed);
         }
@@ -244,25 +244,25 @@ mod tests {
     use super::*;
 
     const HELLO: Hello =
-        Hello { version: 1, purpose: Purpose::Bulk, cluster: ClusterId([0xab; 16]), node: NodeId(0x0102) };
+        Hello { version: 1, purpose: ConnectionPurpose::Bulk, cluster: ClusterId([0xab; 16]), node: NodeId(0x0102) };
 
     #[test]
-    fn the_hello_is_these_bytes() {
+    fn hello_matches_golden_bytes() {
         let golden = [&b"PLUX"[..], &[1, 2, 0, 0], &[0xab; 16], &[2, 1, 0, 0, 0, 0, 0, 0]].concat();
         assert_eq!(HELLO.to_bytes()[..], golden[..]);
         assert_eq!(Hello::parse(HELLO.to_bytes(), 1), Ok(HELLO));
     }
 
     #[test]
-    fn the_answer_is_these_bytes() {
-        let answer = Answer { version: 1, verdict: Verdict::Busy, node: NodeId(3) };
+    fn reply_matches_golden_bytes() {
+        let answer = HelloReply { version: 1, verdict: HandshakeVerdict::Busy, node: NodeId(3) };
         let golden = [&b"PLUX"[..], &[1, 6, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0]].concat();
         assert_eq!(answer.to_bytes()[..], golden[..]);
-        assert_eq!(Answer::parse(answer.to_bytes(), 1), Ok(answer));
+        assert_eq!(HelloReply::parse(answer.to_bytes(), 1), Ok(answer));
     }
 
     #[test]
-    fn another_version_is_named_whatever_follows() {
+    fn version_mismatch_is_reported_first() {
         let mut bytes = HELLO.to_bytes();
         bytes[4] = 9;
         bytes[5..].fill(0xff);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_valid_nowhere() {
+    fn zero_version_or_purpose_is_invalid() {
         let mut no_version = HELLO.to_bytes();
         no_version[4] = 0;
         assert_eq!(Hello::parse(no_version, 1), Err(HandshakeError::NotPollux));
@@ -281,11 +281,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_accepted_is_what_was_written(bytes in any::<[u8; 32]>(), answer in any::<[u8; 16]>()) {
+        fn accepted_messages_round_trip(bytes in any::<[u8; 32]>(), answer in any::<[u8; 16]>()) {
             if let Ok(hello) = Hello::parse(bytes, 1) {
                 prop_assert_eq!(hello.to_bytes(), bytes);
             }
-            if let Ok(parsed) = Answer::parse(answer, 1) {
+            if let Ok(parsed) = HelloReply::parse(answer, 1) {
                 prop_assert_eq!(parsed.to_bytes(), answer);
             }
         }

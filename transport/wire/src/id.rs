@@ -53,8 +53,8 @@ counted!(
     ReplicaId, "replica-"
 );
 counted!(
-    /// The fencing number of one VM: rises by one whenever the right to run changes hands. 0: never ran. A volume has
-    /// its own, for the right to write.
+    /// The fencing token of a VM: increases by one whenever ownership changes. 0: never ran. A volume has its own, for
+    /// write access.
     Generation, "g"
 );
 counted!(
@@ -109,7 +109,7 @@ random_id!(
 
 /// The text is not 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an identifier here is 32 hexadecimal digits")]
+#[error("expected an identifier of 32 hexadecimal digits")]
 pub struct ParseIdError;
 
 fn hex_digit(byte: u8) -> Result<u8, ParseIdError> {

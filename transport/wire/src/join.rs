@@ -37,9 +37,9 @@ pub struct JoinReply {
     pub node: NodeId,
     /// Its certificate, X.509 in DER.
     pub certificate: Vec<u8>,
-    /// The cluster authority's certificate, X.509 in DER.
+    /// The cluster CA's certificate, X.509 in DER.
     pub ca: Vec<u8>,
-    /// The earlier members.
+    /// The existing members.
     pub members: Vec<(NodeId, SocketAddr)>,
 }
 
@@ -51,22 +51,22 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{limits::Limit, record};
+    use crate::{limits::SizeLimit, record};
 
     /// Checks that this version understands a message of another: `then` is the message as it was first sent, as JSON,
     /// which has the same shape.
-    fn means<T: DeserializeOwned + PartialEq + fmt::Debug>(then: &Value, now: &T) {
-        let bytes = record::encode(then, Limit::Small).unwrap();
-        assert_eq!(record::decode(&bytes, Limit::Small).as_ref(), Ok(now), "{then}");
+    fn assert_decodes_to<T: DeserializeOwned + PartialEq + fmt::Debug>(then: &Value, now: &T) {
+        let bytes = record::encode(then, SizeLimit::Small).unwrap();
+        assert_eq!(record::decode(&bytes, SizeLimit::Small).as_ref(), Ok(now), "{then}");
     }
 
     #[test]
-    fn a_join_means_what_it_did() {
+    fn join_encoding_stays_compatible() {
         let address = "192.0.2.3:7700".parse().unwrap();
-        let place = json!({ "V4": [[192, 0, 2, 3], 7700] });
+        let address_json = json!({ "V4": [[192, 0, 2, 3], 7700] });
         let request = JoinRequest { secret: [5; 32], name: "n2".into(), address, signing_request: vec![0x30, 1] };
-        means(
-            &json!({ "secret": vec![5; 32], "name": "n2", "address": place, "signing_request": [0x30, 1] }),
+        assert_decodes_to(
+            &json!({ "secret": vec![5; 32], "name": "n2", "address": address_json, "signing_request": [0x30, 1] }),
             &request,
         );
         let reply = JoinReply {
@@ -76,9 +76,9 @@ mod tests {
             ca: vec![0x30, 3],
             members: vec![(NodeId(1), address)],
         };
-        let told = json!({
-            "cluster": vec![7; 16], "node": 2, "certificate": [0x30, 2], "ca": [0x30, 3], "members": [[1, place]],
+        let encoded = json!({
+            "cluster": vec![7; 16], "node": 2, "certificate": [0x30, 2], "ca": [0x30, 3], "members": [[1, address_json]],
         });
-        means(&told, &reply);
+        assert_decodes_to(&encoded, &reply);
     }
 }

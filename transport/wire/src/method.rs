@@ -1,7 +1,7 @@
 //! The numbers of calls and sessions. A number is never reused; a method that changes its meaning gets a new one. The
 //! service decides which roles may use each of them.
 
-use crate::limits::Limit;
+use crate::limits::SizeLimit;
 
 /// Consensus: append entries, or a heartbeat without any.
 pub const APPEND: u16 = 1;
@@ -20,9 +20,9 @@ pub const LIVENESS: u16 = 7;
 /// Consensus: a node's own view of the consensus.
 pub const STATUS: u16 = 8;
 /// Consensus: a pre-vote, requested before an election begins.
-pub const MAY_STAND: u16 = 9;
-/// Consensus: the leader tells a node that it lacks what it acknowledged.
-pub const FORGOT: u16 = 10;
+pub const PRE_VOTE: u16 = 9;
+/// Consensus: the leader notifies a node that it has lost entries that it acknowledged.
+pub const LOG_LOST: u16 = 10;
 /// Consensus: a request for a lease for some guests.
 pub const LEASE: u16 = 11;
 
@@ -48,14 +48,14 @@ pub const CONSOLE: u16 = 66;
 pub const REPLICA: u16 = 67;
 /// Daemon session: a guest's screen, for a user at another node.
 pub const SCREEN: u16 = 68;
-/// Daemon: the same as [`FORWARD`], with the name of the user who asks from afar.
+/// Daemon: like [`FORWARD`], with the name of the remote user.
 pub const FORWARD_FOR: u16 = 69;
 
-/// The largest request body of a method, and the largest answer to it.
+/// The size limit of a method's requests and responses.
 #[must_use]
-pub const fn limit(method: u16) -> Limit {
+pub const fn limit(method: u16) -> SizeLimit {
     match method {
-        1..=31 => Limit::Consensus,
-        _ => Limit::Control,
+        1..=31 => SizeLimit::Consensus,
+        _ => SizeLimit::Control,
     }
 }

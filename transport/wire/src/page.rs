@@ -15,14 +15,14 @@
 //! zero) and body: the connection's own integrity check ends where its bytes are copied out, and a flipped bit in a
 //! guest's memory is fatal.
 //!
-//! [`Encoder`] gathers pages in the buffer from which they are sent. [`decode`] trusts nothing: every number is checked
+//! [`PageEncoder`] gathers pages in the buffer from which they are sent. [`decode`] trusts nothing: every number is checked
 //! against the limits, the guest's size and the actual length, and nothing is allocated beyond one frame.
 
 mod decode;
 mod encode;
 
-pub use decode::{Batch, Run, decode};
-pub use encode::{Encoder, Frame, Gathered, NoRoom};
+pub use decode::{PageBatch, PageRun, decode};
+pub use encode::{FrameFull, GatheredPage, PageEncoder, PageFrame};
 
 use zerocopy::{
     FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned,
@@ -46,11 +46,11 @@ const FORMAT: u8 = 1;
 const FLAG_LZ4: u8 = 1;
 const KIND_ZERO: u8 = 1;
 const KIND_SENT: u8 = 2;
-const KIND_DIFFERENCE: u8 = 3;
+const KIND_DELTA: u8 = 3;
 
 /// The replication to which a frame belongs, and its position there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub struct FrameStamp {
     /// The VM whose memory it is.
     pub vm: VmId,
     /// The operation that sends it.
@@ -67,7 +67,7 @@ pub struct Stamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
     /// No frame starts here.
-    #[error("the bytes are no page frame")]
+    #[error("the bytes are not a page frame")]
     NotAFrame,
     /// A frame of another format.
     #[error("the frame has format {theirs}, this build reads {ours}", ours = FORMAT)]
@@ -79,10 +79,10 @@ pub enum PageError {
     #[error("the frame has unknown flags {0:#04x}")]
     Flags(u8),
     /// More runs, pages or payload than the limits permit.
-    #[error("the frame announces more than a frame may have")]
+    #[error("the frame's header exceeds the size limits")]
     TooLarge,
     /// The body's length contradicts the header.
-    #[error("the body has {found_bytes} bytes where the header announces {announced_bytes}")]
+    #[error("the body has {found_bytes} bytes, but the header declares {announced_bytes}")]
     Length {
         /// The length in the header.
         announced_bytes: usize,
@@ -97,7 +97,7 @@ pub enum PageError {
     Runs,
     /// A page beyond the guest's memory.
     #[error("page {page} is beyond the guest's {guest_pages} pages")]
-    Beyond {
+    OutOfRange {
         /// The page.
         page: u64,
         /// The number of pages that the guest has.
@@ -110,9 +110,9 @@ pub enum PageError {
 
 /// A header whose numbers are within the limits. Its checksum is not verified yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct PageFrameHeader {
     /// The replication to which the frame belongs.
-    pub stamp: Stamp,
+    pub stamp: FrameStamp,
     /// True if the payload is one LZ4 block.
     pub compressed: bool,
     runs: usize,
@@ -148,7 +148,7 @@ struct RawRun {
 
 const _: () = assert!(size_of::<RawHeader>() == HEADER_BYTES && size_of::<RawRun>() == RUN_BYTES);
 
-impl Header {
+impl PageFrameHeader {
     /// Parses a header.
     ///
     /// # Errors
@@ -171,11 +171,11 @@ impl Header {
             return Err(PageError::TooLarge);
         }
         // Compression must save something; a block as long as its pages would be a second encoding of the same frame.
-        let whole = payload_bytes == pages * PAGE_BYTES;
-        if compressed == whole {
+        let full_size = payload_bytes == pages * PAGE_BYTES;
+        if compressed == full_size {
             return Err(PageError::Payload);
         }
-        let stamp = Stamp {
+        let stamp = FrameStamp {
             vm: VmId(raw.vm.get()),
             operation: OpId(raw.operation),
             generation: Generation(raw.generation.get()),
@@ -200,10 +200,10 @@ fn checksum(mut header: RawHeader, body: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The header with the checksum that belongs to it and the body: a frame that was made up can be valid no other way.
+/// Returns the header with the correct checksum for it and the body, which a synthetic frame needs to be valid.
 #[cfg(any(test, feature = "fuzzing"))]
 #[must_use]
-pub fn sealed(header: &[u8; HEADER_BYTES], body: &[u8]) -> [u8; HEADER_BYTES] {
+pub fn with_checksum(header: &[u8; HEADER_BYTES], body: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header: RawHeader = zerocopy::transmute!(*header);
     header.crc = U32::new(checksum(header, body));
     zerocopy::transmute!(header)

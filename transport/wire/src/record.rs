@@ -16,16 +16,16 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     codec::{DecodeError, EncodeError},
-    limits::Limit,
+    limits::SizeLimit,
 };
 
 /// Encodes a value in at most `limit`.
 ///
 /// # Errors
 /// If it is larger, or its type has no encoding.
-pub fn encode<T: Serialize + ?Sized>(value: &T, limit: Limit) -> Result<Vec<u8>, EncodeError> {
+pub fn encode<T: Serialize + ?Sized>(value: &T, limit: SizeLimit) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::new();
-    let bounded = Bounded { bytes: &mut bytes, limit_bytes: limit.bytes() };
+    let bounded = BoundedWriter { bytes: &mut bytes, limit_bytes: limit.bytes() };
     match value.serialize(&mut Serializer::new(bounded)) {
         Ok(()) => Ok(bytes),
         Err(error) if error.as_write().is_some() => Err(EncodeError::TooLarge { limit_bytes: limit.bytes() }),
@@ -37,7 +37,7 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, limit: Limit) -> Result<Vec<u8>,
 ///
 /// # Errors
 /// If there are too many or too few bytes, or invalid ones.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: Limit) -> Result<T, DecodeError> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: SizeLimit) -> Result<T, DecodeError> {
     if bytes.len() > limit.bytes() {
         return Err(DecodeError::TooLarge { found_bytes: bytes.len(), limit_bytes: limit.bytes() });
     }
@@ -50,7 +50,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: Limit) -> Result<T, Deco
 }
 
 /// A vector that refuses to grow beyond its limit, so that an oversized value is not built before it is measured.
-struct Bounded<'a> {
+struct BoundedWriter<'a> {
     bytes: &'a mut Vec<u8>,
     limit_bytes: usize,
 }
@@ -58,14 +58,14 @@ struct Bounded<'a> {
 /// The limit is exceeded.
 #[derive(Debug, thiserror::Error)]
 #[error("over the limit")]
-struct Full;
+struct LimitExceeded;
 
-impl Write for Bounded<'_> {
-    type Error = Full;
+impl Write for BoundedWriter<'_> {
+    type Error = LimitExceeded;
 
-    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Full> {
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), LimitExceeded> {
         if bytes.len() > self.limit_bytes - self.bytes.len() {
-            return Err(Full);
+            return Err(LimitExceeded);
         }
         self.bytes.extend_from_slice(bytes);
         Ok(())
@@ -84,14 +84,14 @@ mod tests {
 
     /// A type as an older version knows it ...
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-    struct Older {
+    struct OldRecord {
         node: NodeId,
         name: String,
     }
 
     /// ... and as a newer one does.
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-    struct Newer {
+    struct NewRecord {
         node: NodeId,
         #[serde(default)]
         labels: Vec<String>,
@@ -105,12 +105,12 @@ mod tests {
         Nothing,
         Text(String),
         Pair(u64, i32),
-        Many { op: OpId, newer: Vec<Newer>, maybe: Option<u32> },
+        Many { op: OpId, newer: Vec<NewRecord>, maybe: Option<u32> },
     }
 
-    fn newer() -> impl Strategy<Value = Newer> {
+    fn newer() -> impl Strategy<Value = NewRecord> {
         let labels = proptest::collection::vec(".{0,9}", 0..4);
-        (any::<u64>(), labels, ".{0,40}", any::<Option<[u8; 6]>>()).prop_map(|(node, labels, name, card)| Newer {
+        (any::<u64>(), labels, ".{0,40}", any::<Option<[u8; 6]>>()).prop_map(|(node, labels, name, card)| NewRecord {
             node: NodeId(node),
             labels,
             name,
@@ -130,41 +130,41 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out(value in sample()) {
-            let bytes = encode(&value, Limit::Small).unwrap();
-            prop_assert_eq!(decode::<Sample>(&bytes, Limit::Small), Ok(value));
+        fn values_survive_a_round_trip(value in sample()) {
+            let bytes = encode(&value, SizeLimit::Small).unwrap();
+            prop_assert_eq!(decode::<Sample>(&bytes, SizeLimit::Small), Ok(value));
         }
 
         #[test]
-        fn garbage_is_refused_or_means_something(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(value) = decode::<Sample>(&bytes, Limit::Small) {
-                let again = encode(&value, Limit::Small).unwrap();
-                prop_assert_eq!(decode::<Sample>(&again, Limit::Small), Ok(value));
+        fn garbage_is_refused_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            if let Ok(value) = decode::<Sample>(&bytes, SizeLimit::Small) {
+                let again = encode(&value, SizeLimit::Small).unwrap();
+                prop_assert_eq!(decode::<Sample>(&again, SizeLimit::Small), Ok(value));
             }
         }
 
         #[test]
-        fn a_cut_record_is_refused(value in sample(), cut in 1_usize..20) {
-            let bytes = encode(&value, Limit::Small).unwrap();
+        fn truncated_record_is_refused(value in sample(), cut in 1_usize..20) {
+            let bytes = encode(&value, SizeLimit::Small).unwrap();
             let short = &bytes[..bytes.len().saturating_sub(cut)];
-            prop_assert!(decode::<Sample>(short, Limit::Small).is_err());
+            prop_assert!(decode::<Sample>(short, SizeLimit::Small).is_err());
         }
 
         #[test]
         fn versions_read_each_other(newer in newer()) {
-            let bytes = encode(&newer, Limit::Small).unwrap();
-            let older = decode::<Older>(&bytes, Limit::Small).unwrap();
+            let bytes = encode(&newer, SizeLimit::Small).unwrap();
+            let older = decode::<OldRecord>(&bytes, SizeLimit::Small).unwrap();
             prop_assert_eq!((older.node, &older.name), (newer.node, &newer.name));
 
-            let back = decode::<Newer>(&encode(&older, Limit::Small).unwrap(), Limit::Small).unwrap();
-            prop_assert_eq!(back, Newer { labels: vec![], card: None, ..newer });
+            let back = decode::<NewRecord>(&encode(&older, SizeLimit::Small).unwrap(), SizeLimit::Small).unwrap();
+            prop_assert_eq!(back, NewRecord { labels: vec![], card: None, ..newer });
         }
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let value =
-            Newer { node: NodeId(7), labels: vec![], name: "n7".into(), card: Some(MacAddr([2, 0, 0, 0, 0, 200])) };
+            NewRecord { node: NodeId(7), labels: vec![], name: "n7".into(), card: Some(MacAddr([2, 0, 0, 0, 0, 200])) };
         let golden = [
             &b"\xa4"[..],
             b"\x64node\x07",
@@ -173,36 +173,39 @@ mod tests {
             b"\x64card\x86\x02\x00\x00\x00\x00\x18\xc8",
         ]
         .concat();
-        assert_eq!(encode(&value, Limit::Small).unwrap(), golden);
-        assert_eq!(encode(&Sample::Nothing, Limit::Small).unwrap(), b"\x67Nothing");
+        assert_eq!(encode(&value, SizeLimit::Small).unwrap(), golden);
+        assert_eq!(encode(&Sample::Nothing, SizeLimit::Small).unwrap(), b"\x67Nothing");
     }
 
     #[test]
-    fn a_variant_that_is_not_known_is_refused() {
-        let bytes = encode(&Sample::Nothing, Limit::Small).unwrap();
+    fn unknown_variant_is_refused() {
+        let bytes = encode(&Sample::Nothing, SizeLimit::Small).unwrap();
         #[derive(Debug, PartialEq, Deserialize)]
         enum Fewer {
             Text(String),
         }
-        assert_eq!(decode::<Fewer>(&bytes, Limit::Small), Err(DecodeError::Malformed));
+        assert_eq!(decode::<Fewer>(&bytes, SizeLimit::Small), Err(DecodeError::Malformed));
     }
 
     #[test]
-    fn both_sides_know_the_limit() {
-        let over = vec![1_u8; Limit::Small.bytes()];
-        assert_eq!(encode(&over, Limit::Small), Err(EncodeError::TooLarge { limit_bytes: Limit::Small.bytes() }));
-        let bytes = encode(&over, Limit::Control).unwrap();
-        assert!(matches!(decode::<Vec<u8>>(&bytes, Limit::Small), Err(DecodeError::TooLarge { .. })));
-    }
-
-    #[test]
-    fn an_announced_length_is_not_believed() {
+    fn encoder_and_decoder_enforce_the_limit() {
+        let over = vec![1_u8; SizeLimit::Small.bytes()];
         assert_eq!(
-            decode::<Vec<u64>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", Limit::State),
+            encode(&over, SizeLimit::Small),
+            Err(EncodeError::TooLarge { limit_bytes: SizeLimit::Small.bytes() })
+        );
+        let bytes = encode(&over, SizeLimit::Control).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(&bytes, SizeLimit::Small), Err(DecodeError::TooLarge { .. })));
+    }
+
+    #[test]
+    fn declared_length_is_not_trusted() {
+        assert_eq!(
+            decode::<Vec<u64>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", SizeLimit::State),
             Err(DecodeError::Malformed)
         );
         assert_eq!(
-            decode::<String>(b"\x7b\xff\xff\xff\xff\xff\xff\xff\xff", Limit::State),
+            decode::<String>(b"\x7b\xff\xff\xff\xff\xff\xff\xff\xff", SizeLimit::State),
             Err(DecodeError::Malformed)
         );
     }

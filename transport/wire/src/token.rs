@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     codec::{self, EncodeError},
     id::{ClusterId, is_node_name},
-    limits::{self, Limit},
+    limits::{self, SizeLimit},
 };
 
 const PREFIX: &str = "pollux1.";
@@ -27,7 +27,7 @@ pub type Sha256 = fn(&[u8]) -> [u8; 32];
 pub struct Token {
     /// The cluster.
     pub cluster: ClusterId,
-    /// SHA-256 of the certificate of the cluster's authority.
+    /// SHA-256 of the cluster CA's certificate.
     pub ca_fingerprint: [u8; 32],
     /// The name of the node that it admits.
     pub node_name: String,
@@ -46,10 +46,10 @@ pub enum TokenError {
     #[error("this is not a join token: a token starts with \"pollux1.\"")]
     NotAToken,
     /// The token has a newer format.
-    #[error("this token is of a newer format than this build of pollux reads: upgrade this node")]
+    #[error("this token's format is too new for this build of pollux: upgrade this node")]
     Newer,
     /// A character that a token never contains.
-    #[error("the token has a character that does not belong there; was it broken over two lines?")]
+    #[error("the token contains an invalid character; was it broken over two lines?")]
     Character,
     /// The checksum does not match.
     #[error("the token is incomplete or mistyped: its checksum does not match")]
@@ -58,10 +58,10 @@ pub enum TokenError {
     #[error("the token is malformed")]
     Malformed,
     /// The name is not valid for a node.
-    #[error("the token's node name cannot name a node")]
+    #[error("the token's node name is invalid")]
     Name,
     /// There is no address, or there are too many.
-    #[error("a token names 1 to {max} addresses", max = limits::TOKEN_ADDRESSES_MAX)]
+    #[error("a token must contain 1 to {max} addresses", max = limits::TOKEN_ADDRESSES_MAX)]
     Addresses,
 }
 
@@ -85,7 +85,7 @@ impl Token {
     /// # Errors
     /// If it is too large for a small message.
     pub fn write(&self, sha256: Sha256) -> Result<String, EncodeError> {
-        let mut bytes = codec::encode(self, Limit::Small)?;
+        let mut bytes = codec::encode(self, SizeLimit::Small)?;
         let checksum = sha256(&bytes);
         bytes.extend_from_slice(&checksum[..CHECKSUM_BYTES]);
         Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
@@ -112,7 +112,7 @@ impl Token {
         if sha256(fields)[..CHECKSUM_BYTES] != checksum[..] {
             return Err(TokenError::Checksum);
         }
-        let token: Self = codec::decode(fields, Limit::Small).map_err(|_| TokenError::Malformed)?;
+        let token: Self = codec::decode(fields, SizeLimit::Small).map_err(|_| TokenError::Malformed)?;
         token.check()?;
         Ok(token)
     }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn parse_errors_are_specific() {
         let line = token().write(digest).unwrap();
         let read = |text: &str| Token::read(text, digest);
         assert_eq!(read("hunter2"), Err(TokenError::NotAToken));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_wrote_it_it_names_somebody_and_somewhere() {
+    fn parsed_token_needs_valid_name_and_address() {
         let read = |token: Token| Token::read(&token.write(digest).unwrap(), digest);
         assert_eq!(read(Token { node_name: "leda!".to_string(), ..token() }), Err(TokenError::Name));
         assert_eq!(read(Token { addresses: vec![], ..token() }), Err(TokenError::Addresses));

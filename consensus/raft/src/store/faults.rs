@@ -1,7 +1,7 @@
-//! Faults on purpose of a node's log: its disk is full, fails or is slow, while the host's is as it was.
+//! Fault injection for the log: simulates a full, failing or slow disk without affecting the host.
 //!
-//! Each commit and each attempt to open the log anew asks [`Faults`], and the [writer](super::writer) waits for as long as
-//! they say. A fault needs nobody to end it, because they check its deadline, and it ends with the process at the latest.
+//! Every commit and every attempt to reopen the log checks [`LogFaultInjector`], and the [writer](super::writer) waits
+//! for the injected delay. A fault expires by itself at its deadline, or when the process exits.
 
 use std::{
     sync::{
@@ -13,73 +13,73 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::disk::StoreError;
+use super::database::StoreError;
 
 /// The effect of a fault on the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogHarm {
-    /// There is no room.
+pub enum LogFault {
+    /// The disk is full.
     Full,
     /// Writes fail.
     Fails,
-    /// Each write takes so much longer.
+    /// Each write is delayed by this much.
     Slow(Duration),
 }
 
-/// The fault of the log, if it has any. It outlives each opening of the store.
+/// The log's injected fault, if any. It survives reopening the store.
 #[derive(Debug, Default)]
-pub(crate) struct Faults {
-    /// False: there is none.
-    on: AtomicBool,
-    now: Mutex<Option<(LogHarm, Instant)>>,
+pub(crate) struct LogFaultInjector {
+    /// False if no fault is injected.
+    active: AtomicBool,
+    current: Mutex<Option<(LogFault, Instant)>>,
 }
 
-impl Faults {
-    pub(crate) fn begin(&self, harm: LogHarm, until: Instant) {
-        *self.lock() = Some((harm, until));
-        self.on.store(true, Ordering::Relaxed);
+impl LogFaultInjector {
+    pub(crate) fn inject(&self, fault: LogFault, until: Instant) {
+        *self.lock() = Some((fault, until));
+        self.active.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn end(&self) {
-        self.on.store(false, Ordering::Relaxed);
+    pub(crate) fn clear(&self) {
+        self.active.store(false, Ordering::Relaxed);
         *self.lock() = None;
     }
 
-    /// Refuses a write now.
+    /// Checks whether a write may proceed.
     ///
     /// # Errors
-    /// The disk is full, or fails.
+    /// A full or failing disk is being simulated.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
-        let why = match self.harm() {
-            Some((LogHarm::Full, _)) => "its disk is full on purpose",
-            Some((LogHarm::Fails, _)) => "its disk fails on purpose",
-            Some((LogHarm::Slow(_), _)) | None => return Ok(()),
+        let reason = match self.current_fault() {
+            Some((LogFault::Full, _)) => "its disk is full (injected fault)",
+            Some((LogFault::Fails, _)) => "its disk is failing (injected fault)",
+            Some((LogFault::Slow(_), _)) | None => return Ok(()),
         };
-        Err(StoreError::Io { what: "writing the log", reason: why.to_owned() })
+        Err(StoreError::Io { what: "writing the log", reason: reason.to_owned() })
     }
 
     /// The time by which a write takes longer.
     pub(crate) fn delay(&self) -> Duration {
-        match self.harm() {
-            Some((LogHarm::Slow(time), until)) => time.min(until.saturating_duration_since(Instant::now())),
-            Some((LogHarm::Full | LogHarm::Fails, _)) | None => Duration::ZERO,
+        match self.current_fault() {
+            Some((LogFault::Slow(time), until)) => time.min(until.saturating_duration_since(Instant::now())),
+            Some((LogFault::Full | LogFault::Fails, _)) | None => Duration::ZERO,
         }
     }
 
-    fn harm(&self) -> Option<(LogHarm, Instant)> {
-        if !self.on.load(Ordering::Relaxed) {
+    fn current_fault(&self) -> Option<(LogFault, Instant)> {
+        if !self.active.load(Ordering::Relaxed) {
             return None;
         }
-        let mut now = self.lock();
-        if now.is_none_or(|(_, until)| Instant::now() >= until) {
-            *now = None;
-            self.on.store(false, Ordering::Relaxed);
+        let mut current = self.lock();
+        if current.is_none_or(|(_, until)| Instant::now() >= until) {
+            *current = None;
+            self.active.store(false, Ordering::Relaxed);
         }
-        *now
+        *current
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(LogHarm, Instant)>> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<(LogFault, Instant)>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -88,9 +88,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_disk_is_as_fast_as_before_once_the_deadline_has_passed() {
-        let (faults, second) = (Faults::default(), Duration::from_secs(1));
-        faults.begin(LogHarm::Slow(second * 2), Instant::now() + second * 3);
+    async fn injected_delay_ends_at_its_deadline() {
+        let (faults, second) = (LogFaultInjector::default(), Duration::from_secs(1));
+        faults.inject(LogFault::Slow(second * 2), Instant::now() + second * 3);
         assert_eq!(faults.delay(), second * 2);
         tokio::time::advance(second * 2).await;
         assert_eq!(faults.delay(), second, "no write outlasts the fault");

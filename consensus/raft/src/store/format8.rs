@@ -68,7 +68,7 @@ impl Stored for crate::types::SnapshotMeta {
 #[cfg(test)]
 mod tests {
     use pollux_state::{ClusterState, Proposal};
-    use pollux_wire::limits::Limit;
+    use pollux_wire::limits::SizeLimit;
 
     use super::*;
 
@@ -84,13 +84,13 @@ mod tests {
         let now = include_str!("../../../state/src/tests/golden/proposals.hex").lines();
         let mut read = 0;
         for (then, now) in then.zip(now) {
-            let frozen: command::Proposal = codec::decode(&from_hex(then), Limit::Small).unwrap();
-            let record = record::encode(&frozen, Limit::Small).unwrap();
-            let now: Proposal = record::decode(&from_hex(now), Limit::Small).unwrap();
-            assert_eq!(record::decode(&record, Limit::Small), Ok(now));
+            let frozen: command::Proposal = codec::decode(&from_hex(then), SizeLimit::Small).unwrap();
+            let record = record::encode(&frozen, SizeLimit::Small).unwrap();
+            let now: Proposal = record::decode(&from_hex(now), SizeLimit::Small).unwrap();
+            assert_eq!(record::decode(&record, SizeLimit::Small), Ok(now));
             read += 1;
         }
-        assert_eq!(read, 38, "that format had so many");
+        assert_eq!(read, 38, "number of proposals in format 8");
     }
 
     #[test]

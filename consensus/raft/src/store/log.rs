@@ -4,7 +4,7 @@
 //! returning earlier would gain nothing, and entries are readable when it returns without a second copy of them.
 //!
 //! A read blocks while a commit waits for the disk, so reads do not run on the runtime's own threads
-//! ([`Writer::read`]).
+//! ([`StoreWriter::read`]).
 
 use std::{
     fmt::Debug,
@@ -18,13 +18,13 @@ use openraft::{
 };
 
 use super::{
-    any, decode,
-    disk::{Change, Disk, StoreError, codec_failed},
-    encode,
-    writer::Writer,
+    any,
+    database::{LogDatabase, StoreChange, StoreError, codec_failed},
+    decode, encode,
+    writer::StoreWriter,
 };
 use crate::{
-    propose::InFlight,
+    propose::InFlightProposals,
     types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
 
@@ -34,15 +34,19 @@ const REPLICATION_BYTES_MAX: usize = 256 << 10;
 /// Access to the log. Cheap to clone; the clones are the readers of the replication tasks.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    disk: Arc<Disk>,
-    writer: Writer,
-    in_flight: Arc<InFlight>,
+    disk: Arc<LogDatabase>,
+    writer: StoreWriter,
+    in_flight: Arc<InFlightProposals>,
     /// The last entry, purged ones included. Kept in memory because the disk may not answer.
     last: Arc<Mutex<Option<LogId>>>,
 }
 
 impl LogStore {
-    pub(super) fn load(disk: Arc<Disk>, writer: Writer, in_flight: Arc<InFlight>) -> Result<Self, StoreError> {
+    pub(super) fn load(
+        disk: Arc<LogDatabase>,
+        writer: StoreWriter,
+        in_flight: Arc<InFlightProposals>,
+    ) -> Result<Self, StoreError> {
         let last = Arc::new(Mutex::new(last(&disk)?));
         Ok(Self { disk, writer, in_flight, last })
     }
@@ -52,30 +56,30 @@ impl LogStore {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ends(&self, last: Option<LogId>) {
+    fn set_last(&self, last: Option<LogId>) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = last;
     }
 
     async fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        let broken = |error| codec_failed("decoding log entries", error);
+        let decode_failed = |error| codec_failed("decoding log entries", error);
         let range: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
         let rows = self.writer.read(&self.disk, move |disk| disk.entries(range, bytes_max)).await;
-        let entries = rows.and_then(|rows| rows.iter().map(|row| decode(row).map_err(broken)).collect());
+        let entries = rows.and_then(|rows| rows.iter().map(|row| decode(row).map_err(decode_failed)).collect());
         entries.map_err(|error| StorageIOError::read_logs(any(error)).into())
     }
 }
 
-fn last(disk: &Disk) -> Result<Option<LogId>, StoreError> {
-    let broken = |error| codec_failed("decoding the end of the log", error);
+fn last(disk: &LogDatabase) -> Result<Option<LogId>, StoreError> {
+    let decode_failed = |error| codec_failed("decoding the end of the log", error);
     match disk.last_entry()? {
-        Some(bytes) => Ok(Some(decode::<Entry>(&bytes).map_err(broken)?.log_id)),
+        Some(bytes) => Ok(Some(decode::<Entry>(&bytes).map_err(decode_failed)?.log_id)),
         None => purged(disk),
     }
 }
 
-fn purged(disk: &Disk) -> Result<Option<LogId>, StoreError> {
-    let broken = |error| codec_failed("decoding the end of the purged log", error);
-    disk.purged()?.map(|bytes| decode(&bytes)).transpose().map_err(broken)
+fn purged(disk: &LogDatabase) -> Result<Option<LogId>, StoreError> {
+    let decode_failed = |error| codec_failed("decoding the end of the purged log", error);
+    disk.purged()?.map(|bytes| decode(&bytes)).transpose().map_err(decode_failed)
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -106,11 +110,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let bytes = encode(vote).map_err(|error| StorageIOError::write_vote(any(error)))?;
-        self.writer.commit(Change::Vote(bytes)).await.map_err(|error| StorageIOError::write_vote(any(error)).into())
+        self.writer
+            .commit(StoreChange::Vote(bytes))
+            .await
+            .map_err(|error| StorageIOError::write_vote(any(error)).into())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let read = self.writer.read(&self.disk, Disk::vote).await;
+        let read = self.writer.read(&self.disk, LogDatabase::vote).await;
         let bytes = read.map_err(|error| StorageIOError::read_vote(any(error)))?;
         bytes.map(|bytes| decode(&bytes)).transpose().map_err(|error| StorageIOError::read_vote(any(error)).into())
     }
@@ -137,22 +144,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             rows.push((entry.log_id.index, bytes));
         }
         self.writer.append(rows, callback).await.map_err(|error| StorageIOError::write_logs(any(error)))?;
-        self.ends(last);
+        self.set_last(last);
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let failed = |error| StorageIOError::write_logs(any(error));
-        self.writer.commit(Change::Truncate(log_id.index)).await.map_err(failed)?;
-        self.ends(self.writer.read(&self.disk, last).await.map_err(failed)?);
+        self.writer.commit(StoreChange::Truncate(log_id.index)).await.map_err(failed)?;
+        self.set_last(self.writer.read(&self.disk, last).await.map_err(failed)?);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let bytes = encode(&log_id).map_err(|error| StorageIOError::write_logs(any(error)))?;
-        let change = Change::Purge(log_id.index, bytes);
+        let change = StoreChange::Purge(log_id.index, bytes);
         self.writer.commit(change).await.map_err(|error| StorageIOError::write_logs(any(error)))?;
-        self.ends(self.last().max(Some(log_id)));
+        self.set_last(self.last().max(Some(log_id)));
         Ok(())
     }
 }

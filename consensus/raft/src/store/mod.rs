@@ -10,14 +10,14 @@
 //! The state itself is only in memory. A restart loads the snapshot and applies the log up to the committed position;
 //! the leader reports later commits.
 
-pub(crate) mod disk;
+pub(crate) mod database;
 pub(crate) mod faults;
 mod format8;
 pub(crate) mod log;
-pub(crate) mod machine;
-pub(crate) mod memory;
-mod renewal;
-pub(crate) mod room;
+pub(crate) mod memory_disk;
+mod rewrite;
+pub(crate) mod space_reserve;
+pub(crate) mod state_machine;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writer;
@@ -25,69 +25,69 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use openraft::AnyError;
-use pollux_state::{Rules, View};
+use pollux_state::{AppliedState, ApplyRules};
 use tokio::sync::watch;
 
 use self::{
-    disk::{Disk, Store, StoreError},
+    database::{LogDatabase, StoreError, StoreLocation},
     format8::Stored,
     log::LogStore,
-    machine::StateMachine,
-    writer::Writer,
+    state_machine::StateMachine,
+    writer::StoreWriter,
 };
-use crate::{encoding::CodecError, propose::InFlight};
+use crate::{encoding::CodecError, propose::InFlightProposals};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
 /// The first byte of a value in format 8 of the log.
 const FORMAT_8: u8 = 1;
 
-/// The opened parts.
-pub(crate) struct Opened {
+/// The components of an open store.
+pub(crate) struct OpenStore {
     pub(crate) log: LogStore,
     pub(crate) machine: StateMachine,
-    pub(crate) writer: Writer,
-    pub(crate) disk: Arc<Disk>,
+    pub(crate) writer: StoreWriter,
+    pub(crate) disk: Arc<LogDatabase>,
 }
 
-/// The occasion for opening a store.
+/// Why a store is being opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub(crate) enum StoreOpenMode {
     /// The node starts.
-    First,
-    /// A write has failed: see [`renewal`].
+    Startup,
+    /// A write has failed: see [`rewrite`].
     AfterFailure,
 }
 
 /// Opens a store, or creates an empty one. Publishes the state to `view` if it is newer than the current one.
 pub(crate) async fn open(
-    store: &Store,
-    opening: Opening,
-    rules: Rules,
-    in_flight: Arc<InFlight>,
-    view: Arc<watch::Sender<View>>,
-) -> Result<Opened, StoreError> {
+    store: &StoreLocation,
+    mode: StoreOpenMode,
+    rules: ApplyRules,
+    in_flight: Arc<InFlightProposals>,
+    view: Arc<watch::Sender<AppliedState>>,
+) -> Result<OpenStore, StoreError> {
     let disk = match store {
-        Store::Memory(_) => Disk::open(store),
+        StoreLocation::Memory(_) => LogDatabase::open(store),
         // This may take long, or hang.
-        Store::Dir { .. } => {
+        StoreLocation::Dir { .. } => {
             let store = store.clone();
-            let opened = tokio::task::spawn_blocking(move || open_disk(&store, opening)).await;
+            let opened = tokio::task::spawn_blocking(move || open_disk(&store, mode)).await;
             opened.unwrap_or_else(|error| Err(StoreError::Io { what: "opening the log", reason: error.to_string() }))
         }
     };
     let disk = Arc::new(disk?);
-    let writer = Writer::start(store, &disk)?;
+    let writer = StoreWriter::start(store, &disk)?;
     let log = LogStore::load(Arc::clone(&disk), writer.clone(), in_flight)?;
     let machine = StateMachine::load(Arc::clone(&disk), writer.clone(), rules, view)?;
-    Ok(Opened { log, machine, writer, disk })
+    Ok(OpenStore { log, machine, writer, disk })
 }
 
-fn open_disk(store: &Store, opening: Opening) -> Result<Disk, StoreError> {
-    if let (Store::Dir { path, .. }, Opening::AfterFailure) = (store, opening) {
-        renewal::renew(path)?;
+fn open_disk(store: &StoreLocation, mode: StoreOpenMode) -> Result<LogDatabase, StoreError> {
+    if let (StoreLocation::Dir { path, .. }, StoreOpenMode::AfterFailure) = (store, mode) {
+        rewrite::rewrite_store(path)?;
     }
-    Disk::open(store)
+    LogDatabase::open(store)
 }
 
 pub(crate) fn encode<T: Stored>(value: &T) -> Result<Vec<u8>, CodecError> {

@@ -1,4 +1,4 @@
-//! openraft's own storage suite over both kinds of store, and what it does not ask.
+//! openraft's storage test suite on both kinds of store, plus cases that it does not cover.
 
 use std::time::Duration;
 
@@ -11,60 +11,60 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::{
-    disk::{Change, FORMAT, OLDEST_FORMAT},
-    faults::{Faults, LogHarm},
-    memory::MemoryDisk,
+    database::{FORMAT, OLDEST_FORMAT, StoreChange},
+    faults::{LogFault, LogFaultInjector},
+    memory_disk::MemoryDisk,
     *,
 };
 use crate::types::{StorageError, TypeConfig};
 
-async fn open(store: &Store) -> Result<Opened, StoreError> {
-    super::open(store, Opening::First, Rules::default(), Arc::default(), Arc::default()).await
+async fn open(store: &StoreLocation) -> Result<OpenStore, StoreError> {
+    super::open(store, StoreOpenMode::Startup, ApplyRules::default(), Arc::default(), Arc::default()).await
 }
 
-struct InDirectory;
+struct DirStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for InDirectory {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for DirStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         let directory = TempDir::new().unwrap();
-        let opened = open(&Store::Dir { path: directory.path().to_owned(), known: None }).await.unwrap();
+        let opened = open(&StoreLocation::Dir { path: directory.path().to_owned(), known: None }).await.unwrap();
         Ok((directory, opened.log, opened.machine))
     }
 }
 
-struct InMemory;
+struct MemoryStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for MemoryStoreBuilder {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
-        let opened = open(&Store::Memory(Arc::default())).await.unwrap();
+        let opened = open(&StoreLocation::Memory(Arc::default())).await.unwrap();
         Ok(((), opened.log, opened.machine))
     }
 }
 
 #[test]
 fn openraft_accepts_the_store_in_a_directory() {
-    Suite::test_all(InDirectory).unwrap();
+    Suite::test_all(DirStoreBuilder).unwrap();
 }
 
 #[test]
 fn openraft_accepts_the_store_in_memory() {
-    Suite::test_all(InMemory).unwrap();
+    Suite::test_all(MemoryStoreBuilder).unwrap();
 }
 
 fn log_id(index: u64) -> crate::types::LogId {
     openraft::testing::log_id(1, 1, index)
 }
 
-async fn save(opened: &mut Opened, index: u64) {
+async fn save(opened: &mut OpenStore, index: u64) {
     let entry: crate::types::Entry = openraft::testing::blank_ent(1, 1, index);
     opened.log.blocking_append([entry]).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_the_loss_of_power_whatever_else_reached_the_disk() {
+async fn acknowledged_writes_survive_power_loss() {
     for seed in 0..64_usize {
         let disk = Arc::new(MemoryDisk::new());
-        let store = Store::Memory(Arc::clone(&disk));
+        let store = StoreLocation::Memory(Arc::clone(&disk));
         let mut opened = open(&store).await.unwrap();
         opened.log.save_vote(&openraft::Vote::new(3, 2)).await.unwrap();
         for index in 0..20 {
@@ -87,9 +87,9 @@ async fn what_was_acknowledged_survives_the_loss_of_power_whatever_else_reached_
 }
 
 #[tokio::test]
-async fn a_disk_that_is_gone_fails_every_write_from_then_on() {
+async fn lost_disk_fails_all_later_writes() {
     let disk = Arc::new(MemoryDisk::new());
-    let mut opened = open(&Store::Memory(Arc::clone(&disk))).await.unwrap();
+    let mut opened = open(&StoreLocation::Memory(Arc::clone(&disk))).await.unwrap();
     save(&mut opened, 0).await;
 
     disk.power_loss();
@@ -99,30 +99,33 @@ async fn a_disk_that_is_gone_fails_every_write_from_then_on() {
 }
 
 #[tokio::test]
-async fn after_a_failed_commit_nothing_is_written_even_if_the_disk_is_well_again() {
+async fn failed_commit_blocks_writes_even_after_disk_recovers() {
     let directory = TempDir::new().unwrap();
-    let on_thread = Store::Dir { path: directory.path().to_owned(), known: None };
-    for store in [on_thread, Store::Memory(Arc::default())] {
-        let (opened, faults) = (open(&store).await.unwrap(), Arc::<Faults>::default());
+    let on_thread = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    for store in [on_thread, StoreLocation::Memory(Arc::default())] {
+        let (opened, faults) = (open(&store).await.unwrap(), Arc::<LogFaultInjector>::default());
         opened.disk.set_faults(Arc::clone(&faults));
-        faults.begin(LogHarm::Full, Instant::now() + Duration::from_secs(3_600));
-        assert!(matches!(opened.writer.commit(Change::Vote(vec![1])).await, Err(StoreError::Io { .. })), "{store:?}");
+        faults.inject(LogFault::Full, Instant::now() + Duration::from_secs(3_600));
+        assert!(
+            matches!(opened.writer.commit(StoreChange::Vote(vec![1])).await, Err(StoreError::Io { .. })),
+            "{store:?}"
+        );
 
-        faults.end();
+        faults.clear();
 
-        assert!(matches!(opened.writer.commit(Change::Vote(vec![2])).await, Err(StoreError::Closed)), "{store:?}");
+        assert!(matches!(opened.writer.commit(StoreChange::Vote(vec![2])).await, Err(StoreError::Closed)), "{store:?}");
         assert_eq!(opened.disk.vote().unwrap(), None, "{store:?}");
     }
 }
 
 #[tokio::test]
-async fn a_closed_store_can_be_opened_again_at_once_and_refuses_late_writes() {
+async fn closed_store_reopens_and_rejects_late_writes() {
     let directory = TempDir::new().unwrap();
-    let store = Store::Dir { path: directory.path().to_owned(), known: None };
+    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
     let mut opened = open(&store).await.unwrap();
     save(&mut opened, 0).await;
     opened.log.save_committed(Some(log_id(0))).await.unwrap();
-    assert!(matches!(open(&store).await, Err(StoreError::Open { .. })), "two at once");
+    assert!(matches!(open(&store).await, Err(StoreError::Open { .. })), "already open");
 
     opened.writer.close().await.unwrap();
 
@@ -133,8 +136,8 @@ async fn a_closed_store_can_be_opened_again_at_once_and_refuses_late_writes() {
 
 #[tokio::test]
 async fn an_older_snapshot_does_not_replace_a_newer_one() {
-    let opened = open(&Store::Memory(Arc::default())).await.unwrap();
-    let snapshot = |index: u64| Change::Snapshot { index, meta: vec![1], data: index.to_le_bytes().to_vec() };
+    let opened = open(&StoreLocation::Memory(Arc::default())).await.unwrap();
+    let snapshot = |index: u64| StoreChange::Snapshot { index, meta: vec![1], data: index.to_le_bytes().to_vec() };
 
     opened.writer.commit(snapshot(9)).await.unwrap();
     opened.writer.commit(snapshot(7)).await.unwrap();
@@ -143,39 +146,39 @@ async fn an_older_snapshot_does_not_replace_a_newer_one() {
 }
 
 #[test]
-fn a_node_that_had_a_store_is_given_no_other() {
+fn missing_or_foreign_store_is_rejected() {
     let (mine, others) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let at = |path: &TempDir, known| Store::Dir { path: path.path().to_owned(), known };
-    let first = Disk::open(&at(&mine, None)).unwrap().id();
-    Disk::open(&at(&others, None)).unwrap();
+    let at = |path: &TempDir, known| StoreLocation::Dir { path: path.path().to_owned(), known };
+    let first = LogDatabase::open(&at(&mine, None)).unwrap().id();
+    LogDatabase::open(&at(&others, None)).unwrap();
 
-    let again = Disk::open(&at(&mine, Some(first))).unwrap();
+    let again = LogDatabase::open(&at(&mine, Some(first))).unwrap();
     assert_eq!((again.id(), first.to_string().parse()), (first, Ok(first)));
     drop(again);
 
-    let exchanged = Disk::open(&at(&others, Some(first)));
-    assert!(matches!(exchanged, Err(StoreError::NotOurs { .. })), "{exchanged:?}");
+    let exchanged = LogDatabase::open(&at(&others, Some(first)));
+    assert!(matches!(exchanged, Err(StoreError::WrongStore { .. })), "{exchanged:?}");
     std::fs::remove_file(mine.path().join("raft.redb")).unwrap();
-    let gone = Disk::open(&at(&mine, Some(first)));
-    assert!(matches!(gone, Err(StoreError::NotOurs { .. })), "{gone:?}");
-    assert!(!mine.path().join("raft.redb").exists(), "and no empty one is made in its place");
+    let gone = LogDatabase::open(&at(&mine, Some(first)));
+    assert!(matches!(gone, Err(StoreError::WrongStore { .. })), "{gone:?}");
+    assert!(!mine.path().join("raft.redb").exists(), "no empty store is created in its place");
 }
 
 #[test]
-fn a_store_of_another_version_is_refused_by_its_number() {
+fn unsupported_store_format_is_rejected() {
     let directory = TempDir::new().unwrap();
-    let store = Store::Dir { path: directory.path().to_owned(), known: None };
-    Disk::open(&store).unwrap().set_format(FORMAT + 1).unwrap();
+    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    LogDatabase::open(&store).unwrap().set_format(FORMAT + 1).unwrap();
 
-    let refused = Disk::open(&store);
+    let refused = LogDatabase::open(&store);
 
     assert!(
         matches!(refused, Err(StoreError::Newer { found, known: FORMAT, .. }) if found == FORMAT + 1),
         "{refused:?}"
     );
-    let older = Store::Dir { path: directory.path().join("older"), known: None };
-    Disk::open(&older).unwrap().set_format(OLDEST_FORMAT - 1).unwrap();
-    let refused = Disk::open(&older);
+    let older = StoreLocation::Dir { path: directory.path().join("older"), known: None };
+    LogDatabase::open(&older).unwrap().set_format(OLDEST_FORMAT - 1).unwrap();
+    let refused = LogDatabase::open(&older);
     assert!(
         matches!(refused, Err(StoreError::Older { found, known: OLDEST_FORMAT, .. }) if found == OLDEST_FORMAT - 1),
         "{refused:?}"
@@ -183,7 +186,7 @@ fn a_store_of_another_version_is_refused_by_its_number() {
 }
 
 #[test]
-fn the_bytes_of_a_stored_value_do_not_change_unnoticed() {
+fn stored_value_encoding_is_stable() {
     let entry: crate::types::Entry = openraft::testing::blank_ent(2, 3, 5);
     let golden = b"\x02\xa2\x66log_id\xa2\x69leader_id\xa2\x64term\x02\x67node_id\x03\x65index\x05\x67payload\x65Blank";
 
@@ -193,7 +196,7 @@ fn the_bytes_of_a_stored_value_do_not_change_unnoticed() {
 }
 
 #[test]
-fn what_format_8_wrote_is_read() {
+fn format_8_entries_are_readable() {
     let blank = [
         1, // version
         2, 0, 0, 0, 0, 0, 0, 0, // term
@@ -206,9 +209,9 @@ fn what_format_8_wrote_is_read() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_written_anew_holds_the_same() {
+async fn rewritten_store_keeps_its_content() {
     let directory = TempDir::new().unwrap();
-    let store = Store::Dir { path: directory.path().to_owned(), known: None };
+    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
     let mut opened = open(&store).await.unwrap();
     opened.log.save_vote(&openraft::Vote::new(3, 2)).await.unwrap();
     for index in 0..5 {
@@ -218,8 +221,8 @@ async fn a_store_that_is_written_anew_holds_the_same() {
     opened.disk.abandon();
     std::fs::write(directory.path().join("raft.redb.new"), "an attempt that was cut off").unwrap();
 
-    let known = Store::Dir { path: directory.path().to_owned(), known: Some(id) };
-    let again = super::open(&known, Opening::AfterFailure, Rules::default(), Arc::default(), Arc::default());
+    let known = StoreLocation::Dir { path: directory.path().to_owned(), known: Some(id) };
+    let again = super::open(&known, StoreOpenMode::AfterFailure, ApplyRules::default(), Arc::default(), Arc::default());
     let mut again = again.await.unwrap();
 
     assert_eq!(again.log.read_vote().await.unwrap(), Some(openraft::Vote::new(3, 2)));

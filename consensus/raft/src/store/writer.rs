@@ -1,13 +1,12 @@
-//! Commits changes, on a thread of its own or in place.
+//! Commits changes, on a dedicated thread or inline.
 //!
-//! A commit waits for the disk, so on a real node it happens on one thread (`raft-log`), which combines all queued
-//! changes into one transaction, and then reports them in the order in which they came. A simulation has a single
-//! thread and its disk is memory, so the commit happens in place, and waits by tokio's clock if the disk is slow on
-//! purpose. The thread ends when the last [`Writer`] is dropped, or at [`Writer::close`]. After a failed commit both refuse
-//! everything, because the content of the disk is then unknown.
+//! A commit blocks on the disk, so a real node uses one thread (`raft-log`), which batches all queued changes into one
+//! transaction and reports them in order. A simulation is single-threaded with an in-memory disk, so it commits inline,
+//! and waits out injected delays on tokio's clock. The thread exits when the last [`StoreWriter`] is dropped, or at
+//! [`StoreWriter::close`]. After a failed commit both reject everything, because the disk's content is then unknown.
 //!
-//! They differ in one thing: a change whose submitter is dropped while it waits is still written by the thread, and never in
-//! place.
+//! The only difference: a change whose submitter is dropped while waiting is still written by the thread, but never
+//! inline.
 
 use std::{
     io,
@@ -22,49 +21,49 @@ use tokio::{
     time::Instant,
 };
 
-use super::disk::{Change, Disk, Store, StoreError};
+use super::database::{LogDatabase, StoreChange, StoreError, StoreLocation};
 use crate::types::TypeConfig;
 
 /// Maximum number of queued changes. openraft waits for each of its own; snapshots may be queued in addition.
 const QUEUE_CHANGES_MAX: usize = 64;
 
 /// A change, and the recipients of its result.
-pub(crate) struct Job {
-    what: Work,
+pub(crate) struct WriterJob {
+    request: WriterRequest,
     done: oneshot::Sender<Result<(), StoreError>>,
     /// openraft's callback for appended entries.
     flushed: Option<LogFlushed<TypeConfig>>,
 }
 
-pub(crate) enum Work {
-    Change(Change),
+pub(crate) enum WriterRequest {
+    Change(StoreChange),
     Close,
 }
 
-/// The time since which a commit waits for the disk, if one does.
+/// The start time of the commit in progress, if any.
 #[derive(Default)]
-pub(crate) struct Busy(Mutex<Option<Instant>>);
+pub(crate) struct CommitTimer(Mutex<Option<Instant>>);
 
-/// A commit that waits for the disk, while this exists.
-struct Waiting<'a>(&'a Busy);
+/// Marks a commit as in progress until dropped.
+struct CommitTimerGuard<'a>(&'a CommitTimer);
 
-impl Busy {
-    fn begin(&self) -> Waiting<'_> {
+impl CommitTimer {
+    fn begin(&self) -> CommitTimerGuard<'_> {
         self.set(Some(Instant::now()));
-        Waiting(self)
+        CommitTimerGuard(self)
     }
 
     fn set(&self, since: Option<Instant>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
-    fn lasts(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         let since = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CommitTimerGuard<'_> {
     fn drop(&mut self) {
         self.0.set(None);
     }
@@ -72,60 +71,60 @@ impl Drop for Waiting<'_> {
 
 /// Commits changes, in order.
 #[derive(Clone)]
-pub(crate) enum Writer {
+pub(crate) enum StoreWriter {
     /// On a thread of its own.
-    OnThread {
+    Threaded {
         /// The queue of changes.
-        queue: mpsc::Sender<Job>,
-        /// Its wait for the disk.
-        busy: Arc<Busy>,
+        queue: mpsc::Sender<WriterJob>,
+        /// Times the current commit.
+        busy: Arc<CommitTimer>,
     },
-    /// In place.
+    /// On the caller's task.
     Inline {
         /// The disk.
-        disk: Arc<Disk>,
+        disk: Arc<LogDatabase>,
         /// Held by the change that is being committed. False once no more commits are possible.
-        turn: Arc<tokio::sync::Mutex<bool>>,
-        /// Its wait for the disk.
-        busy: Arc<Busy>,
+        writable: Arc<tokio::sync::Mutex<bool>>,
+        /// Times the current commit.
+        busy: Arc<CommitTimer>,
     },
 }
 
-impl Writer {
-    pub(crate) fn start(store: &Store, disk: &Arc<Disk>) -> Result<Self, StoreError> {
+impl StoreWriter {
+    pub(crate) fn start(store: &StoreLocation, disk: &Arc<LogDatabase>) -> Result<Self, StoreError> {
         match store {
-            Store::Memory(_) => {
-                let turn = Arc::new(tokio::sync::Mutex::new(true));
-                Ok(Self::Inline { disk: Arc::clone(disk), turn, busy: Arc::default() })
+            StoreLocation::Memory(_) => {
+                let writable = Arc::new(tokio::sync::Mutex::new(true));
+                Ok(Self::Inline { disk: Arc::clone(disk), writable, busy: Arc::default() })
             }
-            Store::Dir { .. } => {
+            StoreLocation::Dir { .. } => {
                 let (queue, jobs) = mpsc::channel(QUEUE_CHANGES_MAX);
-                let (disk, busy) = (Arc::clone(disk), Arc::<Busy>::default());
-                let noted = Arc::clone(&busy);
+                let (disk, busy) = (Arc::clone(disk), Arc::<CommitTimer>::default());
+                let timer = Arc::clone(&busy);
                 thread::Builder::new()
                     .name("raft-log".to_owned())
-                    .spawn(move || run(&disk, jobs, &noted))
+                    .spawn(move || run(&disk, jobs, &timer))
                     .map_err(|error| StoreError::Io { what: "starting the log's thread", reason: error.to_string() })?;
-                Ok(Self::OnThread { queue, busy })
+                Ok(Self::Threaded { queue, busy })
             }
         }
     }
 
-    /// The time for which the disk has not answered.
+    /// How long the current commit has been waiting for the disk.
     pub(crate) fn stuck_for(&self) -> Duration {
-        let (Self::OnThread { busy, .. } | Self::Inline { busy, .. }) = self;
-        busy.lasts()
+        let (Self::Threaded { busy, .. } | Self::Inline { busy, .. }) = self;
+        busy.elapsed()
     }
 
     /// Reads from the disk on another thread, because a commit may hang on it.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        disk: &Arc<Disk>,
-        read: impl FnOnce(&Disk) -> Result<T, StoreError> + Send + 'static,
+        disk: &Arc<LogDatabase>,
+        read: impl FnOnce(&LogDatabase) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         match self {
             Self::Inline { disk, .. } => read(disk),
-            Self::OnThread { .. } => {
+            Self::Threaded { .. } => {
                 let disk = Arc::clone(disk);
                 tokio::task::spawn_blocking(move || read(&disk)).await.unwrap_or(Err(StoreError::Closed))
             }
@@ -133,8 +132,8 @@ impl Writer {
     }
 
     /// Returns when `change` is on disk.
-    pub(crate) async fn commit(&self, change: Change) -> Result<(), StoreError> {
-        self.submit(Work::Change(change), None).await
+    pub(crate) async fn commit(&self, change: StoreChange) -> Result<(), StoreError> {
+        self.submit(WriterRequest::Change(change), None).await
     }
 
     /// As [`commit`](Self::commit), but first calls `flushed`, in the order of submission.
@@ -143,21 +142,21 @@ impl Writer {
         entries: Vec<(u64, Vec<u8>)>,
         flushed: LogFlushed<TypeConfig>,
     ) -> Result<(), StoreError> {
-        self.submit(Work::Change(Change::Append(entries)), Some(flushed)).await
+        self.submit(WriterRequest::Change(StoreChange::Append(entries)), Some(flushed)).await
     }
 
     /// Closes the database after all earlier changes.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        self.submit(Work::Close, None).await
+        self.submit(WriterRequest::Close, None).await
     }
 
-    async fn submit(&self, what: Work, flushed: Option<LogFlushed<TypeConfig>>) -> Result<(), StoreError> {
+    async fn submit(&self, request: WriterRequest, flushed: Option<LogFlushed<TypeConfig>>) -> Result<(), StoreError> {
         let (done, reply) = oneshot::channel();
-        let job = Job { what, done, flushed };
+        let job = WriterJob { request, done, flushed };
         match self {
-            Self::Inline { disk, turn, busy } => {
-                let mut goes_on = turn.lock().await;
-                if !*goes_on {
+            Self::Inline { disk, writable, busy } => {
+                let mut healthy = writable.lock().await;
+                if !*healthy {
                     return Err(StoreError::Closed);
                 }
                 let delay = disk.delay();
@@ -165,15 +164,15 @@ impl Writer {
                     let _waiting = busy.begin();
                     tokio::time::sleep(delay).await;
                 }
-                *goes_on = execute(disk, vec![job]);
+                *healthy = execute(disk, vec![job]);
             }
-            Self::OnThread { queue, .. } => queue.send(job).await.map_err(|_| StoreError::Closed)?,
+            Self::Threaded { queue, .. } => queue.send(job).await.map_err(|_| StoreError::Closed)?,
         }
         reply.await.unwrap_or(Err(StoreError::Closed))
     }
 }
 
-fn run(disk: &Disk, mut jobs: mpsc::Receiver<Job>, busy: &Busy) {
+fn run(disk: &LogDatabase, mut jobs: mpsc::Receiver<WriterJob>, busy: &CommitTimer) {
     while let Some(first) = jobs.blocking_recv() {
         let mut batch = vec![first];
         while batch.len() < QUEUE_CHANGES_MAX
@@ -183,26 +182,26 @@ fn run(disk: &Disk, mut jobs: mpsc::Receiver<Job>, busy: &Busy) {
         }
         let waiting = busy.begin();
         thread::sleep(disk.delay());
-        let goes_on = execute(disk, batch);
+        let healthy = execute(disk, batch);
         drop(waiting);
-        if !goes_on {
+        if !healthy {
             return;
         }
     }
 }
 
 /// Commits a batch and reports the results; false if no more commits are possible.
-fn execute(disk: &Disk, batch: Vec<Job>) -> bool {
+fn execute(disk: &LogDatabase, batch: Vec<WriterJob>) -> bool {
     let mut changes = Vec::with_capacity(batch.len());
     let mut waiting = Vec::with_capacity(batch.len());
     let mut closing = Vec::new();
-    for Job { what, done, flushed } in batch {
-        match what {
-            Work::Change(change) => {
+    for WriterJob { request, done, flushed } in batch {
+        match request {
+            WriterRequest::Change(change) => {
                 changes.push(change);
                 waiting.push((done, flushed));
             }
-            Work::Close => closing.push(done),
+            WriterRequest::Close => closing.push(done),
         }
     }
     let result = if changes.is_empty() { Ok(()) } else { disk.commit(&changes) };

@@ -2,44 +2,44 @@
 
 use pollux_state::{
     VmCommand,
-    detector::Verdict,
+    failure_detector::LivenessVerdict,
     id::Generation,
     vm::{Phase, StopCause},
 };
 
-use super::{members::run_a_vm, *};
+use super::{membership::run_a_vm, *};
 use crate::message::ProposeReply;
 
 #[tokio::test(start_paused = true)]
-async fn joined_nodes_take_part_by_themselves_and_any_node_proposes() {
-    let cluster = Cluster::of(3).await;
+async fn joined_nodes_replicate_and_can_propose() {
+    let cluster = TestCluster::with_nodes(3).await;
 
     let applied = cluster.node(3).propose(token(42, NodeId(3)), SOON).await.unwrap();
 
     assert_eq!(applied.outcome, Outcome::Done);
     for node in 1..=3 {
-        until(&cluster.node(node), |view| view.applied >= applied.index).await;
+        wait_for_view(&cluster.node(node), |view| view.applied >= applied.index).await;
         assert!(cluster.node(node).watch().borrow().state.tokens.contains_key(&hash(42)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_three_vote_and_the_fourth_learns() {
-    let cluster = Cluster::of(4).await;
+    let cluster = TestCluster::with_nodes(4).await;
     let fourth = cluster.node(4);
 
     let applied = fourth.propose(token(42, NodeId(4)), SOON).await.unwrap();
 
-    until(&fourth, |view| view.applied >= applied.index).await;
+    wait_for_view(&fourth, |view| view.applied >= applied.index).await;
     let status = fourth.status();
-    assert_eq!(status.role, Role::Learner);
+    assert_eq!(status.role, RaftRole::Learner);
     assert_eq!(status.voters, [NodeId(1), NodeId(2), NodeId(3)]);
     assert_eq!(status.learners, [NodeId(4)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_read_on_a_follower_sees_the_write_before_it() {
-    let cluster = Cluster::of(3).await;
+    let cluster = TestCluster::with_nodes(3).await;
     let follower = cluster.node(3);
     for number in 100..120 {
         let written = cluster.node(2).propose(token(number, NodeId(2)), SOON).await.unwrap();
@@ -54,8 +54,8 @@ async fn a_read_on_a_follower_sees_the_write_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_id_changes_the_state_once_and_always_answers_the_same() {
-    let cluster = Cluster::of(3).await;
+async fn proposals_are_idempotent_by_id() {
+    let cluster = TestCluster::with_nodes(3).await;
 
     let first = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
     let again = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
@@ -66,76 +66,76 @@ async fn one_id_changes_the_state_once_and_always_answers_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn founding_may_be_repeated_but_not_by_another() {
-    let cluster = Cluster::found(Retention::default()).await;
+async fn bootstrap_repeats_only_with_the_same_proposal() {
+    let cluster = TestCluster::bootstrap(LogRetention::default()).await;
     let first = cluster.node(1);
 
-    assert_eq!(first.found(found(1), SOON).await.unwrap().outcome, Outcome::Joined(NodeId(1)));
-    assert!(matches!(first.found(found(2), SOON).await.unwrap().outcome, Outcome::Refused(_)));
+    assert_eq!(first.bootstrap(bootstrap(1), SOON).await.unwrap().outcome, Outcome::Joined(NodeId(1)));
+    assert!(matches!(first.bootstrap(bootstrap(2), SOON).await.unwrap().outcome, Outcome::Refused(_)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_proposes_in_the_name_of_another() {
-    let cluster = Cluster::of(2).await;
+async fn forged_proposer_is_rejected() {
+    let cluster = TestCluster::with_nodes(2).await;
 
     let own = cluster.node(2).propose(token(42, NodeId(1)), SOON).await;
     let request = crate::message::ProposeRequest { proposal: token(43, NodeId(1)), wait_ms: 1000, lost: None };
     let body = crate::encoding::encode(&request).unwrap();
-    let forged = cluster.node(1).answer(NodeId(2), pollux_wire::method::PROPOSE, &body).await;
+    let forged = cluster.node(1).handle_rpc(NodeId(2), pollux_wire::method::PROPOSE, &body).await;
 
     assert!(matches!(own, Err(crate::ProposeError::Refused { .. })), "{own:?}");
-    assert!(matches!(forged, Err(crate::serve::Refusal::NotAllowed(_))), "{forged:?}");
+    assert!(matches!(forged, Err(crate::rpc_server::RpcRefusal::NotAllowed(_))), "{forged:?}");
     assert!(!cluster.node(1).watch().borrow().state.tokens.contains_key(&hash(43)));
 }
 
-/// Negative control: behind the look at the sender, the log believes whoever a proposal says it is by.
+/// Negative control: past the sender check, the log trusts the proposer named in a proposal.
 #[tokio::test(start_paused = true)]
-async fn without_the_look_at_the_sender_a_stranger_stops_a_vm_that_runs() {
-    let mut cluster = Cluster::of(3).await;
+async fn without_sender_check_forged_proposal_stops_a_vm() {
+    let mut cluster = TestCluster::with_nodes(3).await;
     let vm = run_a_vm(&mut cluster, 3).await;
     let (expect, incarnation) = (Generation(1), Incarnation(1));
     let release = VmCommand::Release { vm, expect, incarnation, cause: StopCause::Operator };
     let forged = proposal(900, NodeId(3), release.into());
-    let looked_at = cluster.node(1).propose(forged.clone(), SOON).await;
-    assert!(matches!(looked_at, Err(crate::ProposeError::Refused { .. })), "{looked_at:?}");
+    let checked = cluster.node(1).propose(forged.clone(), SOON).await;
+    assert!(matches!(checked, Err(crate::ProposeError::Refused { .. })), "{checked:?}");
 
-    let appended = cluster.node(1).append_here(forged, None, SOON).await;
+    let appended = cluster.node(1).append_as_leader(forged, None, SOON).await;
 
     assert!(matches!(appended, ProposeReply::Applied(_)), "{appended:?}");
-    until(&cluster.node(1), |view| matches!(view.state.vms[&vm].phase, Phase::Stopped { .. })).await;
+    wait_for_view(&cluster.node(1), |view| matches!(view.state.vms[&vm].phase, Phase::Stopped { .. })).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leader_hears_who_lives_and_says_so_to_anybody() {
-    let cluster = Cluster::of(3).await;
+async fn leader_reports_liveness_to_any_node() {
+    let cluster = TestCluster::with_nodes(3).await;
     let verdict_on_3 = async |asked: u64| {
         let nodes = cluster.node(asked).liveness(SOON).await.unwrap();
         nodes.into_iter().find(|health| health.node == NodeId(3)).unwrap().verdict
     };
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(verdict_on_3(2).await, Verdict::Alive);
+    assert_eq!(verdict_on_3(2).await, LivenessVerdict::Alive);
 
-    cluster.wires.isolate(NodeId(3));
+    cluster.network.isolate(NodeId(3));
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    assert_eq!(verdict_on_3(2).await, Verdict::Suspect);
+    assert_eq!(verdict_on_3(2).await, LivenessVerdict::Suspect);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(verdict_on_3(1).await, Verdict::Down);
-    assert!(cluster.node(3).liveness(SOON).await.is_err(), "a node that is cut off calls nobody dead");
+    assert_eq!(verdict_on_3(1).await, LivenessVerdict::Down);
+    assert!(cluster.node(3).liveness(SOON).await.is_err(), "a partitioned node declares no node dead");
 
-    cluster.wires.heal();
+    cluster.network.heal();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(verdict_on_3(3).await, Verdict::Alive);
+    assert_eq!(verdict_on_3(3).await, LivenessVerdict::Alive);
 }
 
 #[tokio::test(start_paused = true)]
 async fn garbage_is_refused_and_changes_nothing() {
-    let cluster = Cluster::of(2).await;
+    let cluster = TestCluster::with_nodes(2).await;
     let term = cluster.node(1).status().term;
 
     for method in 0..40 {
         for length in [0, 1, 7, 64, 1000] {
             let garbage: Vec<u8> = (0..length).map(|i: u32| (i * 37 + u32::from(method)).to_le_bytes()[0]).collect();
-            let _ = cluster.node(1).answer(NodeId(2), method, &garbage).await;
+            let _ = cluster.node(1).handle_rpc(NodeId(2), method, &garbage).await;
         }
     }
 

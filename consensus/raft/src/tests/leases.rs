@@ -1,59 +1,64 @@
-//! A VM is started elsewhere once the leader has not answered its node for a lease, and not before.
+//! A VM restarts elsewhere once its node's lease has expired, and not before.
 
 use pollux_state::{
     VmCommand,
-    failover::Silence,
+    failover::RestartTiming,
     id::Generation,
     level::LEVEL,
     limits::LEASE_MS,
-    vm::{Phase, Protection, Terms},
+    vm::{LockstepPolicy, Phase, Protection},
 };
 
-use super::{members::run_a_vm, *};
+use super::{membership::run_a_vm, *};
 use crate::ProposeError;
 
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 
 /// Three nodes of this version; the third runs a VM under a lease, at generation 1.
-async fn cluster() -> (Cluster, pollux_state::id::VmId) {
-    let mut cluster = Cluster::of(3).await;
+async fn cluster() -> (TestCluster, pollux_state::id::VmId) {
+    let mut cluster = TestCluster::with_nodes(3).await;
     for node in 1..=3 {
         let after = Incarnation(u64::from(node != 1));
-        let facts = Facts::default().with_level(LEVEL);
+        let facts = HostInfo::default().with_level(LEVEL);
         cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
     }
-    // The life that it is claimed in.
+    // Claimed in the new incarnation.
     let vm = run_a_vm(&mut cluster, 3).await;
     (cluster, vm)
 }
 
 fn restart(vm: pollux_state::id::VmId, expect: u64) -> Command {
-    VmCommand::Restart { vm, expect: Generation(expect), to: NodeId(2), term: 0, silence: Silence::default() }.into()
+    VmCommand::Restart { vm, expect: Generation(expect), to: NodeId(2), term: 0, silence: RestartTiming::default() }
+        .into()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_vm_is_started_elsewhere_once_its_node_was_not_answered_for_a_lease() {
+async fn vm_restarts_elsewhere_only_after_lease_expiry() {
     let (mut cluster, vm) = cluster().await;
-    let protect = VmCommand::Protect { vm, protection: Protection::Restart, terms: Terms::default() };
+    let protect = VmCommand::Protect { vm, protection: Protection::Restart, terms: LockstepPolicy::default() };
     assert_eq!(cluster.propose(1, protect.into()).await.outcome, Outcome::Done);
     let leased = VmCommand::Leased { vm, expect: Generation(1), incarnation: Incarnation(2) };
     assert_eq!(cluster.propose(3, leased.into()).await.outcome, Outcome::Owned(Generation(1)));
 
-    let asked = cluster.node(3).lease(vec![(vm, Generation(1)), (vm, Generation(2))], SOON).await;
+    let asked = cluster.node(3).renew_leases(vec![(vm, Generation(1)), (vm, Generation(2))], SOON).await;
     assert_eq!(asked, Ok(vec![vm]), "only at the generation at which it runs");
     cluster.kill(3).await;
     let soon = cluster.node(1).propose(proposal(900, NodeId(1), restart(vm, 1)), LEASE / 2).await;
-    assert!(matches!(soon, Err(ProposeError::NoLeader { .. })), "what ran there may still act: {soon:?}");
+    assert!(matches!(soon, Err(ProposeError::NoLeader { .. })), "the old guest may still be running: {soon:?}");
 
-    // It is tried until it may be.
+    // Retried until the lease expires.
     let applied = cluster.node(1).propose(proposal(901, NodeId(1), restart(vm, 1)), LEASE).await.unwrap();
     assert_eq!(applied.outcome, Outcome::Owned(Generation(2)));
     let state = cluster.node(1).watch().borrow().state.clone();
     assert!(matches!(state.vms[&vm].phase, Phase::Stopped { .. }) && state.vms[&vm].home == NodeId(2));
     let waited_ms = state.failovers.outages[&vm].silence.decided_ms;
-    assert!((LEASE_MS / 4..=LEASE_MS).contains(&u64::from(waited_ms)), "the log knows for how long: {waited_ms} ms");
+    assert!((LEASE_MS / 4..=LEASE_MS).contains(&u64::from(waited_ms)), "the log records the wait: {waited_ms} ms");
 
     let again = cluster.start(3).await;
     again.linearizable(SOON).await.unwrap();
-    assert_eq!(again.lease(vec![(vm, Generation(1))], SOON).await, Ok(vec![]), "it comes back and may not");
+    assert_eq!(
+        again.renew_leases(vec![(vm, Generation(1))], SOON).await,
+        Ok(vec![]),
+        "the returning node gets no lease"
+    );
 }

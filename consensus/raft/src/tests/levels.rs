@@ -1,16 +1,16 @@
-//! A cluster while its nodes are upgraded one after the other.
+//! Rolling upgrades.
 
-use pollux_state::Rules;
+use pollux_state::ApplyRules;
 
 use super::*;
 use crate::ProposeError;
 
 #[tokio::test(start_paused = true)]
-async fn a_new_kind_of_entry_reaches_no_log_before_all_nodes_know_it() {
-    let mut cluster = Cluster::of(3).await;
+async fn new_command_is_refused_until_all_nodes_support_it() {
+    let mut cluster = TestCluster::with_nodes(3).await;
     // Node 2 is of a newer version, which has pools.
     cluster.kill(2).await;
-    let rules = Rules::with_pools_since(1);
+    let rules = ApplyRules::with_pools_since(1);
     let newer = cluster.start_with(2, crate::Config { rules, ..cluster.config(2) }).await;
     let pool = || Command::AddPool { name: "fast".into(), path: "/srv/fast".into() };
     newer.linearizable(SOON).await.unwrap();
@@ -21,7 +21,7 @@ async fn a_new_kind_of_entry_reaches_no_log_before_all_nodes_know_it() {
     assert_eq!(cluster.node(1).status().last_log, last);
 
     for node in 1..=3 {
-        let (after, facts) = (Incarnation(u64::from(node != 1)), Facts::default().with_level(1));
+        let (after, facts) = (Incarnation(u64::from(node != 1)), HostInfo::default().with_level(1));
         cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
     }
     newer.linearizable(SOON).await.unwrap();

@@ -1,28 +1,28 @@
-//! Whole consensus layers over a network in memory, on tokio's own clock: hours pass in milliseconds, and a test that
-//! waits for what never comes ends at its deadline.
+//! Complete consensus layers on an in-memory network with tokio's paused clock: hours pass in milliseconds, and a stuck
+//! test fails at its deadline.
 
 mod basics;
 mod failed_logs;
+mod fake_network;
 mod faults;
 mod leases;
 mod levels;
-mod members;
+mod membership;
 mod snapshots;
-mod wires;
 
 use std::{sync::Arc, time::Duration};
 
 use pollux_state::{
-    Applied, Command, Outcome, Proposal,
+    AppliedEntry, Command, Outcome, Proposal,
     id::{ClusterId, Incarnation, NodeId, OpId},
-    node::Facts,
+    node::HostInfo,
 };
 use tokio::time::timeout;
 
-use self::wires::Wires;
-use crate::{Config, Consensus, MemoryDisk, Retention, Role, Store, View};
+use self::fake_network::FakeNetwork;
+use crate::{AppliedState, Config, Consensus, LogRetention, MemoryDisk, RaftRole, StoreLocation};
 
-/// Longer than anything here takes, in the tests' own time.
+/// Longer than any operation here, in simulated time.
 const LONG: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ fn hash(number: u64) -> [u8; 32] {
     hash
 }
 
-fn found(number: u64) -> Proposal {
+fn bootstrap(number: u64) -> Proposal {
     let command =
         Command::Found { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address: address(1), key: hash(1) };
     proposal(number, NodeId(1), command)
@@ -62,31 +62,31 @@ fn token(number: u64, by: NodeId) -> Proposal {
 }
 
 /// A cluster of consensus layers; node ids begin with 1.
-struct Cluster {
-    wires: Arc<Wires>,
+struct TestCluster {
+    network: Arc<FakeNetwork>,
     disks: Vec<Arc<MemoryDisk>>,
-    retention: Retention,
+    retention: LogRetention,
     proposals: u64,
 }
 
-impl Cluster {
-    /// One node, founded.
-    async fn found(retention: Retention) -> Self {
-        let mut cluster = Self { wires: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
+impl TestCluster {
+    /// Bootstraps a single node.
+    async fn bootstrap(retention: LogRetention) -> Self {
+        let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
         cluster.add_disk();
         let first = cluster.start(1).await;
-        let founded = first.found(found(1), SOON).await.unwrap();
-        assert_eq!(founded.outcome, Outcome::Joined(NodeId(1)));
+        let applied = first.bootstrap(bootstrap(1), SOON).await.unwrap();
+        assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
         cluster
     }
 
-    /// So many nodes, all joined, as many of them voters as there should be.
-    async fn of(size: u64) -> Self {
-        let mut cluster = Self::found(Retention::default()).await;
+    /// A cluster of `size` joined nodes with its final number of voters.
+    async fn with_nodes(size: u64) -> Self {
+        let mut cluster = Self::bootstrap(LogRetention::default()).await;
         for _ in 1..size {
             cluster.join().await;
         }
-        cluster.until_voters(u64::try_from(crate::voters_of(usize::try_from(size).unwrap())).unwrap()).await;
+        cluster.wait_for_voters(u64::try_from(crate::voter_count(usize::try_from(size).unwrap())).unwrap()).await;
         cluster
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
 
     fn config(&self, node: u64) -> Config {
         let disk = &self.disks[usize::try_from(node).unwrap() - 1];
-        let store = Store::Memory(Arc::clone(disk));
+        let store = StoreLocation::Memory(Arc::clone(disk));
         Config { retention: self.retention, seed: Some(node), ..Config::new(NodeId(node), store) }
     }
 
@@ -109,9 +109,9 @@ impl Cluster {
     }
 
     async fn start_with(&self, node: u64, config: Config) -> Consensus {
-        let port = self.wires.port(NodeId(node));
+        let port = self.network.endpoint(NodeId(node));
         let consensus = Consensus::start_on(config, port).await.unwrap();
-        self.wires.plug(consensus.clone());
+        self.network.attach(consensus.clone());
         consensus.announce_incarnation(Incarnation(1));
         consensus
     }
@@ -128,57 +128,57 @@ impl Cluster {
         assert_eq!(self.propose(1, join).await.outcome, Outcome::Joined(NodeId(node)));
         let consensus = self.start(node).await;
         let after = Incarnation(0);
-        let life = Command::StartIncarnation { after, address: address(node), facts: Facts::default() };
-        assert_eq!(self.propose(node, life).await.outcome, Outcome::Incarnation(Incarnation(1)));
+        let start = Command::StartIncarnation { after, address: address(node), facts: HostInfo::default() };
+        assert_eq!(self.propose(node, start).await.outcome, Outcome::Incarnation(Incarnation(1)));
         consensus
     }
 
-    async fn propose(&mut self, by: u64, command: Command) -> Applied {
+    async fn propose(&mut self, by: u64, command: Command) -> AppliedEntry {
         self.proposals += 1;
         let consensus = self.node(by);
         consensus.propose(proposal(self.proposals, NodeId(by), command), SOON).await.unwrap()
     }
 
     fn node(&self, node: u64) -> Consensus {
-        self.wires.plugged(NodeId(node)).unwrap()
+        self.network.attached(NodeId(node)).unwrap()
     }
 
     /// As if its process was killed: what it had not synced is lost.
     async fn kill(&self, node: u64) {
-        let consensus = self.wires.unplug(NodeId(node));
+        let consensus = self.network.detach(NodeId(node));
         self.disks[usize::try_from(node).unwrap() - 1].power_loss();
         consensus.shutdown().await;
     }
 
-    /// Waits until every node knows that so many vote. A change that only some know of still needs the old majority.
-    async fn until_voters(&self, voters: u64) {
-        let enough = |now: &openraft::metrics::RaftServerMetrics<u64, crate::types::Member>| {
+    /// Waits until every node sees this many voters. A change known to only some still needs the old majority.
+    async fn wait_for_voters(&self, voters: u64) {
+        let enough = |now: &openraft::metrics::RaftServerMetrics<u64, crate::types::RaftMember>| {
             let membership = now.membership_config.membership();
             membership.get_joint_config().len() == 1 && membership.voter_ids().count() as u64 == voters
         };
         for node in 1..=self.disks.len() as u64 {
             let mut waiting = self.node(node).leadership();
-            timeout(LONG, waiting.wait_for(enough)).await.expect("the membership never got there").unwrap();
+            timeout(LONG, waiting.wait_for(enough)).await.expect("timed out waiting for the membership").unwrap();
         }
     }
 
     /// Waits until one of `nodes` leads, and all of them know.
-    async fn until_led_by_one_of(&self, nodes: &[u64]) -> NodeId {
+    async fn wait_for_leader_among(&self, nodes: &[u64]) -> NodeId {
         let mut leader = None;
         for node in nodes {
             let mut waiting = self.node(*node).leadership();
             let known = waiting.wait_for(|now| now.current_leader.is_some_and(|leader| nodes.contains(&leader)));
-            leader = timeout(LONG, known).await.expect("nobody leads").unwrap().current_leader;
+            leader = timeout(LONG, known).await.expect("no leader was elected").unwrap().current_leader;
         }
         NodeId(leader.unwrap())
     }
 }
 
-async fn until(consensus: &Consensus, wanted: impl FnMut(&View) -> bool) {
+async fn wait_for_view(consensus: &Consensus, wanted: impl FnMut(&AppliedState) -> bool) {
     let mut view = consensus.watch();
-    timeout(LONG, view.wait_for(wanted)).await.expect("the state never got there").unwrap();
+    timeout(LONG, view.wait_for(wanted)).await.expect("timed out waiting for the state").unwrap();
 }
 
-fn leads(consensus: &Consensus) -> bool {
-    consensus.status().role == Role::Leader
+fn is_leader(consensus: &Consensus) -> bool {
+    consensus.status().role == RaftRole::Leader
 }

@@ -1,25 +1,25 @@
-//! Long logs.
+//! Snapshots and log compaction.
 
 use super::*;
 
-const SHORT: Retention = Retention { snapshot_after: 100, entries_kept: 10 };
+const SHORT: LogRetention = LogRetention { snapshot_after: 100, entries_kept: 10 };
 
-/// So many entries that change little: founding again, refused each time.
-async fn fill(cluster: &Cluster, first: u64, count: u64) {
+/// Appends `count` entries with little effect: repeated bootstraps, each refused.
+async fn fill(cluster: &TestCluster, first: u64, count: u64) {
     for number in first..first + count {
-        let outcome = cluster.node(1).propose(found(number), SOON).await.unwrap().outcome;
+        let outcome = cluster.node(1).propose(bootstrap(number), SOON).await.unwrap().outcome;
         assert!(matches!(outcome, Outcome::Refused(_)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_late_node_catches_up_through_a_snapshot() {
-    let mut cluster = Cluster::found(SHORT).await;
+    let mut cluster = TestCluster::bootstrap(SHORT).await;
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
     fill(&cluster, 10_000, 400).await;
     let mut metrics = cluster.node(1).raft().metrics();
     let purged = metrics.wait_for(|now| now.purged.is_some_and(|purged| purged.index > 200));
-    timeout(LONG, purged).await.expect("the log is never cut").unwrap();
+    timeout(LONG, purged).await.expect("the log was never compacted").unwrap();
 
     let second = cluster.join().await;
     second.linearizable(SOON).await.unwrap();
@@ -28,13 +28,13 @@ async fn a_late_node_catches_up_through_a_snapshot() {
     let one = cluster.node(1).watch().borrow().clone();
     let two = second.watch().borrow().clone();
     assert!(two.state.tokens.contains_key(&hash(42)));
-    until(&second, |view| view.applied >= one.applied).await;
+    wait_for_view(&second, |view| view.applied >= one.applied).await;
     assert_eq!(second.watch().borrow().state.last_event, one.state.last_event);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_takes_the_snapshot_and_the_log_behind_it() {
-    let cluster = Cluster::found(SHORT).await;
+async fn restart_loads_snapshot_and_replays_log() {
+    let cluster = TestCluster::bootstrap(SHORT).await;
     fill(&cluster, 10_000, 350).await;
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
     let before = cluster.node(1).watch().borrow().clone();
@@ -49,36 +49,36 @@ async fn a_restart_takes_the_snapshot_and_the_log_behind_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_cut_off_with_a_removal_can_remove_again() {
-    let mut cluster = Cluster::found(SHORT).await;
+async fn leader_partitioned_during_removal_can_remove_again() {
+    let mut cluster = TestCluster::bootstrap(SHORT).await;
     for _ in 0..4 {
         cluster.join().await;
     }
-    cluster.until_voters(5).await;
-    assert!(leads(&cluster.node(1)));
+    cluster.wait_for_voters(5).await;
+    assert!(is_leader(&cluster.node(1)));
     let remove =
         |node: u64| Command::RemoveNode { node: NodeId(node), after: Incarnation(1), heir: NodeId(1), lost: false };
 
-    // It appends the removal, and nobody hears of it.
-    cluster.wires.isolate(NodeId(1));
-    let unheard = cluster.node(1).propose(proposal(900, NodeId(1), remove(5)), Duration::from_secs(1)).await;
-    assert!(unheard.is_err(), "{unheard:?}");
-    cluster.until_led_by_one_of(&[2, 3, 4, 5]).await;
+    // It appends the removal, but cannot replicate it.
+    cluster.network.isolate(NodeId(1));
+    let uncommitted = cluster.node(1).propose(proposal(900, NodeId(1), remove(5)), Duration::from_secs(1)).await;
+    assert!(uncommitted.is_err(), "{uncommitted:?}");
+    cluster.wait_for_leader_among(&[2, 3, 4, 5]).await;
     for number in 10_000..10_400 {
         let refused = Command::Cancel { op: id(number) };
         cluster.node(2).propose(proposal(number, NodeId(2), refused), SOON).await.unwrap();
     }
-    cluster.wires.heal();
+    cluster.network.heal();
     cluster.node(1).linearizable(LONG).await.unwrap();
     assert!(cluster.node(1).status().snapshot.is_some(), "it caught up by a snapshot");
 
-    // It leads again one day: the others are free to elect it as soon as they have not heard the leader for so long.
-    let leader = cluster.until_led_by_one_of(&[2, 3, 4, 5]).await;
-    cluster.wires.isolate(leader);
+    // Make it the leader again: the others may elect it once the leader's lease has expired.
+    let leader = cluster.wait_for_leader_among(&[2, 3, 4, 5]).await;
+    cluster.network.isolate(leader);
     tokio::time::sleep(cluster.node(1).timing().lease()).await;
     cluster.node(1).raft().trigger().elect().await.unwrap();
-    assert_eq!(cluster.until_led_by_one_of(&[1]).await, NodeId(1));
-    cluster.wires.heal();
+    assert_eq!(cluster.wait_for_leader_among(&[1]).await, NodeId(1));
+    cluster.network.heal();
     let removed = cluster.node(1).propose(proposal(901, NodeId(1), remove(5)), SOON).await;
     assert_eq!(removed.map(|applied| applied.outcome), Ok(Outcome::Done));
 }

@@ -1,31 +1,31 @@
-//! Users come and go.
+//! Adds, changes and removes users.
 
 use alloc::format;
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
-    access::{Role, User},
+    access::{AccessRole, User},
     command::{AccessCommand, Outcome, Refusal},
     limits::{CERTIFICATE_MAX, NAME_MAX, USERS_MAX},
-    spec::check_name,
     text::clip,
+    validation::check_name,
 };
 
-impl Step<'_> {
-    pub(super) fn change_access(&mut self, command: &AccessCommand) -> Result<Outcome, Refusal> {
-        // A witness stands in a place that is trusted less.
+impl Applier<'_> {
+    pub(super) fn apply_access_command(&mut self, command: &AccessCommand) -> Result<Outcome, Refusal> {
+        // A witness may run in a less trusted location.
         self.host(self.proposal.by)?;
-        // The node that asks may have missed that its user is no admin any more.
+        // The proposing node may not know yet that its user is no longer an admin.
         if let Some(name) = &self.proposal.user
-            && self.state.access.users.get(name).is_none_or(|user| user.role != Role::Admin)
+            && self.state.access.users.get(name).is_none_or(|user| user.role != AccessRole::Admin)
         {
-            return Err(Refusal::invalid("user", format!("{} is no admin", clip(name, NAME_MAX))));
+            return Err(Refusal::invalid("user", format!("{} is not an admin", clip(name, NAME_MAX))));
         }
         let since = self.proposal.at;
         let text = match command {
             AccessCommand::AddUser { name, role, key } => {
                 check_name("user", name)?;
-                self.is_new_key(key)?;
+                self.check_key_unused(key)?;
                 let users = &mut self.state.access.users;
                 if users.contains_key(name) {
                     return Err(Refusal::NameTaken(name.clone()));
@@ -38,10 +38,10 @@ impl Step<'_> {
             }
             AccessCommand::SetRole { name, role } => {
                 self.user_mut(name)?.role = *role;
-                format!("user {name} is {} now", role.name())
+                format!("user {name} now has the role {}", role.name())
             }
             AccessCommand::SetKey { name, key } => {
-                self.is_new_key(key)?;
+                self.check_key_unused(key)?;
                 let user = self.user_mut(name)?;
                 (user.key, user.since) = (*key, since);
                 format!("user {name} has a new key")
@@ -61,7 +61,7 @@ impl Step<'_> {
                 return Ok(Outcome::Done);
             }
         };
-        self.event(About::default(), text);
+        self.event(EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -69,10 +69,10 @@ impl Step<'_> {
         self.state.access.users.get_mut(name).ok_or_else(|| Refusal::NoSuchUser(clip(name, NAME_MAX)))
     }
 
-    /// A key names its user.
-    fn is_new_key(&self, key: &[u8; 32]) -> Result<(), Refusal> {
+    /// A key identifies its user, so it must be unique.
+    fn check_key_unused(&self, key: &[u8; 32]) -> Result<(), Refusal> {
         if self.state.access.users.values().any(|user| user.key == *key) {
-            return Err(Refusal::invalid("key", "a user has it already"));
+            return Err(Refusal::invalid("key", "it already belongs to a user"));
         }
         Ok(())
     }

@@ -1,19 +1,19 @@
-//! Faults on purpose: see [`crate::chaos`].
+//! Applies the fault injection commands: see [`crate::chaos`].
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{About, Step, responsible};
+use super::{Applier, EventSubject, require_operator};
 use crate::{
     UnixMs,
-    chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, Fault, FaultKind, Permission},
+    chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, FaultKind, FaultPermission, InjectedFault},
     command::{ChaosCommand, Outcome, Refusal},
     id::{NodeId, OpId, VmId},
     limits::NAME_MAX,
     text::{clip, list},
 };
 
-impl Step<'_> {
-    pub(super) fn change_chaos(&mut self, command: &ChaosCommand) -> Result<Outcome, Refusal> {
+impl Applier<'_> {
+    pub(super) fn apply_chaos_command(&mut self, command: &ChaosCommand) -> Result<Outcome, Refusal> {
         match command {
             ChaosCommand::AllowFaults { until, nodes, kinds, count, operator } => {
                 self.allow_faults(*until, nodes, kinds, *count, operator)
@@ -33,29 +33,29 @@ impl Step<'_> {
         operator: &str,
     ) -> Result<Outcome, Refusal> {
         let (id, since) = (self.proposal.id, self.proposal.at);
-        let operator = responsible(operator, "say who is responsible for the faults")?;
+        let operator = require_operator(operator, "specify who is responsible for the faults")?;
         let lasts = until.saturating_sub(since);
         if !(1..=ALLOWED_MS_MAX).contains(&lasts) {
-            let why = format!("faults can be allowed for up to {} hours", ALLOWED_MS_MAX / 3_600_000);
-            return Err(Refusal::invalid("time", why));
+            let reason = format!("faults can be allowed for up to {} hours", ALLOWED_MS_MAX / 3_600_000);
+            return Err(Refusal::invalid("time", reason));
         }
         if !(1..=FAULTS_MAX).contains(&count) {
             return Err(Refusal::invalid("number of faults", format!("it has to be between 1 and {FAULTS_MAX}")));
         }
         if nodes.is_empty() || kinds.is_empty() {
-            return Err(Refusal::invalid("faults", "name at least one kind, and one node that may have it"));
+            return Err(Refusal::invalid("faults", "specify at least one kind and one node"));
         }
         nodes.iter().try_for_each(|node| self.node(*node).map(drop))?;
         let names: Vec<String> = nodes.iter().map(|node| self.node_name(*node)).collect();
         let text = format!(
-            "{operator} allows faults on purpose for {} min: {} on {}, {count} at most",
+            "{operator} allowed fault injection for {} min: {} on {}, {count} at most",
             lasts.div_ceil(60_000),
             list(kinds.iter().map(|kind| kind.name())),
             list(names.iter().map(String::as_str)),
         );
         let (nodes, kinds) = (nodes.clone(), kinds.clone());
-        self.state.chaos.allow(Permission { id, operator, since, until, nodes, kinds, left: count })?;
-        self.event(About::default(), text);
+        self.state.chaos.allow(FaultPermission { id, operator, since, until, nodes, kinds, left: count })?;
+        self.event(EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -67,28 +67,28 @@ impl Step<'_> {
         vm: Option<VmId>,
     ) -> Result<Outcome, Refusal> {
         if !FAULT_MS.contains(&ms) {
-            let (least, most) = (FAULT_MS.start() / 1_000, FAULT_MS.end() / 1_000);
-            return Err(Refusal::invalid(
-                "length of the fault",
-                format!("it has to be between {least} s and {most} s"),
-            ));
+            let (min, max) = (FAULT_MS.start() / 1_000, FAULT_MS.end() / 1_000);
+            return Err(Refusal::invalid("fault duration", format!("it has to be between {min} s and {max} s")));
         }
         if vm.is_some() != (kind == FaultKind::KillVm) {
-            return Err(Refusal::invalid("VM", format!("only `{}` is the fault of one", FaultKind::KillVm)));
+            return Err(Refusal::invalid(
+                "VM",
+                format!("only `{}` takes a VM, and it requires one", FaultKind::KillVm),
+            ));
         }
         let name = vm.map(|vm| self.vm(vm).map(|vm| vm.spec.name.clone())).transpose()?;
         let (id, node, since) = (self.proposal.id, self.proposal.by, self.proposal.at);
         let until = since.saturating_add(ms);
         // The operator is the one who gave the permission.
-        let fault = Fault { id, node, kind, vm, since, until, operator: String::new(), aborted: false };
+        let fault = InjectedFault { id, node, kind, vm, since, until, operator: String::new(), aborted: false };
         let begun = self.state.chaos.begin(permission, self.rules.one_fault, fault)?;
-        let (told, operator) = (begun.told(), begun.operator.clone());
+        let (description, operator) = (begun.describe(), begun.operator.clone());
         let node_name = self.node_name(node);
         let text = match name {
-            Some(name) => format!("VM {name} is killed on purpose on {node_name} ({operator})"),
-            None => format!("{node_name} is {told}"),
+            Some(name) => format!("VM {name} is killed by fault injection on {node_name} ({operator})"),
+            None => format!("{node_name} is {description}"),
         };
-        self.event(About { node: Some(node), vm, ..About::default() }, text);
+        self.event(EventSubject { node: Some(node), vm, ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
@@ -100,20 +100,20 @@ impl Step<'_> {
             return Ok(Outcome::Done);
         }
         let text = if failure.is_empty() {
-            format!("{name} is not {} on purpose any more", fault.kind.state())
+            format!("{name} is no longer {} due to an injected fault", fault.kind.state())
         } else {
-            format!("{name} was not {} on purpose: {failure}", fault.kind.state())
+            format!("fault injection failed, {name} was not {}: {failure}", fault.kind.state())
         };
-        self.event(About { node: Some(node), vm: fault.vm, ..About::default() }, text);
+        self.event(EventSubject { node: Some(node), vm: fault.vm, ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
     fn abort_faults(&mut self, operator: &str) -> Outcome {
         let operator = clip(operator.trim(), NAME_MAX);
         let who = if operator.is_empty() { "a user" } else { operator.as_str() };
-        let node = self.state.chaos.keeps_away(self.proposal.at).map(|fault| fault.node);
+        let node = self.state.chaos.blocking_fault(self.proposal.at).map(|fault| fault.node);
         self.state.chaos.abort();
-        self.event(About { node, ..About::default() }, format!("{who} ended all faults on purpose"));
+        self.event(EventSubject { node, ..EventSubject::default() }, format!("{who} aborted all injected faults"));
         Outcome::Done
     }
 }

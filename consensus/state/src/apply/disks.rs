@@ -1,20 +1,20 @@
-//! Attaches volumes to VMs and detaches them, only while the VM is stopped. The right to write to a VM's volumes
-//! changes hands together with the right to run it (safety rules 1 and 4).
+//! Attaches and detaches the volumes of stopped VMs. The writer of a VM's volumes changes together with the VM's owner
+//! (safety rules 1 and 4).
 
 use alloc::{format, vec::Vec};
 
-use super::{About, Step, holds::complete, snapshots::writable};
+use super::{Applier, EventSubject, holds::check_complete, snapshots::check_writable};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, VmId, VolumeId},
-    level::NOTHING_LEFT_BEHIND_SINCE,
+    level::QUEUED_ATTACH_CHECK_SINCE,
     limits::DISKS_MAX,
     operation::{Operation, OperationKind},
-    vm::{Desired, Device, Disk, Phase, Vm},
+    vm::{DesiredState, Device, Disk, Phase, Vm},
     volume::Volume,
 };
 
-impl Step<'_> {
+impl Applier<'_> {
     pub(super) fn attach_volume(
         &mut self,
         vm_id: VmId,
@@ -23,13 +23,13 @@ impl Step<'_> {
         boot: bool,
     ) -> Result<Outcome, Refusal> {
         let volume = self.volume_at(id, expect)?;
-        let vm = self.stopped(vm_id)?;
-        self.attachable_to(vm_id, volume)?;
-        self.serial_is_free(&vm.spec, volume, &volume.serial())?;
+        let vm = self.stopped_vm(vm_id)?;
+        self.check_attachable_to(vm_id, volume)?;
+        self.check_serial_free(&vm.spec, volume, &volume.serial())?;
         if vm.spec.disks.len() >= DISKS_MAX {
-            return Err(Refusal::wrong_phase(vm, format!("it has {DISKS_MAX} volumes, and no VM has more")));
+            return Err(Refusal::wrong_phase(vm, format!("it already has the maximum of {DISKS_MAX} volumes")));
         }
-        let text = format!("VM {} has volume {} now", vm.spec.name, volume.name);
+        let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
 
         let spec = &mut self.vm_mut(vm_id)?.spec;
         spec.disks.insert(if boot { 0 } else { spec.disks.len() }, Disk::data(id));
@@ -37,84 +37,89 @@ impl Step<'_> {
             // The guest sees it first.
             ports.disks.clear();
         }
-        *spec = spec.clone().seated();
+        *spec = spec.clone().assign_ports();
         let volume = self.volume_mut(id)?;
         volume.user = Some(vm_id);
-        let generation = volume.pass_on();
-        self.event(About { vm: Some(vm_id), volume: Some(id), ..About::default() }, text);
+        let generation = volume.bump_generation();
+        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
     pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> Result<Outcome, Refusal> {
         let volume = self.volume_at(id, expect)?;
-        let vm = self.stopped(vm_id)?;
-        self.can_leave(vm, volume)?;
+        let vm = self.stopped_vm(vm_id)?;
+        self.check_detachable(vm, volume)?;
         if vm.spec.kernel.is_empty() && vm.spec.data_disks().all(|disk| disk.volume == id) {
-            let why = format!("VM {0} boots from it; give {0} another first, or delete {0}", vm.spec.name);
-            return Err(Refusal::volume(volume, why));
+            let reason =
+                format!("VM {0} boots from it; attach another volume to {0} first, or delete {0}", vm.spec.name);
+            return Err(Refusal::volume(volume, reason));
         }
-        let text = format!("VM {} has volume {} no more", vm.spec.name, volume.name);
+        let text = format!("VM {} no longer has volume {}", vm.spec.name, volume.name);
 
         let vm = self.vm_mut(vm_id)?;
-        vm.spec = vm.spec.without(&Device::Disk(id));
+        vm.spec = vm.spec.without_device(&Device::Disk(id));
         let volume = self.volume_mut(id)?;
         volume.user = None;
-        let generation = volume.pass_on();
-        self.event(About { vm: Some(vm_id), volume: Some(id), ..About::default() }, text);
+        let generation = volume.bump_generation();
+        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
-    /// Checks that the volume is the VM's own, stays where it is, and is not its firmware's or its TPM's.
-    pub(super) fn can_leave(&self, vm: &Vm, volume: &Volume) -> Result<(), Refusal> {
+    /// Checks that the volume is attached to the VM, is not migrating with it, and holds neither firmware nor TPM
+    /// state.
+    pub(super) fn check_detachable(&self, vm: &Vm, volume: &Volume) -> Result<(), Refusal> {
         let name = &vm.spec.name;
         if volume.user != Some(vm.id) {
-            return Err(Refusal::volume(volume, format!("VM {name} does not have it")));
+            return Err(Refusal::volume(volume, format!("it is not attached to VM {name}")));
         }
-        self.detachable(vm.id, volume.id)?;
+        self.check_not_migrating_with(vm.id, volume.id)?;
         if vm.spec.firmware() == Some(volume.id) {
-            let why =
-                format!("the firmware of VM {name} keeps its variables in it; it is free again when {name} is deleted");
-            return Err(Refusal::volume(volume, why));
+            let reason =
+                format!("it stores the firmware variables of VM {name}; it is released when {name} is deleted");
+            return Err(Refusal::volume(volume, reason));
         }
         if vm.spec.tpm() == Some(volume.id) {
-            let why = format!("the TPM of VM {name} keeps its state in it; `pollux vm set {name} --tpm no` frees it");
-            return Err(Refusal::volume(volume, why));
+            let reason = format!("it stores the TPM state of VM {name}; `pollux vm set {name} --tpm no` releases it");
+            return Err(Refusal::volume(volume, reason));
         }
         Ok(())
     }
 
-    /// Refuses while a move of its VM takes the volume along.
-    pub(super) fn detachable(&self, vm: VmId, id: VolumeId) -> Result<(), Refusal> {
+    /// Refuses while the volume is migrating with its VM.
+    pub(super) fn check_not_migrating_with(&self, vm: VmId, id: VolumeId) -> Result<(), Refusal> {
         let (vm, volume) = (self.vm(vm)?, self.volume(id)?);
-        match volume.moving.filter(|moving| self.is_vms(moving.op)) {
+        match volume.moving.filter(|moving| self.is_vm_migration(moving.op)) {
             Some(moving) => {
                 let name = &vm.spec.name;
-                let why = format!("operation {} moves it with VM {name}; cancel that, or wait for it", moving.op);
-                Err(Refusal::volume(volume, why))
+                let reason =
+                    format!("operation {} is migrating it with VM {name}; cancel that, or wait for it", moving.op);
+                Err(Refusal::volume(volume, reason))
             }
             None => Ok(()),
         }
     }
 
-    /// The VM, if nobody runs it and nobody is about to start it.
-    pub(super) fn stopped(&self, id: VmId) -> Result<&Vm, Refusal> {
+    /// The VM, if it is stopped and not about to start.
+    pub(super) fn stopped_vm(&self, id: VmId) -> Result<&Vm, Refusal> {
         let vm = self.vm(id)?;
-        if vm.desired == Desired::Running || !matches!(vm.phase, Phase::Stopped { .. }) {
-            let why =
-                format!("its volumes change only while it is stopped; run `pollux vm stop {}` first", vm.spec.name);
-            return Err(Refusal::wrong_phase(vm, why));
+        if vm.desired == DesiredState::Running || !matches!(vm.phase, Phase::Stopped { .. }) {
+            let reason = format!(
+                "its volumes can only be changed while it is stopped; run `pollux vm stop {}` first",
+                vm.spec.name
+            );
+            return Err(Refusal::wrong_phase(vm, reason));
         }
         Ok(vm)
     }
 
-    /// Checks that `vm` can have the volume, also at the target of a move for which it waits. Only volumes that it had
-    /// when the move was accepted go along.
-    pub(super) fn attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
-        self.attachable(volume)?;
-        if self.state.level < NOTHING_LEFT_BEHIND_SINCE {
+    /// Checks that `vm` can use the volume, including on the target of a queued migration. That includes only the
+    /// volumes attached when it was accepted.
+    pub(super) fn check_attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
+        self.check_attachable(volume)?;
+        if self.state.level < QUEUED_ATTACH_CHECK_SINCE {
             return Ok(());
         }
-        let waiting = self.state.waiting_move_of(vm).and_then(|op| self.state.operations.get(&op));
+        let waiting = self.state.queued_migration(vm).and_then(|op| self.state.operations.get(&op));
         let Some(Operation { id, kind: OperationKind::Migrate { vm_name, from, to, .. }, .. }) = waiting else {
             return Ok(());
         };
@@ -123,35 +128,35 @@ impl Step<'_> {
             return Ok(());
         }
         let (source, target) = (self.node_name(*from), self.node_name(*to));
-        let why = format!(
-            "VM {vm_name} waits to move to {target}, and it would stay behind on {source}; attach it when the VM is there, or \
-             cancel the move: `pollux op cancel {id}`"
+        let reason = format!(
+            "VM {vm_name} is queued to migrate to {target}, and the volume would stay behind on {source}; attach it \
+             afterwards, or cancel the migration: `pollux op cancel {id}`"
         );
-        Err(Refusal::volume(volume, why))
+        Err(Refusal::volume(volume, reason))
     }
 
-    pub(super) fn attachable(&self, volume: &Volume) -> Result<(), Refusal> {
-        self.nobodys(volume)?;
-        self.unoccupied(volume)?;
-        writable(volume)?;
-        complete(volume)
+    pub(super) fn check_attachable(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.check_unattached(volume)?;
+        self.check_not_held(volume)?;
+        check_writable(volume)?;
+        check_complete(volume)
     }
 
     /// Sets the user of all volumes in the specification of `vm`: the new VM, or nobody.
-    pub(super) fn give_disks_to(&mut self, vm: VmId, user: Option<VmId>) {
+    pub(super) fn assign_disks(&mut self, vm: VmId, user: Option<VmId>) {
         for id in self.disks_of(vm) {
             if let Some(volume) = self.state.volumes.get_mut(&id) {
                 volume.user = user;
-                volume.pass_on();
+                volume.bump_generation();
             }
         }
     }
 
-    /// Raises the generations of its volumes after the right to run `vm` changed hands.
-    pub(super) fn pass_on_disks(&mut self, vm: VmId) {
+    /// Raises the generations of the volumes of `vm` after its owner changed.
+    pub(super) fn bump_disk_generations(&mut self, vm: VmId) {
         for id in self.disks_of(vm) {
             if let Some(volume) = self.state.volumes.get_mut(&id) {
-                volume.pass_on();
+                volume.bump_generation();
             }
         }
     }

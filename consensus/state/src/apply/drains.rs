@@ -1,44 +1,45 @@
 //! Draining a node: one operation, from the request until the node is empty.
 //!
-//! VMs leave by entries of their own moves, so every entry checks whether the last one has left. The leader proposes
-//! the end when the deadline has passed.
+//! VMs leave through separate migrations, so every entry checks whether the last one has left. The leader proposes the
+//! end when the deadline has passed.
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
     id::{NodeId, OpId},
     level::SUCCESSORS_SINCE,
-    limits::STAYING_MAX,
-    node::{Drain, DrainWish},
+    limits::DRAIN_EXEMPT_MAX,
+    node::{Drain, DrainSpec},
     operation::{Operation, OperationKind, OperationResult},
-    text::plain,
-    vm::{Desired, Vm},
+    text::sanitize,
+    vm::{DesiredState, Vm},
 };
 
 impl ClusterState {
-    /// The VMs that run on, move from or to, or have their secondary on a node, except those that may stay. A node is
-    /// drained when there are none.
-    pub fn still_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+    /// The VMs that run on, migrate from or to, or have their secondary on a node, except those that may stay. A node
+    /// is drained when there are none.
+    pub fn vms_blocking_drain(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let drain = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
         self.vms.values().filter(move |vm| {
-            // The move may still fail and bring it back.
-            let moves = vm.shown_phase().moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-            let beside = vm.has_copy_on(node);
+            // The migration may still fail and bring it back.
+            let moves =
+                vm.display_phase().migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
+            let has_copy = vm.has_copy_on(node);
             let stays = drain.is_some_and(|drain| drain.wish.without.contains(&vm.id));
-            (moves || beside || vm.is_on(node)) && !stays
+            (moves || has_copy || vm.is_on(node)) && !stays
         })
     }
 
-    /// The pair of `vm` that its owner is to end, so that another one is made: a user wants the secondary elsewhere, or
-    /// its node is drained, and it gets no successor. The leader may have begun the pair before it heard of the drain.
+    /// The pair of `vm` that its owner should end so that a new one can form: a user wants the secondary elsewhere, or
+    /// its node is drained and it gets no successor. The leader may have started the pair before it saw the drain.
     #[must_use]
     pub fn unwanted_pair(&self, vm: &Vm) -> Option<OpId> {
         let pair = vm.pair.as_ref()?;
         let drained = self.nodes.get(&pair.secondary.node).is_some_and(|node| node.drain.is_some());
-        ((drained && self.why_replace(vm).is_none()) || vm.unwanted_pair == Some(pair.op)).then_some(pair.op)
+        ((drained && self.replace_reason(vm).is_none()) || vm.unwanted_pair == Some(pair.op)).then_some(pair.op)
     }
 }
 
@@ -48,60 +49,67 @@ impl Vm {
     pub fn is_on(&self, node: NodeId) -> bool {
         match self.phase.owner() {
             Some(owner) => owner.node == node,
-            None => self.home == node && self.desired == Desired::Running,
+            None => self.home == node && self.desired == DesiredState::Running,
         }
     }
 }
 
-impl Step<'_> {
-    pub(super) fn drain_node(&mut self, id: NodeId, drain: Option<&DrainWish>) -> Result<Outcome, Refusal> {
+impl Applier<'_> {
+    pub(super) fn drain_node(&mut self, id: NodeId, drain: Option<&DrainSpec>) -> Result<Outcome, Refusal> {
         let node = self.node(id)?;
         let (name, before) = (node.name.clone(), node.drain.clone());
-        let Some(wish) = drain else {
+        let Some(request) = drain else {
             if let Some(Drain { op, .. }) = before {
-                self.take_back_in(id, op);
+                self.undrain(id, op);
             }
             return Ok(Outcome::Done);
         };
-        if let Some(op) = wish.over {
-            return self.give_up_drain(id, op);
+        if let Some(op) = request.over {
+            return self.time_out_drain(id, op);
         }
-        if wish.without.len() > STAYING_MAX {
-            return Err(Refusal::invalid("without", format!("at most {STAYING_MAX} VMs")));
+        if request.without.len() > DRAIN_EXEMPT_MAX {
+            return Err(Refusal::invalid("without", format!("at most {DRAIN_EXEMPT_MAX} VMs")));
         }
-        let wish = DrainWish { reason: plain(&wish.reason), ..wish.clone() };
-        let text = match &*wish.reason {
+        let request = DrainSpec { reason: sanitize(&request.reason), ..request.clone() };
+        let text = match &*request.reason {
             "" => format!("{name} is being drained"),
             reason => format!("{name} is being drained: {reason}"),
         };
         // Asking again while the drain is in progress continues the same operation.
-        let goes_on = before.filter(|drain| self.state.operations.get(&drain.op).is_some_and(|it| it.ended.is_none()));
-        let (op, since) = match goes_on {
+        let ongoing = before.filter(|drain| self.state.operations.get(&drain.op).is_some_and(|it| it.ended.is_none()));
+        let (op, since) = match ongoing {
             Some(Drain { op, since, .. }) => (op, since),
             None => (self.begin_drain(id, &name)?, self.proposal.at),
         };
-        self.keep_others_away(id);
+        self.cordon(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
-            node.drain = Some(Drain { op, since, wish });
+            node.drain = Some(Drain { op, since, wish: request });
         }
-        self.event(About { node: Some(id), op: Some(op), ..About::default() }, text);
+        self.event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Accepted(op))
     }
 
     fn begin_drain(&mut self, node: NodeId, name: &str) -> Result<OpId, Refusal> {
-        self.make_room_for_operation()?;
+        self.reserve_operation_slot()?;
         let (id, at) = (self.proposal.id, self.proposal.at);
         let kind = OperationKind::Drain { node, node_name: name.into() };
-        let operation =
-            Operation { id, kind, cancel: false, index: self.place.index, started: at, begun: Some(at), ended: None };
+        let operation = Operation {
+            id,
+            kind,
+            cancel: false,
+            index: self.position.index,
+            started: at,
+            begun: Some(at),
+            ended: None,
+        };
         self.state.operations.insert(id, operation);
         Ok(id)
     }
 
-    /// Ends waiting moves to the node, and removes the secondaries on it so that they are made elsewhere.
-    fn keep_others_away(&mut self, node: NodeId) {
+    /// Cancels queued migrations to the node, and marks its secondaries for replacement elsewhere.
+    fn cordon(&mut self, node: NodeId) {
         let bound = |operation: &&Operation| {
-            operation.waits() && matches!(operation.kind, OperationKind::Migrate { to, .. } if to == node)
+            operation.is_queued() && matches!(operation.kind, OperationKind::Migrate { to, .. } if to == node)
         };
         let bound: Vec<OpId> = self.state.operations.values().filter(bound).map(|operation| operation.id).collect();
         for op in bound {
@@ -111,14 +119,14 @@ impl Step<'_> {
             self.end_operation(op, OperationResult::Cancelled);
         }
         let by_successors = self.state.level >= SUCCESSORS_SINCE;
-        for vm in self.state.vms.values_mut().filter(|vm| !(by_successors && vm.has_heir())) {
+        for vm in self.state.vms.values_mut().filter(|vm| !(by_successors && vm.has_synced_secondary())) {
             let there = vm.pair.as_ref().filter(|pair| pair.secondary.node == node);
             vm.unwanted_pair = there.map(|pair| pair.op).or(vm.unwanted_pair);
         }
     }
 
-    /// VMs may use the node again. Moves in progress continue.
-    pub(super) fn take_back_in(&mut self, node: NodeId, op: OpId) {
+    /// VMs may use the node again. Migrations in progress continue.
+    pub(super) fn undrain(&mut self, node: NodeId, op: OpId) {
         if let Some(operation) = self.state.operations.get_mut(&op).filter(|operation| operation.ended.is_none()) {
             operation.cancel = true;
             self.end_operation(op, OperationResult::Cancelled);
@@ -126,21 +134,21 @@ impl Step<'_> {
         if let Some(node) = self.state.nodes.get_mut(&node) {
             node.drain = None;
         }
-        let text = format!("{} takes VMs again", self.node_name(node));
-        self.event(About { node: Some(node), op: Some(op), ..About::default() }, text);
+        let text = format!("{} accepts VMs again", self.node_name(node));
+        self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
     }
 
-    /// The deadline has passed. Meanwhile a user may have taken the node back in, or begun another drain.
-    fn give_up_drain(&mut self, node: NodeId, op: OpId) -> Result<Outcome, Refusal> {
+    /// The deadline has passed. Meanwhile a user may have ended the drain, or started another.
+    fn time_out_drain(&mut self, node: NodeId, op: OpId) -> Result<Outcome, Refusal> {
         let its = self.node(node)?.drain.as_ref().is_some_and(|drain| drain.op == op);
         if !its || self.state.operations.get(&op).is_none_or(|operation| operation.ended.is_some()) {
             return Err(Refusal::Ended(op));
         }
-        let left = names(self.state.still_on(node));
-        let reason = plain(&format!("it took too long; still there: {left}"));
+        let left = names(self.state.vms_blocking_drain(node));
+        let reason = sanitize(&format!("timed out; remaining VMs: {left}"));
         let text = format!("{} was not drained: {reason}", self.node_name(node));
         self.end_operation(op, OperationResult::Failed { reason });
-        self.event(About { node: Some(node), op: Some(op), ..About::default() }, text);
+        self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
@@ -152,14 +160,14 @@ impl Step<'_> {
         };
         let running: Vec<(OpId, NodeId)> = self.state.operations.values().filter_map(running).collect();
         for (op, node) in running {
-            if self.state.still_on(node).next().is_some() {
+            if self.state.vms_blocking_drain(node).next().is_some() {
                 continue;
             }
             let stay = names(self.state.vms.values().filter(|vm| vm.is_on(node)));
-            let but = if stay.is_empty() { String::new() } else { format!(" but for {stay}") };
+            let but = if stay.is_empty() { String::new() } else { format!(" except for {stay}") };
             let text = format!("{} is empty{but}", self.node_name(node));
             self.end_operation(op, OperationResult::Emptied);
-            self.event(About { node: Some(node), op: Some(op), ..About::default() }, text);
+            self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
         }
     }
 }

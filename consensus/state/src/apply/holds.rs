@@ -1,40 +1,40 @@
-//! Work on a volume while no VM runs with it. The node that does it holds the right to write meanwhile, fenced like an
-//! owner's.
+//! Holds: work on a volume that no running VM uses. The working node is the volume's writer meanwhile, and is fenced
+//! like an owner.
 
 use alloc::format;
 
 use super::{
-    About, Step,
-    snapshots::{kept, writable},
+    Applier, EventSubject,
+    snapshots::{check_finished, check_writable},
 };
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, Owner, VolumeId},
-    vm::{Desired, Phase},
-    volume::{Hold, Purpose, Volume},
+    vm::{DesiredState, Phase},
+    volume::{HoldPurpose, Volume, VolumeHold},
 };
 
-/// Refuses a volume whose import was cut short.
-pub(super) fn complete(volume: &Volume) -> Result<(), Refusal> {
+/// Refuses a volume whose import was interrupted.
+pub(super) fn check_complete(volume: &Volume) -> Result<(), Refusal> {
     if volume.incomplete {
-        let why = "an import into it was never finished, so its content is incomplete; import the image again, or delete the volume";
-        return Err(Refusal::volume(volume, why));
+        let reason = "an import into it was never finished, so its content is incomplete; import the image again, or delete the volume";
+        return Err(Refusal::volume(volume, reason));
     }
     Ok(())
 }
 
-impl Step<'_> {
+impl Applier<'_> {
     pub(super) fn hold_volume(
         &mut self,
         id: VolumeId,
         expect: Generation,
         incarnation: Incarnation,
-        purpose: Purpose,
+        purpose: HoldPurpose,
     ) -> Result<Outcome, Refusal> {
         let owner = Owner { node: self.proposal.by, incarnation };
         let since = self.proposal.at;
         let volume = self.volume_at(id, expect)?;
-        if incarnation == Incarnation::default() || !self.state.lives(owner) {
+        if incarnation == Incarnation::default() || !self.state.is_current(owner) {
             return Err(Refusal::not_the_writer(
                 volume,
                 owner.node,
@@ -42,90 +42,92 @@ impl Step<'_> {
             ));
         }
         self.host(owner.node)?;
-        self.user_rests(volume)?;
+        self.check_vm_stopped(volume)?;
         match purpose {
             // A VM could otherwise be started with half an import.
-            Purpose::Import => {
-                writable(volume)?;
-                self.nobodys(volume)?;
+            HoldPurpose::Import => {
+                check_writable(volume)?;
+                self.check_unattached(volume)?;
             }
-            Purpose::Export | Purpose::Snapshot => {
-                complete(volume)?;
-                kept(volume)?;
+            HoldPurpose::Export | HoldPurpose::Snapshot => {
+                check_complete(volume)?;
+                check_finished(volume)?;
             }
-            Purpose::Copy | Purpose::Verify => {}
+            HoldPurpose::Copy | HoldPurpose::Verify => {}
         }
-        if let Some((_, replica)) = volume.unmade().next() {
-            let place = self.state.place_of(replica.pool);
+        if let Some((_, replica)) = volume.pending_replicas().next() {
+            let location = self.state.pool_location(replica.pool);
             return Err(Refusal::volume(
                 volume,
-                format!("its replica in {place} does not exist yet; try again in a moment"),
+                format!("its replica in {location} does not exist yet; try again in a moment"),
             ));
         }
-        if let Some(hold) = self.living_hold(volume).filter(|hold| purpose.yields() || !hold.purpose.yields()) {
-            return Err(self.occupied_by(volume, hold));
+        if let Some(hold) =
+            self.active_hold(volume).filter(|hold| purpose.is_preemptible() || !hold.purpose.is_preemptible())
+        {
+            return Err(self.hold_refusal(volume, hold));
         }
 
         let volume = self.volume_mut(id)?;
-        let generation = volume.pass_on();
-        volume.holder = Some(Hold { owner, purpose, since });
-        volume.incomplete |= purpose == Purpose::Import;
+        let generation = volume.bump_generation();
+        volume.holder = Some(VolumeHold { owner, purpose, since });
+        volume.incomplete |= purpose == HoldPurpose::Import;
         let name = volume.name.clone();
-        if !purpose.yields() {
-            let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.doing());
-            self.event(About { node: Some(owner.node), volume: Some(id), ..About::default() }, text);
+        if !purpose.is_preemptible() {
+            let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.activity());
+            self.event(EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() }, text);
         }
         Ok(Outcome::Owned(generation))
     }
 
     /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that.
-    pub(super) fn drop_volume(&mut self, id: VolumeId, expect: Generation, done: bool) -> Result<Outcome, Refusal> {
+    pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
         let volume = self.volume_at(id, expect)?;
         let Some(hold) = volume.holder.filter(|hold| hold.owner.node == by) else {
             return Err(Refusal::not_the_writer(volume, by, "it does not hold it"));
         };
         let volume = self.volume_mut(id)?;
-        let generation = volume.pass_on();
-        if done && hold.purpose == Purpose::Import {
+        let generation = volume.bump_generation();
+        if done && hold.purpose == HoldPurpose::Import {
             volume.incomplete = false;
         }
         let name = volume.name.clone();
-        if !hold.purpose.yields() {
-            let how = if done { "is done with" } else { "gave up" };
-            let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.doing());
-            self.event(About { node: Some(by), volume: Some(id), ..About::default() }, text);
+        if !hold.purpose.is_preemptible() {
+            let how = if done { "has finished with" } else { "aborted its work on" };
+            let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.activity());
+            self.event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
         }
         Ok(Outcome::Owned(generation))
     }
 
     /// Checks that the VM that uses the volume, if any, is stopped and is to stay so.
-    pub(super) fn user_rests(&self, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_vm_stopped(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
-        if vm.desired == Desired::Running || !matches!(vm.phase, Phase::Stopped { .. }) {
+        if vm.desired == DesiredState::Running || !matches!(vm.phase, Phase::Stopped { .. }) {
             let name = &vm.spec.name;
-            let why = format!("VM {name} runs with it, or is about to; run `pollux vm stop {name}` first");
-            return Err(Refusal::volume(volume, why));
+            let reason = format!("VM {name} is using it, or is about to start; run `pollux vm stop {name}` first");
+            return Err(Refusal::volume(volume, reason));
         }
         Ok(())
     }
 
-    /// The current hold, if its incarnation still lives.
-    pub(super) fn living_hold(&self, volume: &Volume) -> Option<Hold> {
-        volume.holder.filter(|hold| self.state.lives(hold.owner))
+    /// The hold, if its incarnation is still current.
+    pub(super) fn active_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+        volume.holder.filter(|hold| self.state.is_current(hold.owner))
     }
 
     /// The current hold, if it must not be interrupted.
-    pub(super) fn occupied(&self, volume: &Volume) -> Option<Hold> {
-        self.living_hold(volume).filter(|hold| !hold.purpose.yields())
+    pub(super) fn blocking_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+        self.active_hold(volume).filter(|hold| !hold.purpose.is_preemptible())
     }
 
-    pub(super) fn unoccupied(&self, volume: &Volume) -> Result<(), Refusal> {
-        self.occupied(volume).map_or(Ok(()), |hold| Err(self.occupied_by(volume, hold)))
+    pub(super) fn check_not_held(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.blocking_hold(volume).map_or(Ok(()), |hold| Err(self.hold_refusal(volume, hold)))
     }
 
-    pub(super) fn occupied_by(&self, volume: &Volume, hold: Hold) -> Refusal {
-        let (node, doing) = (self.node_name(hold.owner.node), hold.purpose.doing());
-        Refusal::volume(volume, format!("{node} is {doing}; wait until that has ended"))
+    pub(super) fn hold_refusal(&self, volume: &Volume, hold: VolumeHold) -> Refusal {
+        let (node, activity) = (self.node_name(hold.owner.node), hold.purpose.activity());
+        Refusal::volume(volume, format!("{node} is {activity}; wait for that to finish"))
     }
 }

@@ -1,4 +1,4 @@
-//! Founding the cluster, admitting nodes, and the incarnations of their daemons.
+//! Cluster bootstrap, node admission, and daemon incarnations.
 
 use alloc::{
     collections::BTreeSet,
@@ -7,20 +7,20 @@ use alloc::{
 };
 use core::net::SocketAddr;
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
     UnixMs,
     command::{Outcome, Refusal, TokenRefusal},
     id::{ClusterId, Incarnation, NodeId},
     level::TOKEN_CLOCKS_SINCE,
-    limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_FACTS_MAX, FACT_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
-    node::{Facts, JoinToken, Node},
-    spec::{check_address, check_name},
+    limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
+    node::{HostInfo, JoinTokenRecord, Node},
     text::clip,
+    validation::{check_address, check_name},
 };
 
-impl Step<'_> {
-    pub(super) fn found(
+impl Applier<'_> {
+    pub(super) fn bootstrap(
         &mut self,
         cluster: ClusterId,
         name: &str,
@@ -31,7 +31,10 @@ impl Step<'_> {
         check_address(address)?;
         self.state.cluster = Some(cluster);
         let id = self.admit_node(name, address, key, true);
-        self.event(About { node: Some(id), ..About::default() }, format!("the cluster was founded on {name}"));
+        self.event(
+            EventSubject { node: Some(id), ..EventSubject::default() },
+            format!("the cluster was created on {name}"),
+        );
         Ok(Outcome::Joined(id))
     }
 
@@ -43,10 +46,10 @@ impl Step<'_> {
         witness: bool,
     ) -> Result<Outcome, Refusal> {
         check_name("node name", node_name)?;
-        self.name_free(node_name)?;
+        self.check_name_free(node_name)?;
         let now = self.proposal.at;
         if expires <= now {
-            return Err(Refusal::invalid("ttl", "the token would expire at once; give it a longer lifetime"));
+            return Err(Refusal::invalid("ttl", "the token would expire immediately; give it a longer lifetime"));
         }
         if self.state.tokens.contains_key(&secret_hash) {
             return Err(Refusal::Token(TokenRefusal::InUse));
@@ -56,10 +59,10 @@ impl Step<'_> {
         }
         self.state.tokens.retain(|_, token| token.expires > now);
         let by = (self.state.level >= TOKEN_CLOCKS_SINCE).then_some(self.proposal.by);
-        let token = JoinToken { node_name: node_name.to_string(), expires, used: None, by, witness };
+        let token = JoinTokenRecord { node_name: node_name.to_string(), expires, used: None, by, witness };
         self.state.tokens.insert(secret_hash, token);
         let what = if witness { "witness " } else { "" };
-        self.event(About::default(), format!("a join token was made for {what}{node_name}"));
+        self.event(EventSubject::default(), format!("a join token was created for {what}{node_name}"));
         Ok(Outcome::Done)
     }
 
@@ -74,7 +77,7 @@ impl Step<'_> {
             return Err(Refusal::Token(TokenRefusal::Unknown));
         };
         if token.node_name != name {
-            let (made_for, asked) = (token.node_name.clone(), shown(name));
+            let (made_for, asked) = (token.node_name.clone(), quote_name(name));
             return Err(Refusal::Token(TokenRefusal::OtherName { made_for, asked }));
         }
         match token.used {
@@ -89,17 +92,17 @@ impl Step<'_> {
         if token.expires <= self.proposal.at {
             return Err(Refusal::Token(TokenRefusal::Expired));
         }
-        self.name_free(name)?;
+        self.check_name_free(name)?;
         check_address(address)?;
         // A node that never started may be a join whose answer was lost, so it does not block the address.
         let started = |node: &&Node| node.address == address && node.incarnation != Incarnation::default();
         if let Some(other) = self.state.nodes.values().find(started) {
-            let why = format!("{address} is the address of {}; give this node another", other.name);
-            return Err(Refusal::invalid("address", why));
+            let reason = format!("{address} is the address of {}; give this node another", other.name);
+            return Err(Refusal::invalid("address", reason));
         }
         if let Some(other) = self.state.nodes.values().find(|node| node.key == key) {
-            let why = format!("{} has the same; a new node makes a new key", other.name);
-            return Err(Refusal::invalid("key", why));
+            let reason = format!("{} has the same key; a new node must generate a new one", other.name);
+            return Err(Refusal::invalid("key", reason));
         }
         if let Some(removed) = self.state.removed.values().find(|removed| removed.key == key) {
             return Err(Refusal::Removed(removed.name.clone()));
@@ -116,7 +119,10 @@ impl Step<'_> {
             node.witness = witness;
         }
         let what = if witness { " as a witness" } else { "" };
-        self.event(About { node: Some(id), ..About::default() }, format!("{name} joined at {address}{what}"));
+        self.event(
+            EventSubject { node: Some(id), ..EventSubject::default() },
+            format!("{name} joined at {address}{what}"),
+        );
         Ok(Outcome::Joined(id))
     }
 
@@ -129,7 +135,7 @@ impl Step<'_> {
         &mut self,
         after: Incarnation,
         address: SocketAddr,
-        facts: &Facts,
+        facts: &HostInfo,
     ) -> Result<Outcome, Refusal> {
         check_address(address)?;
         let id = self.proposal.by;
@@ -140,7 +146,7 @@ impl Step<'_> {
             return Err(Refusal::AnotherLife { node: node.name.clone(), after, current: node.incarnation });
         }
         let name = node.name.clone();
-        self.is_new_enough(&name, facts.level())?;
+        self.check_daemon_level(&name, facts.level())?;
         let Some(node) = self.state.nodes.get_mut(&id) else {
             return Err(Refusal::NoSuchNode(id.to_string()));
         };
@@ -149,17 +155,17 @@ impl Step<'_> {
         node.incarnation = node.incarnation.next();
         node.address = address;
         node.authority = facts.authority().unwrap_or(node.authority) && !node.witness;
-        node.facts = bounded(facts);
+        node.facts = truncate_host_info(facts);
         let incarnation = node.incarnation;
         let again = if first { "" } else { " again" };
         let place = if moved { format!(" at {address}") } else { String::new() };
         let text = format!("the daemon of {} started{again}{place}", node.name);
-        self.event(About { node: Some(id), ..About::default() }, text);
+        self.event(EventSubject { node: Some(id), ..EventSubject::default() }, text);
         self.raise_level();
         Ok(Outcome::Incarnation(incarnation))
     }
 
-    fn name_free(&self, name: &str) -> Result<(), Refusal> {
+    fn check_name_free(&self, name: &str) -> Result<(), Refusal> {
         if self.state.nodes.values().any(|node| node.name == name) {
             return Err(Refusal::NameTaken(name.to_string()));
         }
@@ -174,7 +180,7 @@ impl Step<'_> {
             address,
             key,
             incarnation: Incarnation::default(),
-            facts: Facts::default(),
+            facts: HostInfo::default(),
             joined: self.proposal.at,
             authority,
             labels: BTreeSet::new(),
@@ -187,11 +193,12 @@ impl Step<'_> {
     }
 }
 
-/// Facts are for display and comparison. Facts that are too long are cut, not refused: an odd host must not keep its
-/// daemon from starting. Names of bridges are left out instead, since half a name names another bridge.
-fn bounded(facts: &Facts) -> Facts {
-    let fact = |text: &String| clip(text, FACT_MAX);
-    Facts {
+/// Host info is only displayed and compared. Overlong values are truncated, not refused: an unusual host must not keep
+/// its daemon from starting. Overlong bridge names are dropped instead, since a truncated one would name another
+/// bridge.
+fn truncate_host_info(facts: &HostInfo) -> HostInfo {
+    let fact = |text: &String| clip(text, HOST_INFO_MAX);
+    HostInfo {
         version: fact(&facts.version),
         kernel: fact(&facts.kernel),
         qemu: fact(&facts.qemu),
@@ -200,10 +207,10 @@ fn bounded(facts: &Facts) -> Facts {
         processors: facts.processors,
         bridges: facts.bridges.iter().filter(|name| name.len() <= BRIDGE_MAX).take(BRIDGES_MAX).cloned().collect(),
         tracking_refused: fact(&facts.tracking_refused),
-        extra: facts.extra.iter().take(EXTRA_FACTS_MAX).map(|(name, value)| (fact(name), fact(value))).collect(),
+        extra: facts.extra.iter().take(EXTRA_HOST_INFO_MAX).map(|(name, value)| (fact(name), fact(value))).collect(),
     }
 }
 
-fn shown(name: &str) -> String {
+fn quote_name(name: &str) -> String {
     format!("{:?}", clip(name, NAME_MAX))
 }

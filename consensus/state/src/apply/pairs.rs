@@ -1,5 +1,5 @@
-//! Lockstep: the owner of a VM, and the secondary that holds a copy of it as of its last output (safety rules 8 and
-//! 10).
+//! Lockstep pairs: the owner of a VM, and the secondary that holds a copy of it as of its last output (safety rules 8
+//! and 10).
 //!
 //! ```text
 //!             BeginPair                   Paired, generation + 1
@@ -7,15 +7,15 @@
 //!     ^                       |                                        |
 //!     '------ EndPair --------'<----------- EndPair, generation + 1 ---'
 //! ```
-//! A pair that protects changes its nodes by [successors](super::successors). Where that is impossible, the owner ends the pair
-//! before the VM moves, and another one is made at the target. The secondary may take over
-//! only while the VM is protected. An owner that continues alone commits that first; of `EndPair` and `TakeOver`, the
-//! one that is committed first wins. A secondary that has lost its copy says `EndPair`, too, if the owner does not:
-//! otherwise nobody would start the VM again if the owner's host is dead. The secondary has an in-sync replica of each
-//! of the VM's volumes: an entry that takes one out of the set also ends the pair (rule 12).
+//! An established pair changes nodes through [successors](super::successors). If that is impossible, the owner ends the
+//! pair before the VM migrates, and a new one forms on the target. The secondary may take over only while the VM is
+//! protected. An owner must commit `EndPair` before it continues alone; if that races with `TakeOver`, the first to
+//! commit wins. A secondary that has lost its copy also proposes `EndPair` if the owner does not: otherwise the VM
+//! would never restart if the owner's host is dead. The secondary has an in-sync replica of each of the VM's volumes:
+//! an entry that removes one from the set also ends the pair (rule 12).
 //!
-//! A takeover is over when the new owner has committed to a lease. The previous owner keeps its paused copy of the guest
-//! until then, and no pair and no move begins:
+//! A takeover is complete when the new owner has committed to a lease. Until then the previous owner keeps its paused
+//! guest, and no pair or migration starts:
 //!
 //! ```text
 //!   TakeOver, + 1 ---> taken ---> Leased                                              the guest runs at the secondary
@@ -24,17 +24,19 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
-    failover::{FailoverKind, Outage, Silence},
+    failover::{FailoverKind, PendingFailover, RestartTiming},
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
-    level::{IN_VAIN_SINCE, SUCCESSORS_SINCE},
-    limits::{HELD_BACK_PERCENT, LATENCY_MS},
+    level::{FAILED_TAKEOVERS_SINCE, SUCCESSORS_SINCE},
+    limits::{LATENCY_MS, THROTTLE_PERCENT},
     operation::OperationKind,
-    text::plain,
-    vm::{Desired, Pair, Part, Phase, Protection, Successor, Taken, Terms, Vm, VmSpec},
+    text::sanitize,
+    vm::{
+        DesiredState, LockstepPair, LockstepPolicy, PairRole, PendingTakeover, Phase, Protection, Successor, Vm, VmSpec,
+    },
     volume::Volume,
 };
 
@@ -46,31 +48,31 @@ impl ClusterState {
     pub fn check_protection(&self, spec: &VmSpec, protection: Protection) -> Result<(), Refusal> {
         match protection {
             Protection::None => Ok(()),
-            Protection::Lockstep => self.can_be_protected(spec),
-            Protection::Restart => self.can_be_restarted(spec),
+            Protection::Lockstep => self.check_lockstep(spec),
+            Protection::Restart => self.check_restartable(spec),
         }
     }
 
-    /// Checks that a second node could hold all of such a VM.
+    /// Checks that a secondary could hold the complete state of such a VM.
     ///
     /// # Errors
     /// The reason why none could.
-    pub fn can_be_protected(&self, spec: &VmSpec) -> Result<(), Refusal> {
+    pub fn check_lockstep(&self, spec: &VmSpec) -> Result<(), Refusal> {
         if spec.tpm().is_some() {
-            let why = "lockstep cannot protect a VM with a TPM, whose state is outside of QEMU; choose the protection restart";
+            let why = "lockstep cannot protect a VM with a TPM, whose state is outside of QEMU; use restart protection";
             return Err(Refusal::invalid("protection", why));
         }
-        self.survives_a_host("lockstep")?;
+        self.check_failover_possible("lockstep")?;
         let with_all = |node: &&NodeId| self.has_replicas_on(spec, **node);
         if !spec.disks.is_empty() && self.nodes.keys().filter(with_all).count() < 2 {
             let of = |volume: &Volume| {
-                let places = volume.replicas.values().map(|replica| self.place_of(replica.pool));
-                format!("{} in {}", volume.name, places.collect::<Vec<_>>().join(" and "))
+                let locations = volume.replicas.values().map(|replica| self.pool_location(replica.pool));
+                format!("{} in {}", volume.name, locations.collect::<Vec<_>>().join(" and "))
             };
             let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
             let why = format!(
-                "lockstep needs two nodes that have a replica of each volume of the VM, and there is {}; \
-                 `pollux volume replica add VOLUME NODE:POOL` makes one",
+                "lockstep needs two nodes that have a replica of each volume of the VM, but found {}; `pollux volume \
+                 replica add VOLUME NODE:POOL` adds one",
                 volumes.map(of).collect::<Vec<_>>().join(", ")
             );
             return Err(Refusal::invalid("protection", why));
@@ -80,42 +82,48 @@ impl ClusterState {
 
     /// The first volume of such a VM without an in-sync replica on that node; the node then cannot be its secondary.
     #[must_use]
-    pub fn lacks_in_sync_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
-        self.lacks_replica_on(spec, node, |volume, replica| volume.set.contains(&replica))
+    pub fn unsynced_volume_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
+        self.volume_missing_on(spec, node, |volume, replica| volume.set.contains(&replica))
     }
 
     /// True if that node has a replica of each volume of such a VM, in sync or not.
     #[must_use]
     pub fn has_replicas_on(&self, spec: &VmSpec, node: NodeId) -> bool {
-        self.lacks_replica_on(spec, node, |_, _| true).is_none()
+        self.volume_missing_on(spec, node, |_, _| true).is_none()
     }
 
-    fn lacks_replica_on(
+    fn volume_missing_on(
         &self,
         spec: &VmSpec,
         node: NodeId,
-        will_do: impl Fn(&Volume, ReplicaId) -> bool,
+        qualifies: impl Fn(&Volume, ReplicaId) -> bool,
     ) -> Option<&Volume> {
-        let there = |volume: &Volume, id| self.node_of_replica(volume, id) == Some(node) && will_do(volume, id);
+        let there = |volume: &Volume, id| self.node_of_replica(volume, id) == Some(node) && qualifies(volume, id);
         let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
         volumes.into_iter().find(|volume| !volume.replicas.keys().any(|id| there(volume, *id)))
     }
 }
 
-impl Step<'_> {
-    /// Records the protection that a user wants. The leader arranges it, and the owner undoes it.
-    pub(super) fn protect(&mut self, id: VmId, protection: Protection, terms: Terms) -> Result<Outcome, Refusal> {
+impl Applier<'_> {
+    /// Records the requested protection. The leader sets it up, and the owner tears it down.
+    pub(super) fn protect(
+        &mut self,
+        id: VmId,
+        protection: Protection,
+        terms: LockstepPolicy,
+    ) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
         self.state.check_protection(&vm.spec, protection)?;
-        if let Some(asked) = terms.max_latency_ms.filter(|ms| !LATENCY_MS.contains(ms)) {
-            let (least, most) = (LATENCY_MS.start(), LATENCY_MS.end());
-            let why = format!("what a VM in lockstep sends may wait for {least} to {most} ms at most, not {asked}");
+        if let Some(requested) = terms.max_latency_ms.filter(|ms| !LATENCY_MS.contains(ms)) {
+            let (min, max) = (LATENCY_MS.start(), LATENCY_MS.end());
+            let why = format!("the output latency limit of a lockstep VM must be {min} to {max} ms, not {requested}");
             return Err(Refusal::invalid("max_latency_ms", why));
         }
-        if let Some(asked) = terms.max_held_back_percent.filter(|part| !HELD_BACK_PERCENT.contains(part)) {
-            let (least, most) = (HELD_BACK_PERCENT.start(), HELD_BACK_PERCENT.end());
-            let why =
-                format!("a VM in lockstep may be held back for {least} to {most} % of its time at most, not {asked} %");
+        if let Some(requested) = terms.max_held_back_percent.filter(|part| !THROTTLE_PERCENT.contains(part)) {
+            let (min, max) = (THROTTLE_PERCENT.start(), THROTTLE_PERCENT.end());
+            let why = format!(
+                "the throttling limit of a lockstep VM must be {min} to {max} % of its time, not {requested} %"
+            );
             return Err(Refusal::invalid("max_held_back_percent", why));
         }
         if let Some(node) = terms.second_node {
@@ -124,12 +132,12 @@ impl Step<'_> {
                 let why = format!("VM {} runs on {}; choose another node", vm.spec.name, there.name);
                 return Err(Refusal::invalid("second_node", why));
             }
-            if let Some(Volume { name, .. }) = self.state.lacks_in_sync_on(&vm.spec, node) {
+            if let Some(Volume { name, .. }) = self.state.unsynced_volume_on(&vm.spec, node) {
                 let there = &there.name;
                 return Err(Refusal::invalid(
                     "second_node",
                     format!(
-                        "{there} has no replica of volume {name} that is in sync; `pollux volume replica add {name} {there}:POOL` makes one"
+                        "{there} has no in-sync replica of volume {name}; `pollux volume replica add {name} {there}:POOL` adds one"
                     ),
                 ));
             }
@@ -142,23 +150,24 @@ impl Step<'_> {
         &mut self,
         id: VmId,
         protection: Protection,
-        terms: Terms,
+        terms: LockstepPolicy,
     ) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
         let (name, home, changes) = (vm.spec.name.clone(), vm.home, vm.protection != protection);
-        let (at, gets_successor) = (self.proposal.at, vm.has_heir() && self.state.level >= SUCCESSORS_SINCE);
+        let (at, gets_successor) =
+            (self.proposal.at, vm.has_synced_secondary() && self.state.level >= SUCCESSORS_SINCE);
         let vm = self.vm_mut(id)?;
         (vm.protection, vm.terms, vm.protection_asked) = (protection, terms, at);
         vm.leased &= protection != Protection::None;
-        let elsewhere = |pair: &&Pair| terms.second_node.is_some_and(|node| node != pair.secondary.node);
+        let elsewhere = |pair: &&LockstepPair| terms.second_node.is_some_and(|node| node != pair.secondary.node);
         vm.unwanted_pair = vm.pair.as_ref().filter(elsewhere).filter(|_| !gets_successor).map(|pair| pair.op);
         if changes {
             let text = match protection {
-                Protection::None => format!("VM {name} is to run without protection"),
-                Protection::Lockstep => format!("VM {name} is to be protected by lockstep"),
-                Protection::Restart => format!("VM {name} is to be started elsewhere when its host dies"),
+                Protection::None => format!("VM {name} will run without protection"),
+                Protection::Lockstep => format!("VM {name} will be protected by lockstep"),
+                Protection::Restart => format!("VM {name} will be restarted elsewhere if its host fails"),
             };
-            self.event(About { node: Some(home), vm: Some(id), ..About::default() }, text);
+            self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
         Ok(Outcome::Done)
     }
@@ -168,28 +177,28 @@ impl Step<'_> {
         let (op, at) = (self.proposal.id, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
         let Phase::Running { owner } = vm.phase else {
-            return Err(Refusal::wrong_phase(vm, "only a VM that runs, and does not move, can be protected"));
+            return Err(Refusal::wrong_phase(vm, "only a running VM that is not migrating can be protected"));
         };
-        if vm.protection != Protection::Lockstep || vm.wanted() != Desired::Running {
-            return Err(Refusal::wrong_phase(vm, "it has no protection to establish, or is being stopped"));
+        if vm.protection != Protection::Lockstep || vm.effective_desired() != DesiredState::Running {
+            return Err(Refusal::wrong_phase(vm, "it is not configured for lockstep, or is being stopped"));
         }
-        let replaced = vm.rights().1.filter(|it| it.node != to && self.state.level >= SUCCESSORS_SINCE);
+        let replaced = vm.owner_and_secondary().1.filter(|it| it.node != to && self.state.level >= SUCCESSORS_SINCE);
         if vm.pair.is_some() && replaced.is_none() {
             return Err(Refusal::wrong_phase(vm, "it has a secondary already"));
         }
         if vm.successor.is_some() {
-            return Err(Refusal::wrong_phase(vm, "it is moving, or getting another secondary"));
+            return Err(Refusal::wrong_phase(vm, "it is migrating, or its secondary is being replaced"));
         }
         if vm.taken.is_some() {
-            let why =
-                "its secondary has taken it over, and has yet to say that it runs; it is protected again after that";
+            let why = "its secondary has taken over but not yet confirmed that it runs; it will be protected again after \
+                 that";
             return Err(Refusal::wrong_phase(vm, why));
         }
-        if self.state.departs(id) {
-            return Err(Refusal::wrong_phase(vm, "it is about to move; it is protected once that is over"));
+        if self.state.awaits_unpairing(id) {
+            return Err(Refusal::wrong_phase(vm, "it is about to migrate; it will be protected afterwards"));
         }
-        self.state.can_be_protected(&vm.spec)?;
-        self.current_life(vm, owner)?;
+        self.state.check_lockstep(&vm.spec)?;
+        self.check_incarnation(vm, owner)?;
         let secondary = self.host(to)?;
         if to == owner.node {
             return Err(Refusal::invalid("to", format!("{} runs it; choose another node", secondary.name)));
@@ -197,44 +206,44 @@ impl Step<'_> {
         if secondary.incarnation == Incarnation::default() {
             return Err(Refusal::invalid("to", format!("the daemon of {} never started; start it", secondary.name)));
         }
-        if let Some(volume) = self.state.lacks_in_sync_on(&vm.spec, to) {
-            let why = format!("{} has no replica of volume {} that is in sync", secondary.name, volume.name);
+        if let Some(volume) = self.state.unsynced_volume_on(&vm.spec, to) {
+            let why = format!("{} has no in-sync replica of volume {}", secondary.name, volume.name);
             return Err(Refusal::invalid("to", why));
         }
         let secondary = Owner { node: to, incarnation: secondary.incarnation };
         if let Some(from) = replaced {
-            return self.begin_succession(id, Successor { op, of: Part::Secondary, from, to: secondary });
+            return self.begin_succession(id, Successor { op, of: PairRole::Secondary, from, to: secondary });
         }
         let name = vm.spec.name.clone();
-        let generation = self.pair_up(id, Some(Pair { op, secondary, protects: false, since: at }))?;
-        let text = format!("{} begins to copy VM {name} for lockstep", self.node_name(to));
-        self.event(About { node: Some(to), vm: Some(id), op: Some(op), ..About::default() }, text);
+        let generation = self.set_pair(id, Some(LockstepPair { op, secondary, protects: false, since: at }))?;
+        let text = format!("{} started copying VM {name} for lockstep", self.node_name(to));
+        self.event(EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
     /// The secondary has a complete epoch, and all output since then is held.
-    pub(super) fn paired(&mut self, id: VmId, op: OpId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn activate_pair(&mut self, id: VmId, op: OpId, expect: Generation) -> Result<Outcome, Refusal> {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
-        let pair = paired_by(vm, op)?.clone();
+        let pair = find_pair(vm, op)?.clone();
         if pair.protects {
             return Err(Refusal::wrong_phase(vm, "it is protected already"));
         }
-        self.is_owner(vm, by)?;
-        if !self.state.lives(pair.secondary) {
+        self.check_owner(vm, by)?;
+        if !self.state.is_current(pair.secondary) {
             return Err(Refusal::wrong_phase(vm, "the daemon of its secondary was restarted, and the copy is gone"));
         }
         let name = vm.spec.name.clone();
         let secondary = pair.secondary.node;
-        let generation = self.pair_up(id, Some(Pair { protects: true, since: at, ..pair }))?;
+        let generation = self.set_pair(id, Some(LockstepPair { protects: true, since: at, ..pair }))?;
         // From here on the secondary's acknowledgements replace the lease.
         self.vm_mut(id)?.leased = false;
         let text = format!("VM {name} is protected by lockstep: {} can take it over", self.node_name(secondary));
-        self.event(About { node: Some(secondary), vm: Some(id), op: Some(op), ..About::default() }, text);
+        self.event(EventSubject { node: Some(secondary), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
-    /// The secondary takes over: the owner has fallen silent, or hands the VM over.
+    /// The secondary takes over: the owner is unresponsive, or hands the VM over.
     pub(super) fn take_over(
         &mut self,
         id: VmId,
@@ -245,13 +254,13 @@ impl Step<'_> {
     ) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
-        let pair = paired_by(vm, op)?.clone();
+        let pair = find_pair(vm, op)?.clone();
         if !pair.protects {
             return Err(Refusal::wrong_phase(vm, "its secondary has no complete copy yet"));
         }
         let claimed = Owner { node: by, incarnation };
         if by != pair.secondary.node {
-            return Err(Refusal::not_yours(
+            return Err(Refusal::not_owner(
                 vm,
                 by,
                 format!("its secondary is {}", self.node_name(pair.secondary.node)),
@@ -260,50 +269,49 @@ impl Step<'_> {
         if claimed != pair.secondary {
             return Err(Refusal::stale(vm, claimed, pair.secondary.incarnation));
         }
-        self.current_life(vm, claimed)?;
+        self.check_incarnation(vm, claimed)?;
         let name = vm.spec.name.clone();
         let before = vm.phase.owner().unwrap_or(claimed);
         let vm = self.vm_mut(id)?;
         vm.home = by;
         vm.failed_starts = 0;
-        let generation = self.enter(id, Phase::Running { owner: claimed })?;
-        if self.state.level >= IN_VAIN_SINCE {
+        let generation = self.enter_phase(id, Phase::Running { owner: claimed })?;
+        if self.state.level >= FAILED_TAKEOVERS_SINCE {
             let vm = self.vm_mut(id)?;
-            vm.taken = Some(Taken { op, from: before, in_vain: false });
-            // The new owner keeps to a lease from this entry on. It may be lost before it can say so.
+            vm.taken = Some(PendingTakeover { op, from: before, in_vain: false });
+            // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
             vm.leased = vm.needs_lease();
         }
-        let (kind, silence) = (FailoverKind::Lockstep, Silence::default());
-        self.begin_outage(id, Outage { kind, from: before.node, to: claimed, silence });
+        let (kind, silence) = (FailoverKind::Lockstep, RestartTiming::default());
+        self.begin_outage(id, PendingFailover { kind, from: before.node, to: claimed, silence });
         let text = format!(
             "{} takes VM {name} over from {}: {}",
             self.node_name(by),
             self.node_name(before.node),
-            plain(reason)
+            sanitize(reason)
         );
-        self.event(About { node: Some(by), vm: Some(id), op: Some(op), ..About::default() }, text);
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
-    /// The secondary has taken the VM over, and the guest never ran there. Any incarnation of it may say so. It keeps the
-    /// right to run the VM: if the previous owner has no copy any more, the guest boots there.
-    pub(super) fn taken_in_vain(&mut self, id: VmId, taken: Taken, reason: &str) -> Result<Outcome, Refusal> {
+    /// The secondary took over, but the guest never ran there. Any of its incarnations may report this. It remains the
+    /// owner: if the previous owner no longer has a copy, the guest boots on the secondary.
+    pub(super) fn fail_takeover(&mut self, id: VmId, taken: PendingTakeover, reason: &str) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
         let vm = self.vm(id)?;
         if vm.phase.owner().is_none_or(|owner| owner.node != by) {
-            return Err(Refusal::not_yours(vm, by, "another node has taken it over"));
+            return Err(Refusal::not_owner(vm, by, "another node has taken it over"));
         }
         let vm = self.vm_mut(id)?;
-        vm.taken = Some(Taken { in_vain: true, ..taken });
+        vm.taken = Some(PendingTakeover { in_vain: true, ..taken });
         let (name, generation) = (vm.spec.name.clone(), vm.generation);
         let (here, there) = (self.node_name(by), self.node_name(taken.from.node));
-        let text = format!("{here} took VM {name} over in vain, and {there} may go on with it: {}", plain(reason));
-        self.event(About { node: Some(by), vm: Some(id), op: Some(taken.op), ..About::default() }, text);
+        let text = format!("{here} failed to take over VM {name}, and {there} may resume it: {}", sanitize(reason));
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(taken.op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
-    /// The owner continues alone; or, while the first copy is still being made, either side gives up; or the secondary has
-    /// lost its copy.
+    /// The owner continues alone, either side aborts the initial copy, or the secondary has lost its copy.
     pub(super) fn end_pair(
         &mut self,
         id: VmId,
@@ -313,28 +321,28 @@ impl Step<'_> {
     ) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
-        let pair = paired_by(vm, op)?.clone();
-        let resigns = pair.protects && by == pair.secondary.node && self.state.level >= IN_VAIN_SINCE;
-        // Also if the owner's daemon was restarted: that may have died, too, before it said what is left of the guest.
+        let pair = find_pair(vm, op)?.clone();
+        let resigns = pair.protects && by == pair.secondary.node && self.state.level >= FAILED_TAKEOVERS_SINCE;
+        // Even if the owner's daemon was restarted: it may have died again before reporting the guest's state.
         if !resigns && (pair.protects || by != pair.secondary.node) {
-            self.is_owner(vm, by)?;
+            self.check_owner(vm, by)?;
         }
-        // A successor that has become the owner may die long before it has let the guest run, and could say so.
-        let (name, is_arriving) = (vm.spec.name.clone(), vm.successor != vm.waiting_successor());
-        let generation = self.pair_up(id, None)?;
+        // A successor that has become the owner may die long before it has resumed the guest and reported that.
+        let (name, is_arriving) = (vm.spec.name.clone(), vm.successor != vm.pending_successor());
+        let generation = self.set_pair(id, None)?;
         if resigns || is_arriving {
-            // The owner lets nothing out without the secondary's word, and after this entry without that of the log. So it
-            // keeps to a lease, whether it has heard of this or not.
+            // The owner releases no output without the secondary's acknowledgement, and after this entry none without
+            // the log's confirmation. So it is bound by a lease, whether or not it has seen this entry.
             let vm = self.vm_mut(id)?;
             vm.leased = vm.needs_lease();
         }
         let what = match (resigns, pair.protects) {
-            (true, _) => "has no second node any more",
-            (false, true) => "goes on without protection",
+            (true, _) => "no longer has a secondary",
+            (false, true) => "continues without protection",
             (false, false) => "could not be protected",
         };
-        let text = format!("VM {name} {what}: {}", plain(reason));
-        self.event(About { node: Some(by), vm: Some(id), op: Some(op), ..About::default() }, text);
+        let text = format!("VM {name} {what}: {}", sanitize(reason));
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
     }
 
@@ -342,12 +350,12 @@ impl Step<'_> {
     pub(super) fn end_pairs_without_disks(&mut self) {
         let lacking = |vm: &Vm| {
             let pair = vm.pair.as_ref().filter(|_| !vm.spec.disks.is_empty())?;
-            let volume = self.state.lacks_in_sync_on(&vm.spec, pair.secondary.node)?;
+            let volume = self.state.unsynced_volume_on(&vm.spec, pair.secondary.node)?;
             Some((vm.id, pair.clone(), vm.spec.name.clone(), volume.name.clone()))
         };
         let lacking: Vec<_> = self.state.vms.values().filter_map(lacking).collect();
         for (id, pair, name, volume) in lacking {
-            let what = if pair.protects { "goes on without protection" } else { "could not be protected" };
+            let what = if pair.protects { "continues without protection" } else { "could not be protected" };
             let node = pair.secondary.node;
             let text = format!("VM {name} {what}: volume {volume} is no longer in sync on {}", self.node_name(node));
             // The VM was found a moment ago.
@@ -355,22 +363,27 @@ impl Step<'_> {
         }
     }
 
-    /// Ends a VM's `pair` although neither of its nodes has asked for that, and tells why in an event.
-    pub(super) fn drop_pair(&mut self, id: VmId, pair: &Pair, text: String) -> Result<(), Refusal> {
-        self.pair_up(id, None)?;
+    /// Ends a VM's `pair` without a request from either node, and records the reason as an event.
+    pub(super) fn drop_pair(&mut self, id: VmId, pair: &LockstepPair, text: String) -> Result<(), Refusal> {
+        self.set_pair(id, None)?;
         self.event(
-            About { node: Some(pair.secondary.node), vm: Some(id), op: Some(pair.op), ..About::default() },
+            EventSubject {
+                node: Some(pair.secondary.node),
+                vm: Some(id),
+                op: Some(pair.op),
+                ..EventSubject::default()
+            },
             text,
         );
         Ok(())
     }
 
-    /// Sets, changes or removes a VM's pair. A waiting move keeps following the VM, since it is still the same guest.
-    pub(super) fn pair_up(&mut self, id: VmId, pair: Option<Pair>) -> Result<Generation, Refusal> {
+    /// Sets, changes or removes a VM's pair. A queued migration stays valid, since it is still the same guest.
+    pub(super) fn set_pair(&mut self, id: VmId, pair: Option<LockstepPair>) -> Result<Generation, Refusal> {
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
-        let now = vm.pair_up(pair);
-        for operation in self.state.operations.values_mut().filter(|operation| operation.waits()) {
+        let now = vm.set_pair(pair);
+        for operation in self.state.operations.values_mut().filter(|operation| operation.is_queued()) {
             if let OperationKind::Migrate { vm, generation, .. } = &mut operation.kind
                 && (*vm, *generation) == (id, before)
             {
@@ -380,14 +393,14 @@ impl Step<'_> {
         Ok(now)
     }
 
-    pub(super) fn is_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
+    pub(super) fn check_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
         let owner = vm.phase.owner().filter(|owner| owner.node == by);
-        let owner = owner.ok_or_else(|| Refusal::not_yours(vm, by, "another node runs it"))?;
-        self.current_life(vm, owner)
+        let owner = owner.ok_or_else(|| Refusal::not_owner(vm, by, "another node runs it"))?;
+        self.check_incarnation(vm, owner)
     }
 }
 
 /// The pair that `op` began.
-fn paired_by(vm: &Vm, op: OpId) -> Result<&Pair, Refusal> {
+fn find_pair(vm: &Vm, op: OpId) -> Result<&LockstepPair, Refusal> {
     vm.pair.as_ref().filter(|pair| pair.op == op).ok_or_else(|| Refusal::wrong_phase(vm, "that pair has ended"))
 }

@@ -1,19 +1,19 @@
-//! Pools, and the volumes and holds that a node takes with it when it leaves.
+//! Adds, adopts and removes pools, and drops the replicas and holds of a removed node.
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
     command::{Outcome, Refusal},
     id::{NodeId, PoolId},
     limits::{POOL_PATH_MAX, POOLS_MAX},
     operation::{Operation, OperationKind, OperationResult},
-    spec::{check_name, check_path},
-    text::{list, plain},
+    text::{list, sanitize},
+    validation::{check_name, check_path},
     volume::{Pool, Volume},
 };
 
-impl Step<'_> {
+impl Applier<'_> {
     /// Proposed by the node itself, which has checked and claimed the directory.
     pub(super) fn add_pool(&mut self, name: &str, path: &str) -> Result<Outcome, Refusal> {
         let (node, since) = (self.proposal.by, self.proposal.at);
@@ -22,13 +22,13 @@ impl Step<'_> {
         self.host(node)?;
         let mut here = self.state.pools.values().filter(|pool| pool.node == node);
         if let Some(same) = here.find(|pool| pool.name == name || pool.path == path) {
-            let place = self.state.place_of(same.id);
+            let location = self.state.pool_location(same.id);
             if same.name == name {
-                return Err(Refusal::NameTaken(place));
+                return Err(Refusal::NameTaken(location));
             }
             return Err(Refusal::invalid(
                 "path",
-                format!("it is pool {place} already; use that, or give another path"),
+                format!("it is pool {location} already; use that, or give another path"),
             ));
         }
         if self.state.pools.len() >= POOLS_MAX {
@@ -37,15 +37,15 @@ impl Step<'_> {
         let id = self.state.last_pool.next();
         self.state.last_pool = id;
         self.state.pools.insert(id, Pool { id, node, name: name.into(), path: path.into(), since });
-        let text = format!("pool {} was added: {path}", self.state.place_of(id));
-        self.event(About { node: Some(node), ..About::default() }, text);
+        let text = format!("pool {} was added: {path}", self.state.pool_location(id));
+        self.event(EventSubject { node: Some(node), ..EventSubject::default() }, text);
         Ok(Outcome::PoolAdded(id))
     }
 
-    /// The leader has checked that nobody hears the node that had it.
+    /// The leader has checked that the pool's previous node is unreachable.
     pub(super) fn adopt_pool(&mut self, id: PoolId, path: &str) -> Result<Outcome, Refusal> {
         let (by, pool) = (self.proposal.by, self.pool(id)?);
-        let (name, was) = (pool.name.clone(), self.state.place_of(id));
+        let (name, was) = (pool.name.clone(), self.state.pool_location(id));
         check_path("path", path, POOL_PATH_MAX)?;
         self.host(by)?;
         if pool.node == by {
@@ -53,33 +53,36 @@ impl Step<'_> {
         }
         let mut here = self.state.pools.values().filter(|pool| pool.node == by);
         if let Some(same) = here.find(|pool| pool.name == name || pool.path == path) {
-            let why = format!("{} stands in the way; remove that pool first", self.state.place_of(same.id));
+            let why = format!("it conflicts with {}; remove that pool first", self.state.pool_location(same.id));
             return Err(Refusal::invalid("pool", why));
         }
         if let Some(pool) = self.state.pools.get_mut(&id) {
             (pool.node, pool.path) = (by, path.into());
         }
-        let text = format!("pool {was} is {} now: its storage is in that host", self.state.place_of(id));
-        self.event(About { node: Some(by), ..About::default() }, text);
+        let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
+        self.event(EventSubject { node: Some(by), ..EventSubject::default() }, text);
         Ok(Outcome::PoolAdded(id))
     }
 
     pub(super) fn remove_pool(&mut self, id: PoolId) -> Result<Outcome, Refusal> {
-        let (node, place) = (self.pool(id)?.node, self.state.place_of(id));
+        let (node, location) = (self.pool(id)?.node, self.state.pool_location(id));
         let within = |volume: &&Volume| volume.replicas.values().any(|replica| replica.pool == id);
         let used = list(self.state.volumes.values().filter(within).map(|volume| volume.name.as_str()));
         if !used.is_empty() {
             let why =
                 format!("it holds replicas of {used}; move them first (`pollux volume move`), or delete the volumes");
-            return Err(Refusal::PoolInUse { pool: place, why: plain(&why) });
+            return Err(Refusal::PoolInUse { pool: location, why: sanitize(&why) });
         }
         self.state.pools.remove(&id);
-        self.event(About { node: Some(node), ..About::default() }, format!("pool {place} was removed"));
+        self.event(
+            EventSubject { node: Some(node), ..EventSubject::default() },
+            format!("pool {location} was removed"),
+        );
         Ok(Outcome::Done)
     }
 
-    /// The reason why volumes keep `node` in the cluster, if they do.
-    pub(super) fn disks_keep(&self, node: NodeId, lost: bool) -> Option<String> {
+    /// The reason why volumes block the removal of `node`, if they do.
+    pub(super) fn storage_removal_blocker(&self, node: NodeId, lost: bool) -> Option<String> {
         let named = |keeps: &dyn Fn(&Volume) -> bool| {
             list(self.state.volumes.values().filter(|volume| keeps(volume)).map(|volume| volume.name.as_str()))
         };
@@ -87,8 +90,8 @@ impl Step<'_> {
         let last = named(&|volume| !volume.can_spare(|id| volume.is_in(id, &pools)));
         if !last.is_empty() {
             return Some(format!(
-                "its pools hold the last replica in sync of {last}; move them away first (`pollux volume move`), bring the \
-                 host back, or give each up: stop its VM, then `pollux volume detach` and `pollux volume delete`"
+                "its pools hold the last in-sync replica of {last}; migrate them first (`pollux volume move`), bring \
+                 the host back, or abandon each: stop its VM, then `pollux volume detach` and `pollux volume delete`"
             ));
         }
         if lost {
@@ -97,51 +100,53 @@ impl Step<'_> {
         let held = named(&|volume| volume.replicas.keys().any(|id| volume.is_in(*id, &pools)));
         if !held.is_empty() {
             return Some(format!(
-                "its pools hold replicas of {held}; move them away first (`pollux volume move`). If the host is lost for \
-                 good, an operator can say so: --lost --operator WHO"
+                "its pools hold replicas of {held}; migrate them first (`pollux volume move`). If the host is \
+                 permanently lost, an operator can declare that: --lost --operator WHO"
             ));
         }
-        let works = |volume: &&Volume| self.occupied(volume).is_some_and(|hold| hold.owner.node == node);
+        let works = |volume: &&Volume| self.blocking_hold(volume).is_some_and(|hold| hold.owner.node == node);
         let volume = self.state.volumes.values().find(works)?;
-        let doing = volume.holder.map_or("working on it", |hold| hold.purpose.doing());
-        Some(format!("it is using volume {}: {doing}; wait until that has ended", volume.name))
+        let activity = volume.holder.map_or("working on it", |hold| hold.purpose.activity());
+        Some(format!("it is using volume {}: {activity}; wait for that to finish", volume.name))
     }
 
     /// Forgets the node's pools, the replicas in them, and its holds. Returns the number of volumes that lost a
     /// replica.
-    pub(super) fn forget_disks_of(&mut self, node: NodeId) -> usize {
+    pub(super) fn remove_node_storage(&mut self, node: NodeId) -> usize {
         let (pools, name) = (self.pools_of(node), self.node_name(node));
-        let mut moves = alloc::vec::Vec::new();
-        let mut poorer = 0;
+        let mut migrations = alloc::vec::Vec::new();
+        let mut degraded = 0;
         for volume in self.state.volumes.values_mut() {
             if volume.holder.is_some_and(|hold| hold.owner.node == node) {
-                volume.pass_on();
+                volume.bump_generation();
             }
             let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_in(*id, &pools)).collect();
             if gone.is_empty() {
                 continue;
             }
-            poorer += 1;
-            let ends =
-                |moving: &&mut crate::volume::VolumeMove| gone.contains(&moving.from) || gone.contains(&moving.to);
+            degraded += 1;
+            let ends = |moving: &&mut crate::volume::StorageMigration| {
+                gone.contains(&moving.from) || gone.contains(&moving.to)
+            };
             if let Some(moving) = volume.moving.as_mut().filter(ends) {
                 // The new replica stays, if the lost node was not the one that had it.
-                moves.push(moving.op);
+                migrations.push(moving.op);
                 volume.moving = None;
             }
-            volume.forget(|id| gone.contains(&id));
+            volume.remove_replicas(|id| gone.contains(&id));
         }
-        for op in moves {
-            // A VM that is moving, or has arrived, does not turn back for the sake of a replica.
-            let vms = |it: &Operation| matches!(it.kind, OperationKind::Migrate { .. }) && !it.waits();
+        for op in migrations {
+            // A VM migration that has started or finished does not fail because of a replica.
+            let vms = |it: &Operation| matches!(it.kind, OperationKind::Migrate { .. }) && !it.is_queued();
             if self.state.operations.get(&op).is_some_and(vms) {
                 continue;
             }
-            let reason = format!("{name} was removed from the cluster, with a replica that the move was from or to");
+            let reason =
+                format!("{name} was removed from the cluster, along with the migration's source or target replica");
             self.end_operation(op, OperationResult::Failed { reason });
         }
         self.state.pools.retain(|id, _| !pools.contains(id));
-        poorer
+        degraded
     }
 
     fn pools_of(&self, node: NodeId) -> BTreeSet<PoolId> {
@@ -149,8 +154,8 @@ impl Step<'_> {
     }
 
     /// The names of these pools, for messages.
-    pub(super) fn places(&self, pools: &[PoolId]) -> String {
-        let places: alloc::vec::Vec<String> = pools.iter().map(|pool| self.state.place_of(*pool)).collect();
-        list(places.iter().map(String::as_str))
+    pub(super) fn pool_locations(&self, pools: &[PoolId]) -> String {
+        let locations: alloc::vec::Vec<String> = pools.iter().map(|pool| self.state.pool_location(*pool)).collect();
+        list(locations.iter().map(String::as_str))
     }
 }

@@ -1,10 +1,10 @@
-//! Snapshots: a volume's content at one moment, kept as a volume that nobody writes to (docs/adr/0028).
+//! Snapshots: a volume's content at one point in time, kept as a read-only volume (docs/adr/0028).
 //!
 //! ```text
-//!   writer stands still --> Snapshot --> nodes make the copies --> KeepSnapshot --> writer goes on
+//!   writer pauses --> Snapshot --> nodes create the copies --> KeepSnapshot --> writer resumes
 //! ```
-//! A copy that was made later than that may hold more than the others. So whoever took the snapshot names those that it saw made in time, and only
-//! these stay.
+//! A copy created after that may contain later writes. So the node that took the snapshot lists the copies that it saw
+//! created in time, and only those are kept.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -13,37 +13,37 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{About, Step};
+use super::{Applier, EventSubject};
 use crate::{
     UnixMs,
-    command::{Outcome, Refusal, Return},
+    command::{Outcome, Refusal, VolumeRollback},
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{REPLICAS_MAX, VOLUMES_MAX},
-    spec::check_name,
+    validation::check_name,
     volume::{Replica, Snapshot, Volume},
 };
 
-/// Refuses a volume that nobody may write to.
-pub(super) fn writable(volume: &Volume) -> Result<(), Refusal> {
+/// Refuses a read-only volume.
+pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
     match &volume.snapshot {
         Some(snapshot) => {
             let name = &volume.name;
-            let why =
-                format!("{name} is a snapshot ({}), which stays as it is; clone it, and use the clone", snapshot.label);
-            Err(Refusal::volume(volume, why))
+            let reason =
+                format!("{name} is a snapshot ({}) and read-only; clone it, and use the clone", snapshot.label);
+            Err(Refusal::volume(volume, reason))
         }
         None => Ok(()),
     }
 }
 
 /// Refuses a snapshot that was begun and never finished.
-pub(super) fn kept(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_finished(volume: &Volume) -> Result<(), Refusal> {
     if is_unfinished(volume) {
-        let why = format!(
+        let reason = format!(
             "it is a snapshot that was never finished; delete it with `{}`, and take another",
-            how_to_delete(volume)
+            delete_command(volume)
         );
-        return Err(Refusal::volume(volume, why));
+        return Err(Refusal::volume(volume, reason));
     }
     Ok(())
 }
@@ -53,13 +53,13 @@ fn is_unfinished(volume: &Volume) -> bool {
 }
 
 /// The command that deletes a snapshot, whose name is that of its volume and its label.
-pub(super) fn how_to_delete(snapshot: &Volume) -> String {
+pub(super) fn delete_command(snapshot: &Volume) -> String {
     let (of, label) = snapshot.name.split_once('@').unwrap_or((&snapshot.name, "NAME"));
     format!("pollux snapshot delete --volume {of} {label}")
 }
 
-impl Step<'_> {
-    /// `sources`: replicas that hold everything now, which the writer alone can say.
+impl Applier<'_> {
+    /// `sources`: the replicas that are up to date now, which only the writer knows.
     pub(super) fn snapshot(
         &mut self,
         id: VolumeId,
@@ -70,8 +70,8 @@ impl Step<'_> {
     ) -> Result<Outcome, Refusal> {
         check_name("snapshot", label)?;
         let volume = self.volume_at(id, expect)?;
-        writable(volume)?;
-        self.is_writer(volume)?;
+        check_writable(volume)?;
+        self.check_writer(volume)?;
         let name = format!("{}@{label}", volume.name);
         if self.state.volumes.values().any(|volume| volume.name == name) {
             return Err(Refusal::NameTaken(name));
@@ -86,30 +86,34 @@ impl Step<'_> {
             return Err(Refusal::volume(volume, "its replicas have changed since; take the snapshot again"));
         };
         let snapshot = Snapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
-        let (size, place) = (volume.size, name.clone());
-        let made = self.copy_of(&of, &name, size, Some(snapshot))?;
-        self.event(About { volume: Some(made), ..About::default() }, format!("snapshot {place} is being taken"));
-        Ok(Outcome::VolumeCreated(made))
+        let (size, full_name) = (volume.size, name.clone());
+        let created = self.create_copy(&of, &name, size, Some(snapshot))?;
+        self.event(
+            EventSubject { volume: Some(created), ..EventSubject::default() },
+            format!("snapshot {full_name} is being taken"),
+        );
+        Ok(Outcome::VolumeCreated(created))
     }
 
-    /// The copies that were made while the volume stood still count, and no others.
-    pub(super) fn keep_snapshot(&mut self, id: VolumeId, made: &BTreeSet<ReplicaId>) -> Result<Outcome, Refusal> {
+    /// Keeps only the copies that were created while writes were paused.
+    pub(super) fn finish_snapshot(&mut self, id: VolumeId, created: &BTreeSet<ReplicaId>) -> Result<Outcome, Refusal> {
         let volume = self.volume(id)?;
         let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.whole) else {
-            return Err(Refusal::volume(volume, "it is no snapshot that waits to be finished"));
+            return Err(Refusal::volume(volume, "it is not a pending snapshot"));
         };
-        self.at_rest(volume)?;
+        self.check_idle(volume)?;
         // Somebody else may have written before the last copy was made.
-        self.is_writer(self.volume_at(snapshot.of, snapshot.generation)?)?;
-        let sound = |id: &ReplicaId| volume.set.contains(id) && volume.replicas.get(id).is_some_and(Replica::is_sound);
-        if made.is_empty() || !made.iter().all(sound) {
-            return Err(Refusal::volume(volume, "none of its copies was made in time; take the snapshot again"));
+        self.check_writer(self.volume_at(snapshot.of, snapshot.generation)?)?;
+        let sound =
+            |id: &ReplicaId| volume.set.contains(id) && volume.replicas.get(id).is_some_and(Replica::is_healthy);
+        if created.is_empty() || !created.iter().all(sound) {
+            return Err(Refusal::volume(volume, "none of its copies was created in time; take the snapshot again"));
         }
-        let (whole, name) = (Snapshot { whole: true, ..snapshot.clone() }, volume.name.clone());
+        let (finished, name) = (Snapshot { whole: true, ..snapshot.clone() }, volume.name.clone());
         let volume = self.volume_mut(id)?;
-        volume.snapshot = Some(whole);
-        let version = volume.forget(|id| !made.contains(&id));
-        self.event(About { volume: Some(id), ..About::default() }, format!("snapshot {name} was taken"));
+        volume.snapshot = Some(finished);
+        let version = volume.remove_replicas(|id| !created.contains(&id));
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, format!("snapshot {name} was taken"));
         Ok(Outcome::Set(version))
     }
 
@@ -123,84 +127,84 @@ impl Step<'_> {
         check_name("volume", name)?;
         let snapshot = self.volume(id)?;
         if snapshot.snapshot.is_none() {
-            let why = format!(
+            let reason = format!(
                 "only a snapshot can be cloned; take one first: `pollux snapshot create --volume {}`",
                 snapshot.name
             );
-            return Err(Refusal::volume(snapshot, why));
+            return Err(Refusal::volume(snapshot, reason));
         }
-        kept(snapshot)?;
+        check_finished(snapshot)?;
         if self.state.volumes.values().any(|volume| volume.name == name) {
             return Err(Refusal::NameTaken(name.to_string()));
         }
-        let (of, size, what) = (sources(snapshot, chosen)?, snapshot.size, snapshot.name.clone());
-        let made = self.copy_of(&of, name, size, None)?;
+        let (of, size, what) = (usable_sources(snapshot, chosen)?, snapshot.size, snapshot.name.clone());
+        let created = self.create_copy(&of, name, size, None)?;
         self.event(
-            About { volume: Some(made), ..About::default() },
+            EventSubject { volume: Some(created), ..EventSubject::default() },
             format!("volume {name} was created as a clone of {what}"),
         );
-        Ok(Outcome::VolumeCreated(made))
+        Ok(Outcome::VolumeCreated(created))
     }
 
-    /// All of them, or none: the volumes of one VM belong together. Each has as many replicas afterwards as before.
-    pub(super) fn roll_back(&mut self, volumes: &[Return]) -> Result<Outcome, Refusal> {
+    /// Rolls back all volumes or none, since those of one VM belong together. Each keeps its number of replicas.
+    pub(super) fn roll_back(&mut self, volumes: &[VolumeRollback]) -> Result<Outcome, Refusal> {
         let mut plan = BTreeMap::new();
-        for Return { volume: id, expect, version, to, sources: chosen } in volumes {
+        for VolumeRollback { volume: id, expect, version, to, sources: chosen } in volumes {
             self.volume_at(*id, *expect)?;
-            let (volume, snapshot) = (self.volume_of(*id, *version)?, self.volume(*to)?);
+            let (volume, snapshot) = (self.volume_at_version(*id, *version)?, self.volume(*to)?);
             if snapshot.snapshot.as_ref().is_none_or(|snapshot| snapshot.of != *id) {
-                return Err(Refusal::volume(snapshot, format!("it is no snapshot of {}", volume.name)));
+                return Err(Refusal::volume(snapshot, format!("it is not a snapshot of {}", volume.name)));
             }
-            kept(snapshot)?;
-            self.user_rests(volume)?;
-            self.at_rest(volume)?;
-            let of = sources(snapshot, chosen)?;
+            check_finished(snapshot)?;
+            self.check_vm_stopped(volume)?;
+            self.check_idle(volume)?;
+            let of = usable_sources(snapshot, chosen)?;
             let elsewhere = |pool: &PoolId| of.iter().all(|(_, copied)| copied != pool);
             let pools = volume.replicas.values().map(|replica| replica.pool).filter(elsewhere);
             let empty: Vec<PoolId> = pools.take(REPLICAS_MAX.saturating_sub(of.len())).collect();
             if plan.insert(*id, (of, empty, snapshot.size, snapshot.name.clone())).is_some() {
-                return Err(Refusal::volume(volume, "it cannot return to two moments"));
+                return Err(Refusal::volume(volume, "it cannot be rolled back to two snapshots"));
             }
         }
         for (id, (of, empty, size, to)) in plan {
-            let mut replicas = self.copies(&of);
+            let mut replicas = self.allocate_copies(&of);
             let set: BTreeSet<ReplicaId> = replicas.keys().copied().collect();
             for pool in empty {
                 self.state.last_replica = self.state.last_replica.next();
-                let replica = Replica { filling: true, ..Replica::to_be_made(pool) };
+                let replica = Replica { filling: true, ..Replica::pending(pool) };
                 replicas.insert(self.state.last_replica, replica);
             }
             let volume = self.volume_mut(id)?;
             (volume.replicas, volume.size, volume.incomplete) = (replicas, size, false);
             volume.change_set(|of| *of = set);
-            volume.pass_on();
-            let text = format!("volume {} returned to {to}", volume.name);
-            self.event(About { volume: Some(id), ..About::default() }, text);
+            volume.bump_generation();
+            let text = format!("volume {} was rolled back to {to}", volume.name);
+            self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
         }
         Ok(Outcome::Done)
     }
 
-    /// Checks that nobody is still to be made of it.
-    pub(super) fn copied(&self, volume: &Volume) -> Result<(), Refusal> {
+    /// Checks that no replica is still waiting to be copied from this volume.
+    pub(super) fn check_no_pending_copies(&self, volume: &Volume) -> Result<(), Refusal> {
         let waits =
             |replica: &Replica| !replica.made && replica.copies.is_some_and(|of| volume.replicas.contains_key(&of));
         match self.state.volumes.values().find(|other| other.replicas.values().any(waits)) {
             Some(other) if is_unfinished(other) => {
-                let why = format!(
+                let reason = format!(
                     "snapshot {} is being taken of it, or was never finished; try again in a moment, or delete that snapshot: `{}`",
                     other.name,
-                    how_to_delete(other)
+                    delete_command(other)
                 );
-                Err(Refusal::volume(volume, why))
+                Err(Refusal::volume(volume, reason))
             }
             Some(other) => {
-                Err(Refusal::volume(volume, format!("{} is being made of it; try again in a moment", other.name)))
+                Err(Refusal::volume(volume, format!("{} is being copied from it; try again in a moment", other.name)))
             }
             None => Ok(()),
         }
     }
 
-    fn copy_of(
+    fn create_copy(
         &mut self,
         of: &[(ReplicaId, PoolId)],
         name: &str,
@@ -210,23 +214,24 @@ impl Step<'_> {
         if self.state.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::full("volumes, snapshots included", VOLUMES_MAX));
         }
-        let replicas = self.copies(of);
+        let replicas = self.allocate_copies(of);
         Ok(self.new_volume(name, size, replicas, snapshot))
     }
 
-    fn copies(&mut self, of: &[(ReplicaId, PoolId)]) -> BTreeMap<ReplicaId, Replica> {
+    fn allocate_copies(&mut self, of: &[(ReplicaId, PoolId)]) -> BTreeMap<ReplicaId, Replica> {
         let copy = |(of, pool): &(ReplicaId, PoolId)| {
             self.state.last_replica = self.state.last_replica.next();
-            (self.state.last_replica, Replica { copies: Some(*of), ..Replica::to_be_made(*pool) })
+            (self.state.last_replica, Replica { copies: Some(*of), ..Replica::pending(*pool) })
         };
         of.iter().map(copy).collect()
     }
 }
 
 /// Those of its `chosen` replicas of which copies can be made, with their pools.
-fn sources(snapshot: &Volume, chosen: &BTreeSet<ReplicaId>) -> Result<Vec<(ReplicaId, PoolId)>, Refusal> {
-    let usable =
-        |(id, replica): &(&ReplicaId, &Replica)| chosen.contains(id) && snapshot.set.contains(id) && replica.is_sound();
+fn usable_sources(snapshot: &Volume, chosen: &BTreeSet<ReplicaId>) -> Result<Vec<(ReplicaId, PoolId)>, Refusal> {
+    let usable = |(id, replica): &(&ReplicaId, &Replica)| {
+        chosen.contains(id) && snapshot.set.contains(id) && replica.is_healthy()
+    };
     let of: Vec<_> = snapshot.replicas.iter().filter(usable).map(|(id, replica)| (*id, replica.pool)).collect();
     if of.is_empty() {
         return Err(Refusal::volume(snapshot, "none of its replicas can be copied now"));

@@ -7,40 +7,42 @@ use alloc::{
 };
 
 use super::{
-    About, Step,
-    snapshots::{how_to_delete, writable},
+    Applier, EventSubject,
+    snapshots::{check_writable, delete_command},
 };
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    level::{GROWS_IN_LOCKSTEP_SINCE, GROWS_IN_USE_SINCE},
-    limits::{REPLICAS_AT_FIRST_MAX, VOLUMES_MAX},
-    spec::{check_name, check_size},
+    level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
+    limits::{INITIAL_REPLICAS_MAX, VOLUMES_MAX},
     text::size as sized,
+    validation::{check_name, check_size},
     vm::Phase,
     volume::{Replica, Snapshot, Volume},
 };
 
-impl Step<'_> {
-    /// All of its replicas are in the set from the start, and their nodes make them when they see the entry. Nobody
-    /// writes before that.
+impl Applier<'_> {
+    /// All replicas start in the in-sync set, and their nodes create them when they see the entry. Nothing is written
+    /// before that.
     pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> Result<Outcome, Refusal> {
         check_name("volume", name)?;
         check_size(size)?;
         if self.state.volumes.values().any(|volume| volume.name == name) {
             return Err(Refusal::NameTaken(name.to_string()));
         }
-        if pools.is_empty() || pools.len() > REPLICAS_AT_FIRST_MAX {
-            let why = format!("{} of them; give 1 to {REPLICAS_AT_FIRST_MAX}, one for each replica", pools.len());
-            return Err(Refusal::invalid("pools", why));
+        if pools.is_empty() || pools.len() > INITIAL_REPLICAS_MAX {
+            let reason = format!("{} of them; give 1 to {INITIAL_REPLICAS_MAX}, one for each replica", pools.len());
+            return Err(Refusal::invalid("pools", reason));
         }
         let mut different = BTreeSet::new();
         for pool in pools {
             self.pool(*pool)?;
             if !different.insert(*pool) {
-                let why =
-                    format!("{} is listed twice; two replicas in one pool are lost together", self.places(&[*pool]));
-                return Err(Refusal::invalid("pools", why));
+                let reason = format!(
+                    "{} is listed twice; two replicas in one pool are lost together",
+                    self.pool_locations(&[*pool])
+                );
+                return Err(Refusal::invalid("pools", reason));
             }
         }
         if self.state.volumes.len() >= VOLUMES_MAX {
@@ -49,11 +51,11 @@ impl Step<'_> {
         let mut replicas = BTreeMap::new();
         for pool in pools {
             self.state.last_replica = self.state.last_replica.next();
-            replicas.insert(self.state.last_replica, Replica::to_be_made(*pool));
+            replicas.insert(self.state.last_replica, Replica::pending(*pool));
         }
         let id = self.new_volume(name, size, replicas, None);
-        let text = format!("volume {name} of {} was created in {}", sized(size), self.places(pools));
-        self.event(About { volume: Some(id), ..About::default() }, text);
+        let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::VolumeCreated(id))
     }
 
@@ -92,92 +94,98 @@ impl Step<'_> {
     /// Nodes that see the volume gone delete their replicas of it.
     pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> Result<Outcome, Refusal> {
         let volume = self.volume_at(id, expect)?;
-        self.nobodys(volume)?;
-        self.at_rest(volume)?;
-        self.copied(volume)?;
+        self.check_unattached(volume)?;
+        self.check_idle(volume)?;
+        self.check_no_pending_copies(volume)?;
         let snapshot =
             self.state.volumes.values().find(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == id));
         if let Some(snapshot) = snapshot {
-            let why = format!(
+            let reason = format!(
                 "it has snapshots, such as {}; delete them first, this one with `{}`",
                 snapshot.name,
-                how_to_delete(snapshot)
+                delete_command(snapshot)
             );
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::volume(volume, reason));
         }
         let text = format!("volume {} was deleted", volume.name);
         self.state.volumes.remove(&id);
-        self.event(About { volume: Some(id), ..About::default() }, text);
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
     pub(super) fn grow_volume(&mut self, id: VolumeId, size: u64) -> Result<Outcome, Refusal> {
         let volume = self.volume(id)?;
-        writable(volume)?;
+        check_writable(volume)?;
         check_size(size)?;
         if size <= volume.size {
-            let (now, asked) = (sized(volume.size), sized(size));
-            return Err(Refusal::volume(volume, format!("it has {now}, and {asked} is not more; a volume only grows")));
+            let (now, requested) = (sized(volume.size), sized(size));
+            return Err(Refusal::volume(
+                volume,
+                format!("its size is {now}, and {requested} is not larger; a volume can only grow"),
+            ));
         }
-        if self.state.level >= GROWS_IN_USE_SINCE {
-            self.can_grow_in_use(volume)?;
+        if self.state.level >= ONLINE_GROW_SINCE {
+            self.check_online_grow(volume)?;
         } else {
-            self.user_rests(volume)?;
+            self.check_vm_stopped(volume)?;
         }
-        self.at_rest(volume)?;
+        self.check_idle(volume)?;
         let volume = self.volume_mut(id)?;
         volume.size = size;
         if volume.holder.is_some() {
             // A holder began its work with the old size.
-            volume.pass_on();
+            volume.bump_generation();
         }
-        let text = format!("volume {} has {} now", volume.name, sized(size));
-        self.event(About { volume: Some(id), ..About::default() }, text);
+        let text = format!("volume {} was grown to {}", volume.name, sized(size));
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
-    /// Checks that its VM, if that runs, has this volume nowhere else: a copy of the guest has a disk of the old size. A secondary gives it
-    /// the new one before the guest runs there.
-    fn can_grow_in_use(&self, volume: &Volume) -> Result<(), Refusal> {
+    /// Checks that no other copy of a running guest has this volume, since it would have the old size. A secondary
+    /// applies the new size before the guest runs there.
+    fn check_online_grow(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let name = &vm.spec.name;
-        if vm.spec.discs().any(|(disc, _)| disc == volume.id) {
-            return Err(Refusal::volume(volume, format!("it is a disc of VM {name}, and those do not grow")));
+        if vm.spec.isos().any(|(iso, _)| iso == volume.id) {
+            return Err(Refusal::volume(volume, format!("it is an ISO in VM {name}, and cannot grow")));
         }
-        if vm.pair.is_some() && self.state.level < GROWS_IN_LOCKSTEP_SINCE {
-            let why = format!(
-                "VM {name} is in lockstep, and its second node has a disk of the old size; run `pollux vm protect {name} none`, grow the volume, \
-                 and protect the VM again"
+        if vm.pair.is_some() && self.state.level < LOCKSTEP_GROW_SINCE {
+            let reason = format!(
+                "VM {name} is in lockstep, and its secondary has a disk of the old size; run `pollux vm protect \
+                 {name} none`, grow the volume, and protect the VM again"
             );
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::volume(volume, reason));
         }
         if vm.taken.is_some() {
             // The guest would be lost if its new host could not open a replica that has yet to grow.
-            let why = format!(
-                "the second node of VM {name} has just taken it over, and has yet to say that it runs; try again in a moment"
+            let reason = format!(
+                "the secondary of VM {name} has just taken over and not yet confirmed that it runs; try again in a moment"
             );
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::volume(volume, reason));
         }
-        if matches!(vm.shown_phase(), Phase::Stopped { .. } | Phase::Running { .. }) {
+        if matches!(vm.display_phase(), Phase::Stopped { .. } | Phase::Running { .. }) {
             return Ok(());
         }
-        Err(Refusal::volume(volume, format!("VM {name} is moving; wait until it has arrived")))
+        Err(Refusal::volume(volume, format!("VM {name} is migrating; wait for that to finish")))
     }
 
-    /// Checks that no VM has the volume.
-    pub(super) fn nobodys(&self, volume: &Volume) -> Result<(), Refusal> {
+    /// Checks that the volume is not attached to a VM.
+    pub(super) fn check_unattached(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let (vm, name) = (&vm.spec.name, &volume.name);
-        let why = format!("VM {vm} has it; take it away first: `pollux volume detach {name}`");
-        Err(Refusal::volume(volume, why))
+        let reason = format!("it is attached to VM {vm}; detach it first: `pollux volume detach {name}`");
+        Err(Refusal::volume(volume, reason))
     }
 
-    /// Checks that no move of the volume is in progress and that nobody works on it without yielding.
-    pub(super) fn at_rest(&self, volume: &Volume) -> Result<(), Refusal> {
+    /// Checks that the volume is not migrating and has no hold that must not be interrupted.
+    pub(super) fn check_idle(&self, volume: &Volume) -> Result<(), Refusal> {
         if let Some(moving) = &volume.moving {
-            let why = format!("operation {} moves a replica of it; wait for that to end, or cancel it", moving.op);
-            return Err(Refusal::volume(volume, why));
+            let reason = format!(
+                "operation {} is migrating one of its replicas; wait for that to finish, or cancel it",
+                moving.op
+            );
+            return Err(Refusal::volume(volume, reason));
         }
-        self.unoccupied(volume)
+        self.check_not_held(volume)
     }
 }

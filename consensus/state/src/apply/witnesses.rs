@@ -3,7 +3,7 @@
 
 use alloc::format;
 
-use super::Step;
+use super::Applier;
 use crate::{
     ClusterState,
     command::Refusal,
@@ -19,19 +19,19 @@ impl ClusterState {
     }
 
     /// Checks that the loss of a host leaves a quorum, and another host. `what` needs both.
-    pub(super) fn survives_a_host(&self, what: &str) -> Result<(), Refusal> {
+    pub(super) fn check_failover_possible(&self, what: &str) -> Result<(), Refusal> {
         let nodes = self.nodes.values().filter(|node| has_started(node)).count();
         if nodes < PAIR_NODES_MIN {
-            let why = format!(
+            let reason = format!(
                 "with {nodes} nodes, the loss of one can leave no quorum to decide a failover; {what} needs {PAIR_NODES_MIN}, of which \
                  one may be a witness (`pollux cluster token --node NAME --witness`)"
             );
-            return Err(Refusal::invalid("protection", why));
+            return Err(Refusal::invalid("protection", reason));
         }
         let hosts = self.hosts().filter(|node| has_started(node)).count();
         if hosts < 2 {
-            let why = format!("{what} needs two nodes that run VMs, and there is {hosts}: witnesses run none");
-            return Err(Refusal::invalid("protection", why));
+            let reason = format!("{what} needs two nodes that run VMs, and there is {hosts}: witnesses run none");
+            return Err(Refusal::invalid("protection", reason));
         }
         Ok(())
     }
@@ -41,13 +41,13 @@ fn has_started(node: &Node) -> bool {
     node.incarnation != Incarnation::default()
 }
 
-impl Step<'_> {
+impl Applier<'_> {
     /// The node, if it can have VMs and volumes.
     pub(super) fn host(&self, id: NodeId) -> Result<&Node, Refusal> {
         let node = self.node(id)?;
         if node.witness {
-            let why = format!("{} is a witness: it has neither VMs nor volumes; choose another", node.name);
-            return Err(Refusal::invalid("node", why));
+            let reason = format!("{} is a witness: it has neither VMs nor volumes; choose another", node.name);
+            return Err(Refusal::invalid("node", reason));
         }
         Ok(node)
     }

@@ -5,9 +5,9 @@ use alloc::{string::String, vec::Vec};
 use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
-use crate::access::Role;
+use crate::access::AccessRole;
 
-/// A change of who may use the cluster from afar ([`crate::access`]).
+/// A change to remote access ([`crate::access`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum AccessCommand {
     /// A new user.
@@ -15,30 +15,30 @@ pub enum AccessCommand {
         /// Their name.
         name: String,
         /// Their rights.
-        role: Role,
+        role: AccessRole,
         /// SHA-256 of the secret in their key.
         key: [u8; 32],
     },
-    /// A user gets other rights.
+    /// Change a user's role.
     SetRole {
         /// Their name.
         name: String,
         /// Their rights.
-        role: Role,
+        role: AccessRole,
     },
-    /// A user gets another key, and the old one is of no use any more.
+    /// Replace a user's key, revoking the old one.
     SetKey {
         /// Their name.
         name: String,
         /// SHA-256 of the secret in it.
         key: [u8; 32],
     },
-    /// A user goes.
+    /// Remove a user.
     RemoveUser {
         /// Their name.
         name: String,
     },
-    /// The certificate of the authority for the nodes' ports. The first one stays: keys name it.
+    /// The CA certificate for the nodes' HTTPS APIs. The first one is kept, because user keys pin it.
     OfferAuthority {
         /// As DER.
         certificate: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Proposals about faults on purpose.
+//! Proposals for fault injection.
 
 use alloc::{collections::BTreeSet, string::String};
 
@@ -11,7 +11,7 @@ use crate::{
     id::{NodeId, OpId, VmId},
 };
 
-/// A step of faults on purpose ([`crate::chaos`]).
+/// A fault injection command ([`crate::chaos`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum ChaosCommand {
     /// A user permits faults. Refused while another permission is in force.
@@ -39,17 +39,17 @@ pub enum ChaosCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         vm: Option<VmId>,
     },
-    /// A fault of `by` is over, or never began because the log answered too late.
+    /// A fault of `by` has ended, or never started because its commit was confirmed too late.
     EndFault {
         /// The proposal that began it.
         fault: OpId,
-        /// The reason why it did not take hold; empty: it did.
+        /// The reason why the injection failed; empty on success.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         failure: String,
     },
     /// A user ends the fault in force, and withdraws the permission. Accepted even if there is neither.
     AbortFaults {
-        /// The user; may be empty, for haste.
+        /// The user; optional, so that an abort is quick.
         operator: String,
     },
 }

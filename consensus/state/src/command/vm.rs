@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use crate::{
-    failover::{OutageParts, Silence},
+    failover::{OutageBreakdown, RestartTiming},
     id::{Generation, Incarnation, NodeId, OpId, VmId},
     level::{
         FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
         VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
-    limits::CPU_MAX_BEFORE,
-    operation::{Along, MoveReport, MoveWishes},
-    vm::{Change, Desired, Device, DiskRole, Nic, Placement, Protection, StopCause, Terms},
+    limits::CPU_MAX_LEGACY,
+    operation::{AccompanyingVolume, MigrationOptions, MigrationReport},
+    vm::{AffinityRules, DesiredState, Device, DiskRole, LockstepPolicy, Nic, Protection, StopCause, VmSpecChange},
 };
 
 /// A change of one VM. Commands that change who may run it compare its generation.
@@ -25,17 +25,17 @@ pub enum VmCommand {
         /// The VM.
         vm: VmId,
         /// The state that the user wants.
-        desired: Desired,
+        desired: DesiredState,
         /// The new home, if it is to change.
         home: Option<NodeId>,
     },
-    /// Forget a stopped VM.
+    /// Delete a stopped VM.
     DeleteVm {
         /// The VM.
         vm: VmId,
     },
-    /// `by` starts the VM from nothing: generation + 1. Allowed on its home, if it is wanted running and is either
-    /// stopped or owned by an earlier incarnation of `by`. A move in progress has then failed.
+    /// `by` boots the VM: generation + 1. Allowed on its home, if its desired state is running and it is either stopped
+    /// or owned by an earlier incarnation of `by`. A migration in progress then fails.
     Claim {
         /// The VM.
         vm: VmId,
@@ -44,8 +44,8 @@ pub enum VmCommand {
         /// The claimant's incarnation; must be the node's current one.
         incarnation: Incarnation,
     },
-    /// The next incarnation of the owner continues with the guest that the previous one left paused (safety rule 22):
-    /// generation + 1. A move in progress has then failed. After a takeover in vain, the previous owner's node continues
+    /// The owner's next incarnation resumes the guest that the previous one left paused (safety rule 22):
+    /// generation + 1. A migration in progress then fails. After a failed takeover, the previous owner's node resumes
     /// in the same way.
     Continue {
         /// The VM.
@@ -55,9 +55,9 @@ pub enum VmCommand {
         /// The new incarnation; must be the node's current one.
         incarnation: Incarnation,
     },
-    /// The owner gives up the right to run: generation + 1. Committed before QEMU is ended, so that a stop is never
-    /// mistaken for a failure. After a guest's power-off the VM is wanted stopped, too. While the VM is arriving, its
-    /// owner is the target: the move has then failed, and the source's older copy is not used.
+    /// The owner releases the VM: generation + 1. Committed before QEMU is stopped, so that a stop is never mistaken
+    /// for a failure. A guest's power-off also sets the desired state to stopped. While the VM is arriving, its owner
+    /// is the target: the migration then fails, and the source's older copy is not used.
     Release {
         /// The VM.
         vm: VmId,
@@ -68,9 +68,9 @@ pub enum VmCommand {
         /// The reason why it stops.
         cause: StopCause,
     },
-    /// Move a VM once the volumes in `along` are at the target and both nodes have fewer than
-    /// [`crate::limits::MOVES_PER_NODE_MAX`] moves in progress: live, or only its home if it is stopped. The proposal's
-    /// id becomes the operation's. Outcome: [`super::Outcome::Accepted`].
+    /// Migrate a VM once the volumes in `along` are on the target and both nodes have fewer than
+    /// [`crate::limits::MIGRATIONS_PER_NODE_MAX`] active migrations: live, or only its home if it is stopped. The
+    /// proposal's ID becomes the operation's. Outcome: [`super::Outcome::Accepted`].
     BeginMove {
         /// The VM.
         vm: VmId,
@@ -78,12 +78,12 @@ pub enum VmCommand {
         expect: Generation,
         /// The target node.
         to: NodeId,
-        /// The user's wishes.
-        wishes: MoveWishes,
-        /// Volumes that move with it. The others stay where they are and are accessed from the target.
-        along: Vec<Along>,
+        /// The migration options.
+        wishes: MigrationOptions,
+        /// Volumes that migrate with it. The others stay where they are and are accessed from the target.
+        along: Vec<AccompanyingVolume>,
     },
-    /// The target has every byte and wants the right to run: generation + 1.
+    /// The target has every byte and requests ownership: generation + 1.
     Switchover {
         /// The VM.
         vm: VmId,
@@ -94,31 +94,31 @@ pub enum VmCommand {
         /// The target's incarnation.
         incarnation: Incarnation,
     },
-    /// The target runs the guest: the move is complete. The generation stays.
+    /// The target runs the guest: the migration is complete. The generation stays.
     Arrived {
         /// The VM.
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
-        /// The generation its switchover made.
+        /// The generation after its switchover.
         expect: Generation,
-        /// The measurements of the move.
-        report: MoveReport,
+        /// The migration's statistics.
+        report: MigrationReport,
     },
-    /// The target won but cannot run the VM: the source may run it again, generation + 1. Also proposed by a later
-    /// incarnation of the target, whose copy died with the earlier one. The same by a secondary whose takeover was in
-    /// vain: the generation stays, and the previous owner's node may [`Self::Continue`].
+    /// The target owns the VM but cannot run it, and hands it back to the source: generation + 1. Also proposed by a
+    /// later incarnation of the target, whose copy died with the earlier one. If a secondary proposes it after a failed
+    /// takeover, the generation stays, and the previous owner's node may [`Self::Continue`].
     GiveBack {
         /// The VM.
         vm: VmId,
         /// The operation it belongs to, or the pair.
         op: OpId,
-        /// The generation its switchover made, or its takeover.
+        /// The generation after its switchover or takeover.
         expect: Generation,
         /// The reason.
         reason: String,
     },
-    /// The move is aborted; the source keeps the right to run, which it never lost. Proposed by source or target.
+    /// Abort the migration; the source remains the owner. Proposed by source or target.
     AbortMove {
         /// The VM.
         vm: VmId,
@@ -129,7 +129,7 @@ pub enum VmCommand {
         /// The reason.
         reason: String,
     },
-    /// A named operator declares dead a target that switched over and then fell silent: the source may run the VM
+    /// A named operator declares dead a target that stopped responding after the switchover: the source may run the VM
     /// again, generation + 1.
     TakeBack {
         /// The VM.
@@ -139,9 +139,9 @@ pub enum VmCommand {
         /// The name of the operator.
         operator: String,
     },
-    /// A named operator declares that the owner's host is off and the guest with it: nobody has the right to run the VM
-    /// any more, generation + 1. The VM is then wanted stopped, and a person decides where to start it next. The leader
-    /// accepts this only while it counts that host's daemon as dead.
+    /// A named operator declares that the owner's host is off, and the guest with it: the VM has no owner,
+    /// generation + 1. Its desired state becomes stopped, and a person decides where to start it next. The leader
+    /// accepts this only while it considers that host's daemon dead.
     ReleaseLost {
         /// The VM.
         vm: VmId,
@@ -150,7 +150,7 @@ pub enum VmCommand {
         /// The name of the operator.
         operator: String,
     },
-    /// A user sets the failure that the VM is to survive.
+    /// Set the VM's protection mode.
     Protect {
         /// The VM.
         vm: VmId,
@@ -158,7 +158,7 @@ pub enum VmCommand {
         protection: Protection,
         /// Limits to lockstep.
         #[serde(default)]
-        terms: Terms,
+        terms: LockstepPolicy,
     },
     /// The leader gives a VM a secondary for lockstep, which begins to copy it. The proposal's id becomes the pair's. If a
     /// secondary protects the VM, `to` becomes its successor.
@@ -167,7 +167,7 @@ pub enum VmCommand {
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
-        /// The second node.
+        /// The secondary.
         to: NodeId,
     },
     /// The secondary has a complete epoch, and the owner holds the guest's output since then: generation + 1. From here
@@ -205,8 +205,9 @@ pub enum VmCommand {
         /// The reason.
         reason: String,
     },
-    /// The guest stands still, all of its output has left, and the secondary and the successor have all of it: the successor takes
-    /// its place, generation + 1. Proposed by the owner. The proposal's id becomes that of the new pair, which protects at once.
+    /// The guest is paused, all its output is released, and both secondary and successor have its complete state: the
+    /// successor assumes its role, generation + 1. Proposed by the owner. The proposal's ID becomes that of the new
+    /// pair, which protects immediately.
     Regroup {
         /// The VM.
         vm: VmId,
@@ -215,7 +216,7 @@ pub enum VmCommand {
         /// The generation the owner knows.
         expect: Generation,
     },
-    /// The successor does not take its place; the pair stays as it is. Proposed by the owner or the successor.
+    /// Abort the succession; the pair stays as it is. Proposed by the owner or the successor.
     CallOff {
         /// The VM.
         vm: VmId,
@@ -226,16 +227,16 @@ pub enum VmCommand {
         /// The reason.
         reason: String,
     },
-    /// The secondary has to go, and the leader finds no successor for it: the owner is to end the pair. One that does not protect yet
-    /// goes at once, for a node that has a remnant of the guest.
+    /// The secondary must leave, and the leader finds no successor: the owner should end the pair. A secondary that
+    /// does not protect yet is dropped immediately, in favour of a node with retained memory of the guest.
     DismissSecondary {
         /// The VM.
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
     },
-    /// The owner of a VM that is to survive its host runs it under a lease from here on (safety rule 6). After a takeover
-    /// every new owner says this, once the guest runs: the previous one discards its copy then.
+    /// The owner of a protected VM runs it under a lease from here on (safety rule 6). After a takeover every new owner
+    /// proposes this once the guest runs; the previous one then discards its copy.
     Leased {
         /// The VM.
         vm: VmId,
@@ -244,9 +245,9 @@ pub enum VmCommand {
         /// The owner's incarnation.
         incarnation: Incarnation,
     },
-    /// The host of the owner, or of the home of a VM that is to be started, is silent, and its lease has expired: the
-    /// VM is started on `to`. The generation rises by one if the VM had an owner. The leader accepts this only once no
-    /// lease that it granted to the owner holds any more.
+    /// The owner's host, or the home of a VM due to start, is unresponsive and its lease has expired: the VM is started
+    /// on `to`. The generation rises by one if the VM had an owner. The leader accepts this only once all leases that
+    /// it granted to the owner have expired.
     Restart {
         /// The VM.
         vm: VmId,
@@ -256,23 +257,23 @@ pub enum VmCommand {
         to: NodeId,
         /// The term in which the leader waited for the lease to expire. The leader fills this in itself.
         term: u64,
-        /// The time that passed until then, for people.
-        #[serde(default, skip_serializing_if = "Silence::is_unknown")]
-        silence: Silence,
+        /// The time that passed until then, for display.
+        #[serde(default, skip_serializing_if = "RestartTiming::is_unknown")]
+        silence: RestartTiming,
     },
-    /// A user sets wishes for the VM's place. They take effect when it is next started, moved or balanced.
+    /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
     Place {
         /// The VM.
         vm: VmId,
-        /// The wishes for its place.
-        placement: Placement,
+        /// The affinity rules.
+        placement: AffinityRules,
     },
     /// A user changes the VM's specification. The current run keeps the settings that it began with.
     ChangeVm {
         /// The VM.
         vm: VmId,
         /// The change.
-        change: Change,
+        change: VmSpecChange,
     },
     /// A user wants the VM to reboot: this run ends and the next begins.
     Reboot {
@@ -281,7 +282,7 @@ pub enum VmCommand {
         /// Pull the plug instead of pressing the power button.
         force: bool,
     },
-    /// The guest hangs: its watchdog has expired. The owner says so, and the VM restarts as by a forced [`Self::Reboot`].
+    /// The owner reports that the guest's watchdog has expired. The VM restarts as by a forced [`Self::Reboot`].
     Hung {
         /// The VM.
         vm: VmId,
@@ -290,7 +291,7 @@ pub enum VmCommand {
         /// The owner's incarnation.
         incarnation: Incarnation,
     },
-    /// The VM has another device from here on. If it runs, its owner says so, and then plugs that in.
+    /// Add a device. If the VM is running, its owner proposes this and then hotplugs the device.
     Plug {
         /// The VM.
         vm: VmId,
@@ -301,7 +302,7 @@ pub enum VmCommand {
         /// The device.
         device: Device,
     },
-    /// The VM has this device no more. If it runs, its owner says so, after its guest has let go of that.
+    /// Remove a device. If the VM is running, its owner proposes this after the guest has released the device.
     Unplug {
         /// The VM.
         vm: VmId,
@@ -312,20 +313,20 @@ pub enum VmCommand {
         /// The device.
         device: Device,
     },
-    /// `by`, which took the VM over or was to start it in place of a silent host, has heard its guest. For people: nothing
-    /// depends on it, so it compares no generation.
+    /// `by`, which took over or restarted the VM of a failed host, has seen output from the guest. Informational only,
+    /// so it compares no generation.
     Survived {
         /// The VM.
         vm: VmId,
-        /// The parts of the outage.
-        parts: OutageParts,
+        /// The breakdown of the outage.
+        parts: OutageBreakdown,
     },
 }
 
 impl VmCommand {
     /// The VM and the generation that the command compares, if it changes who may run the VM or comes from its owner
     /// (safety rule 1).
-    pub(super) fn compares(&self) -> Option<(VmId, Generation)> {
+    pub(super) fn expected_generation(&self) -> Option<(VmId, Generation)> {
         match self {
             Self::Claim { vm, expect, .. }
             | Self::Continue { vm, expect, .. }
@@ -364,7 +365,9 @@ impl VmCommand {
         match self {
             Self::ChangeVm {
                 change:
-                    Change { placement: Some(_), .. } | Change { protection: Some(_), .. } | Change { expect: Some(_), .. },
+                    VmSpecChange { placement: Some(_), .. }
+                    | VmSpecChange { protection: Some(_), .. }
+                    | VmSpecChange { expect: Some(_), .. },
                 ..
             } => REVISIONS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
@@ -377,7 +380,7 @@ impl VmCommand {
             Self::Plug { device: Device::Disc(..), .. } | Self::Unplug { device: Device::Disc(..), .. } => {
                 SCREENS_SINCE
             }
-            Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_BEFORE) => {
+            Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEGACY) => {
                 LONG_CPUS_SINCE
             }
             Self::Regroup { .. } | Self::CallOff { .. } | Self::DismissSecondary { .. } => SUCCESSORS_SINCE,
@@ -410,8 +413,8 @@ impl VmCommand {
         }
     }
 
-    /// The move or succession that this is a step of, if any; or the pair whose takeover was in vain.
-    pub(super) fn move_of(&self) -> Option<OpId> {
+    /// The migration or succession that this is a step of, if any; or the pair whose takeover failed.
+    pub(super) fn migration_op(&self) -> Option<OpId> {
         let (Self::Switchover { op, .. }
         | Self::Arrived { op, .. }
         | Self::GiveBack { op, .. }

@@ -9,14 +9,14 @@ use crate::{
     UnixMs,
     id::{Generation, Incarnation, OpId, PoolId, ReplicaId, VmId, VolumeId},
     operation::CopyReport,
-    volume::Purpose,
+    volume::HoldPurpose,
 };
 
 /// A change of one volume. Commands that change who may write to it compare its generation; those about its replicas
 /// compare the version of its set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum VolumeCommand {
-    /// The volume's writer, who stands still, takes a snapshot: a volume whose replicas begin as copies. Outcome:
+    /// The volume's writer, with writes paused, takes a snapshot: a volume whose replicas start as copies. Outcome:
     /// [`super::Outcome::VolumeCreated`].
     Snapshot {
         /// The volume.
@@ -25,17 +25,17 @@ pub enum VolumeCommand {
         expect: Generation,
         /// The name of the snapshot.
         label: String,
-        /// Replicas that hold everything at this moment.
+        /// Replicas that are up to date at this moment.
         sources: BTreeSet<ReplicaId>,
         /// The time: see [`crate::volume::Snapshot::moment`].
         moment: UnixMs,
     },
-    /// The node that took a snapshot confirms the copies that were made before the writer went on; the others are forgotten. Outcome:
-    /// [`super::Outcome::Set`].
+    /// The node that took a snapshot confirms the copies created before writes resumed; the others are dropped.
+    /// Outcome: [`super::Outcome::Set`].
     KeepSnapshot {
         /// The snapshot.
         volume: VolumeId,
-        /// Its replicas that were made in time.
+        /// Its replicas that were created in time.
         made: BTreeSet<ReplicaId>,
     },
     /// A new volume with the content of a snapshot. Outcome: [`super::Outcome::VolumeCreated`].
@@ -47,7 +47,7 @@ pub enum VolumeCommand {
         /// Replicas of the snapshot whose nodes can copy them now.
         sources: BTreeSet<ReplicaId>,
     },
-    /// Forget a volume that nobody uses, with all of its data.
+    /// Delete an unused volume, with all of its data.
     DeleteVolume {
         /// The volume.
         volume: VolumeId,
@@ -75,20 +75,20 @@ pub enum VolumeCommand {
         /// The new name.
         name: String,
     },
-    /// `by` made a replica in one of its pools, or found that a failed one works again.
+    /// `by` created a replica in one of its pools, or found that a failed one works again.
     ReplicaMade {
         /// The volume.
         volume: VolumeId,
         /// The replica.
         replica: ReplicaId,
     },
-    /// `by` cannot make, or cannot use, a replica in one of its pools.
+    /// `by` cannot create or use a replica in one of its pools.
     ReplicaFailed {
         /// The volume.
         volume: VolumeId,
         /// The replica.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// Add a replica, outside the set until the writer has copied everything. Outcome:
@@ -101,7 +101,7 @@ pub enum VolumeCommand {
         /// The version of the set that the user saw.
         version: u64,
     },
-    /// Forget a replica, with all of its data. Never the last of the set.
+    /// Delete a replica, with all of its data. Never the last of the set.
     RemoveReplica {
         /// The volume.
         volume: VolumeId,
@@ -110,10 +110,10 @@ pub enum VolumeCommand {
         /// The version of the set that the user saw.
         version: u64,
     },
-    /// An operator's word that the nodes of the set are lost for good, or their disks: a replica that lacks writes is all there is from here on, and all
-    /// others are forgotten. Outcome: [`super::Outcome::Set`].
+    /// An operator declares the nodes or disks of the in-sync set permanently lost: a stale replica becomes the only
+    /// one, and all others are dropped. Outcome: [`super::Outcome::Set`].
     AcceptReplica {
-        /// Of which volume.
+        /// The volume.
         volume: VolumeId,
         /// The replica.
         replica: ReplicaId,
@@ -121,7 +121,7 @@ pub enum VolumeCommand {
         expect: Generation,
         /// The version the operator saw.
         version: u64,
-        /// The operator who says so.
+        /// The responsible operator.
         operator: String,
     },
     /// The writer removes a replica from the set: version + 1. The version rises even if the replica was not in the
@@ -135,7 +135,7 @@ pub enum VolumeCommand {
         generation: Generation,
         /// The set's version as the writer knows it.
         version: u64,
-        /// The reason, for people.
+        /// A human-readable reason.
         why: String,
     },
     /// The writer reports that a replica has every acknowledged write; it is in the set from here on: version + 1.
@@ -179,7 +179,7 @@ pub enum VolumeCommand {
         /// The incarnation of `by`; must be the current one.
         incarnation: Incarnation,
         /// The purpose.
-        purpose: Purpose,
+        purpose: HoldPurpose,
     },
     /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::Outcome::Owned`].
     DropVolume {
@@ -207,7 +207,7 @@ pub enum VolumeCommand {
         /// nodes allow.
         bandwidth: Option<u64>,
     },
-    /// The writer has compared the new replica of a move with another one of the set.
+    /// The writer has compared the new replica of a storage migration with another one of the set.
     Compared {
         /// The volume.
         volume: VolumeId,
@@ -218,10 +218,9 @@ pub enum VolumeCommand {
         /// The version of the set, unchanged throughout the comparison.
         version: u64,
         /// The result.
-        comparison: Comparison,
+        comparison: DigestComparison,
     },
-    /// Remove the old replica that a move has kept: version + 1. The proposer has waited for as long as the user
-    /// wished.
+    /// Remove the old replica of a storage migration: version + 1. The proposer has waited for the retention time.
     EndVolumeMove {
         /// The volume.
         volume: VolumeId,
@@ -234,17 +233,17 @@ pub enum VolumeCommand {
 
 /// The result of comparing two replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Comparison {
+pub enum DigestComparison {
     /// Their digests are equal.
     Equal(CopyReport),
-    /// Their digests differ: the place, for people. The move has failed.
+    /// Their digests differ at the described location. The migration has failed.
     Different(String),
 }
 
 impl VolumeCommand {
     /// The volume and the generation that the command compares, if it changes the right to write or comes from the
     /// volume's writer.
-    pub(super) fn compares(&self) -> Option<(VolumeId, Generation)> {
+    pub(super) fn expected_generation(&self) -> Option<(VolumeId, Generation)> {
         match self {
             Self::DeleteVolume { volume, expect }
             | Self::LeaveSet { volume, generation: expect, .. }

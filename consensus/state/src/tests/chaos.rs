@@ -1,25 +1,25 @@
-//! Faults on purpose: permitted beforehand, and one at a time.
+//! Injected faults: permitted beforehand, and one at a time.
 
 use alloc::string::ToString;
 
-use super::world::*;
+use super::fixture::*;
 use crate::{
-    ChaosCommand, Command, Outcome, Refusal, Rules,
-    chaos::{CLOCKS_APART_MS, FaultKind, FaultRefusal},
+    ApplyRules, ChaosCommand, Command, Outcome, Refusal,
+    chaos::{CLOCK_SKEW_MS, FaultKind, FaultRefusal},
     id::{NodeId, OpId, VmId},
 };
 
 /// Three nodes of this version.
-fn world() -> World {
-    upgraded(World::three_nodes())
+fn fixture() -> StateFixture {
+    upgraded(StateFixture::three_nodes())
 }
 
 /// The same, where n1 and n2 may be killed or cut off, `count` times in all; with the permission.
-fn permitted(count: u32) -> (World, OpId) {
-    let mut world = world();
-    world.accept(N3, allow_faults([N1, N2], [FaultKind::Kill, FaultKind::Cut], count));
-    let permission = world.state.chaos.permission.as_ref().expect("it was given").id;
-    (world, permission)
+fn permitted(count: u32) -> (StateFixture, OpId) {
+    let mut cluster = fixture();
+    cluster.accept(N3, allow_faults([N1, N2], [FaultKind::Kill, FaultKind::Cut], count));
+    let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
+    (cluster, permission)
 }
 
 fn end(fault: OpId) -> Command {
@@ -30,68 +30,68 @@ fn abort(operator: &str) -> Command {
     ChaosCommand::AbortFaults { operator: operator.to_string() }.into()
 }
 
-/// The fault that the log has, with the node's name.
-fn in_force(world: &World) -> Option<(OpId, NodeId)> {
-    world.state.chaos.fault_at(world.now).map(|fault| (fault.id, fault.node))
+/// The active fault, with its node.
+fn active_fault(cluster: &StateFixture) -> Option<(OpId, NodeId)> {
+    cluster.state.chaos.fault_at(cluster.now).map(|fault| (fault.id, fault.node))
 }
 
 #[track_caller]
-fn refused(world: &mut World, by: NodeId, command: Command) -> FaultRefusal {
-    let refusal = world.refuse(by, command);
+fn refused(cluster: &mut StateFixture, by: NodeId, command: Command) -> FaultRefusal {
+    let refusal = cluster.refuse(by, command);
     let Refusal::Fault(why) = refusal else { panic!("refused, but for another reason: {refusal}") };
     why
 }
 
 #[test]
-fn nobody_is_broken_without_a_permission_that_covers_it() {
-    let mut world = world();
-    assert_eq!(refused(&mut world, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::NotAllowed);
+fn fault_needs_a_matching_permission() {
+    let mut cluster = fixture();
+    assert_eq!(refused(&mut cluster, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::NotAllowed);
 
-    let (mut world, permission) = permitted(1);
+    let (mut cluster, permission) = permitted(1);
     assert!(
-        world.last_event().contains("ada allows faults on purpose for 60 min: kill and cut on n1 and n2, 1 at most")
+        cluster.last_event().contains("ada allowed fault injection for 60 min: kill and cut on n1 and n2, 1 at most")
     );
-    let slow = refused(&mut world, N1, begin_fault(permission, FaultKind::Slow));
+    let slow = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Slow));
     assert_eq!(slow, FaultRefusal::OtherKinds { kind: FaultKind::Slow });
     assert_eq!(
-        refused(&mut world, N3, begin_fault(permission, FaultKind::Kill)),
+        refused(&mut cluster, N3, begin_fault(permission, FaultKind::Kill)),
         FaultRefusal::OtherNodes { node: N3 }
     );
-    assert_eq!(refused(&mut world, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::AllowedAnew);
-    world.now = NOON + 3_600_000 - 59_999;
-    let late = refused(&mut world, N1, begin_fault(permission, FaultKind::Kill));
+    assert_eq!(refused(&mut cluster, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::AllowedAnew);
+    cluster.now = NOON + 3_600_000 - 59_999;
+    let late = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill));
     assert_eq!(late, FaultRefusal::TooLate { until: NOON + 3_600_000 });
 
-    world.now = NOON;
-    world.accept(N1, begin_fault(permission, FaultKind::Kill));
-    let (fault, node) = in_force(&world).expect("it began");
+    cluster.now = NOON;
+    cluster.accept(N1, begin_fault(permission, FaultKind::Kill));
+    let (fault, node) = active_fault(&cluster).expect("it began");
     assert_eq!(node, N1);
-    assert!(world.last_event().starts_with("n1 is down on purpose until "), "{}", world.last_event());
-    world.accept(N1, end(fault));
-    let refusal = refused(&mut world, N1, begin_fault(permission, FaultKind::Kill));
+    assert!(cluster.last_event().starts_with("n1 is down due to an injected fault until "), "{}", cluster.last_event());
+    cluster.accept(N1, end(fault));
+    let refusal = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill));
     assert_eq!(refusal, FaultRefusal::UsedUp { operator: "ada".to_string() });
-    world.now = NOON + 3_600_000;
-    assert_eq!(refused(&mut world, N1, begin_fault(permission, FaultKind::Kill)), FaultRefusal::NotAllowed);
+    cluster.now = NOON + 3_600_000;
+    assert_eq!(refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill)), FaultRefusal::NotAllowed);
 }
 
 #[test]
-fn a_killed_vm_is_named_and_no_other_fault_is_that_of_a_vm() {
-    let mut world = upgraded(World::with_web_running());
-    world.accept(N3, allow_faults([N1], [FaultKind::Kill, FaultKind::KillVm], 9));
-    let permission = world.state.chaos.permission.as_ref().expect("it was given").id;
+fn only_kill_vm_takes_a_vm() {
+    let mut cluster = upgraded(StateFixture::with_web_running());
+    cluster.accept(N3, allow_faults([N1], [FaultKind::Kill, FaultKind::KillVm], 9));
+    let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
     let begin = |kind, vm| -> Command { ChaosCommand::BeginFault { permission, kind, ms: 1_000, vm }.into() };
-    let web = world.web().id;
+    let web = cluster.web().id;
     for wrong in [begin(FaultKind::KillVm, None), begin(FaultKind::Kill, Some(web))] {
-        assert!(matches!(world.refuse(N1, wrong), Refusal::Invalid { .. }));
+        assert!(matches!(cluster.refuse(N1, wrong), Refusal::Invalid { .. }));
     }
-    assert!(matches!(world.refuse(N1, begin(FaultKind::KillVm, Some(VmId(99)))), Refusal::NoSuchVm(_)));
-    world.accept(N1, begin(FaultKind::KillVm, Some(web)));
-    assert_eq!(world.last_event(), "VM web is killed on purpose on n1 (ada)");
+    assert!(matches!(cluster.refuse(N1, begin(FaultKind::KillVm, Some(VmId(99)))), Refusal::NoSuchVm(_)));
+    cluster.accept(N1, begin(FaultKind::KillVm, Some(web)));
+    assert_eq!(cluster.last_event(), "VM web is killed by fault injection on n1 (ada)");
 }
 
 #[test]
-fn a_permission_says_who_what_where_and_for_how_long() {
-    let mut world = world();
+fn permission_fields_are_validated() {
+    let mut cluster = fixture();
     let until = |hours: u64| NOON + hours * 3_600_000;
     let allow = |until, nodes: &[NodeId], kinds: &[FaultKind], count, operator: &str| -> Command {
         let (nodes, kinds) = (nodes.iter().copied().collect(), kinds.iter().copied().collect());
@@ -106,72 +106,72 @@ fn a_permission_says_who_what_where_and_for_how_long() {
         allow(until(1), &[N1], &kill, 0, "ada"),
         allow(until(1), &[N1], &kill, 1, " "),
     ] {
-        let refusal = world.refuse(N1, wrong);
+        let refusal = cluster.refuse(N1, wrong);
         assert!(matches!(refusal, Refusal::Invalid { .. }), "{refusal}");
     }
-    assert!(matches!(world.refuse(N1, allow(until(1), &[NodeId(9)], &kill, 1, "ada")), Refusal::NoSuchNode(_)));
+    assert!(matches!(cluster.refuse(N1, allow(until(1), &[NodeId(9)], &kill, 1, "ada")), Refusal::NoSuchNode(_)));
 
-    world.accept(N1, allow(until(2), &[N1], &kill, 1, "ada"));
-    let again = refused(&mut world, N2, allow(until(3), &[N1], &kill, 1, "bob"));
+    cluster.accept(N1, allow(until(2), &[N1], &kill, 1, "ada"));
+    let again = refused(&mut cluster, N2, allow(until(3), &[N1], &kill, 1, "bob"));
     assert!(again.to_string().contains("ada has allowed faults until "), "{again}");
-    world.now = until(2);
-    world.accept(N2, allow(until(3), &[N1], &kill, 1, "bob"));
+    cluster.now = until(2);
+    cluster.accept(N2, allow(until(3), &[N1], &kill, 1, "bob"));
 }
 
 #[test]
-fn the_next_node_waits_until_the_first_is_well_or_its_time_is_certainly_over() {
-    let (mut world, permission) = permitted(9);
+fn next_fault_waits_until_previous_ends_or_expires() {
+    let (mut cluster, permission) = permitted(9);
     let cut = || begin_fault(permission, FaultKind::Cut);
-    world.accept(N1, cut());
-    let (fault, _) = in_force(&world).expect("it began");
-    let refusal = refused(&mut world, N2, cut());
+    cluster.accept(N1, cut());
+    let (fault, _) = active_fault(&cluster).expect("it began");
+    let refusal = refused(&mut cluster, N2, cut());
     assert!(matches!(refusal, FaultRefusal::OneAtATime { node: N1, .. }), "{refusal}");
-    assert_eq!(refused(&mut world, N2, end(fault)), FaultRefusal::NotInForce, "it is not n2's");
+    assert_eq!(refused(&mut cluster, N2, end(fault)), FaultRefusal::NotInForce, "it is not n2's");
 
     // Clocks differ.
-    world.now += 60_000 + CLOCKS_APART_MS - 1;
-    assert_eq!(in_force(&world), None);
-    assert!(matches!(refused(&mut world, N2, cut()), FaultRefusal::OneAtATime { .. }));
-    world.now += 1;
-    world.accept(N2, cut());
+    cluster.now += 60_000 + CLOCK_SKEW_MS - 1;
+    assert_eq!(active_fault(&cluster), None);
+    assert!(matches!(refused(&mut cluster, N2, cut()), FaultRefusal::OneAtATime { .. }));
+    cluster.now += 1;
+    cluster.accept(N2, cut());
 
-    let (fault, _) = in_force(&world).expect("the second one began");
-    world.accept(N2, ChaosCommand::EndFault { fault, failure: "no timer".to_string() }.into());
-    assert_eq!(world.last_event(), "n2 was not cut off on purpose: no timer");
-    world.accept(N1, cut());
+    let (fault, _) = active_fault(&cluster).expect("the second one began");
+    cluster.accept(N2, ChaosCommand::EndFault { fault, failure: "no timer".to_string() }.into());
+    assert_eq!(cluster.last_event(), "fault injection failed, n2 was not cut off: no timer");
+    cluster.accept(N1, cut());
 }
 
 #[test]
-fn an_abort_withdraws_the_permission_and_the_place_is_free_once_the_node_has_heard_of_it() {
-    let (mut world, permission) = permitted(9);
-    world.accept(N1, abort("bob"));
-    assert_eq!(refused(&mut world, N1, begin_fault(permission, FaultKind::Cut)), FaultRefusal::NotAllowed);
-    world.accept(N1, abort(""));
-    assert_eq!(world.last_event(), "a user ended all faults on purpose", "haste needs no name");
+fn abort_revokes_permission_and_fault_blocks_until_ended() {
+    let (mut cluster, permission) = permitted(9);
+    cluster.accept(N1, abort("bob"));
+    assert_eq!(refused(&mut cluster, N1, begin_fault(permission, FaultKind::Cut)), FaultRefusal::NotAllowed);
+    cluster.accept(N1, abort(""));
+    assert_eq!(cluster.last_event(), "a user aborted all injected faults", "an abort needs no name");
 
-    let (mut world, permission) = permitted(9);
-    world.accept(N1, begin_fault(permission, FaultKind::Cut));
-    world.accept(N3, abort("bob"));
-    let fault = world.state.chaos.fault.clone().expect("its node has not heard of it");
+    let (mut cluster, permission) = permitted(9);
+    cluster.accept(N1, begin_fault(permission, FaultKind::Cut));
+    cluster.accept(N3, abort("bob"));
+    let fault = cluster.state.chaos.fault.clone().expect("its node has not ended it yet");
     assert!(fault.aborted);
-    world.accept(N3, allow_faults([N2], [FaultKind::Kill], 1));
-    let permission = world.state.chaos.permission.as_ref().expect("another one").id;
+    cluster.accept(N3, allow_faults([N2], [FaultKind::Kill], 1));
+    let permission = cluster.state.chaos.permission.as_ref().expect("another one").id;
     let kill = || begin_fault(permission, FaultKind::Kill);
-    assert!(matches!(refused(&mut world, N2, kill()), FaultRefusal::OneAtATime { .. }));
-    world.accept(N1, end(fault.id));
-    world.accept(N2, kill());
+    assert!(matches!(refused(&mut cluster, N2, kill()), FaultRefusal::OneAtATime { .. }));
+    cluster.accept(N1, end(fault.id));
+    cluster.accept(N2, kill());
 }
 
 /// n1 and n2 are asked to fail at the same moment. Returns those that do.
-fn two_at_once(rules: Rules) -> alloc::vec::Vec<NodeId> {
-    let (mut world, permission) = permitted(9);
-    world.rules = rules;
-    let begins = |node: &NodeId| world.propose(*node, begin_fault(permission, FaultKind::Kill)) == Outcome::Done;
+fn concurrent_faults(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
+    let (mut cluster, permission) = permitted(9);
+    cluster.rules = rules;
+    let begins = |node: &NodeId| cluster.propose(*node, begin_fault(permission, FaultKind::Kill)) == Outcome::Done;
     [N1, N2].into_iter().filter(begins).collect()
 }
 
 #[test]
-fn of_two_nodes_that_are_to_fail_at_once_one_does() {
-    assert_eq!(two_at_once(Rules::default()), [N1]);
-    assert_eq!(two_at_once(Rules::without_one_fault_at_a_time()), [N1, N2], "without the check both do");
+fn only_one_of_two_concurrent_faults_starts() {
+    assert_eq!(concurrent_faults(ApplyRules::default()), [N1]);
+    assert_eq!(concurrent_faults(ApplyRules::without_one_fault_at_a_time()), [N1, N2], "without the check both do");
 }

@@ -1,4 +1,4 @@
-//! The log is on disk for years: its format is pinned here, and the state survives being written down.
+//! Pins the on-disk format of log entries and snapshots, which must stay readable for years.
 
 use alloc::{
     boxed::Box,
@@ -9,51 +9,51 @@ use alloc::{
 };
 
 use pollux_wire::{
-    limits::{Limit, STATE_BYTES_MAX},
+    limits::{STATE_BYTES_MAX, SizeLimit},
     record,
 };
 
-use super::world::*;
+use super::fixture::*;
 use crate::{
     AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
-    access::{Access, Role, User},
-    availability::Observation,
-    chaos::{Chaos, FAULTS_MAX, Fault, FaultKind, Permission},
-    command::Return,
+    access::{AccessControl, AccessRole, User},
+    availability::AvailabilityChange,
+    chaos::{ChaosState, FAULTS_MAX, FaultKind, FaultPermission, InjectedFault},
+    command::VolumeRollback,
     event::Event,
-    failover::{Failover, FailoverKind, Failovers, Outage, Silence},
-    healing::Healing,
+    failover::{Failover, FailoverHistory, FailoverKind, PendingFailover, RestartTiming},
+    ha::HaSettings,
     id::{Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::*,
-    node::{Drain, DrainWish, Facts, JoinToken, Node, Removed},
+    node::{Drain, DrainSpec, HostInfo, JoinTokenRecord, Node, RemovedNode},
     operation::{OperationKind, OperationResult},
     uuid::MachineUuid,
     vm::{
-        Change, Desired, Device, Disk, Nic, Pair, Part, Placement, Priority, Protection, Reboot, StopCause, Successor,
-        Taken, Terms, Vm, VmSpec, Watchdog,
+        AffinityRules, DesiredState, Device, Disk, LockstepPair, LockstepPolicy, Nic, PairRole, PendingReboot,
+        PendingTakeover, Priority, Protection, StopCause, Successor, Vm, VmSpec, VmSpecChange, Watchdog,
     },
-    volume::{Hold, Kept, Pool, Purpose, Replica, Snapshot, Volume, VolumeMove},
+    volume::{HoldPurpose, Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, Volume, VolumeHold},
 };
 
 /// One proposal per kind of command, in the order of their declaration. The `match` is here to not compile when a command is
 /// added: add one here, and a line to the pinned format.
-pub(super) fn one_of_each() -> Vec<Proposal> {
+pub(super) fn sample_proposals() -> Vec<Proposal> {
     let op = op_id(0xabcd);
     let commands = vec![
-        found(),
+        bootstrap(),
         token(N2, NOON + 1),
         join(N2),
-        start_incarnation(N1, FIRST_LIFE),
-        create("web", N1, Desired::Running),
-        Command::Vm(VmCommand::SetDesired { vm: WEB, desired: Desired::Stopped { force: true }, home: Some(N2) }),
+        start_incarnation(N1, FIRST_RUN),
+        create("web", N1, DesiredState::Running),
+        Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Stopped { force: true }, home: Some(N2) }),
         Command::Vm(VmCommand::DeleteVm { vm: WEB }),
         claim(6, Incarnation(3)),
         release(7, Incarnation(3), StopCause::QemuEnded("signal 9".to_string())),
-        move_with_data(7, R1, 3),
+        migrate_with_data(7, R1, 3),
         switchover(op, 7, Incarnation(4)),
         arrived(op, 8),
         give_back(op, 8),
-        abort_move(op, 7),
+        abort_migration(op, 7),
         take_back(8),
         Command::Cancel { op },
         Command::HeardAgain { op, silence_ms: 131 },
@@ -64,7 +64,7 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         create_volume("data", &[P1, P2]),
         Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(4) }),
         Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB }),
-        made(R1),
+        replica_created(R1),
         failed(R2, "the directory is read-only"),
         Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool: P3, version: 5 }),
         Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 6 }),
@@ -72,26 +72,27 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         join_set(R2, 3, 8),
         attach(4),
         detach(5),
-        hold(6, 3, Purpose::Verify),
+        hold(6, 3, HoldPurpose::Verify),
         drop_hold(7),
-        move_data(P3, 9),
+        migrate_data(P3, 9),
         equal(op, 8, 10),
-        end_move(op, 11),
+        end_migration(op, 11),
         different(op, 8, 10),
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: Terms::default() }.into(),
+        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
         VmCommand::BeginPair { vm: WEB, expect: Generation(9), to: N2 }.into(),
         VmCommand::Paired { vm: WEB, op, expect: Generation(9) }.into(),
         take_over(op, 10, Incarnation(3)),
         end_pair(op, 10),
-        VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: Terms::default() }.into(),
+        VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: LockstepPolicy::default() }.into(),
         VmCommand::Leased { vm: WEB, expect: Generation(9), incarnation: Incarnation(3) }.into(),
-        VmCommand::Restart { vm: WEB, expect: Generation(9), to: N2, term: 4, silence: Silence::default() }.into(),
+        VmCommand::Restart { vm: WEB, expect: Generation(9), to: N2, term: 4, silence: RestartTiming::default() }
+            .into(),
         VmCommand::Place { vm: WEB, placement: placement() }.into(),
-        Command::SetHealing { healing: Healing { paused_until: NOON, despite_storm_until: 0 } },
+        Command::SetHealing { healing: HaSettings { paused_until: NOON, despite_storm_until: 0 } },
         Command::LabelNode { node: N2, labels: ["rack1".to_string()].into() },
         Command::DrainNode {
             node: N2,
-            drain: Some(DrainWish { reason: "a new disk".into(), deadline: Some(NOON), ..DrainWish::default() }),
+            drain: Some(DrainSpec { reason: "a new disk".into(), deadline: Some(NOON), ..DrainSpec::default() }),
         },
         VmCommand::Continue { vm: WEB, expect: Generation(9), incarnation: Incarnation(3) }.into(),
         VmCommand::ChangeVm { vm: WEB, change: change() }.into(),
@@ -116,7 +117,7 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         VolumeCommand::KeepSnapshot { volume: VolumeId(2), made: [R3].into() }.into(),
         VolumeCommand::CloneVolume { volume: VolumeId(2), name: "copy".into(), sources: [R3].into() }.into(),
         Command::RollBack {
-            volumes: vec![Return {
+            volumes: vec![VolumeRollback {
                 volume: DATA,
                 expect: Generation(4),
                 version: 7,
@@ -128,13 +129,12 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         VmCommand::Plug {
             vm: WEB,
             expect: Generation(4),
-            incarnation: FIRST_LIFE,
+            incarnation: FIRST_RUN,
             device: Device::Nic(spec("ftp").nics.remove(0)),
         }
         .into(),
-        VmCommand::Unplug { vm: WEB, expect: Generation(4), incarnation: FIRST_LIFE, device: Device::Disk(DATA) }
-            .into(),
-        VmCommand::Hung { vm: WEB, expect: Generation(4), incarnation: FIRST_LIFE }.into(),
+        VmCommand::Unplug { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN, device: Device::Disk(DATA) }.into(),
+        VmCommand::Hung { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN }.into(),
         VmCommand::Survived { vm: WEB, parts: outage_parts() }.into(),
         allow_faults([N1, N2], [FaultKind::Kill, FaultKind::IoSlow], 6),
         begin_fault(op, FaultKind::Cut),
@@ -143,25 +143,25 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
         VmCommand::Regroup { vm: WEB, op, expect: Generation(4) }.into(),
         VmCommand::CallOff { vm: WEB, op, expect: Generation(4), reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm: WEB, expect: Generation(4) }.into(),
-        VmCommand::Plug { vm: WEB, expect: Generation(4), incarnation: FIRST_LIFE, device: Device::Disc(DATA, 1) }
+        VmCommand::Plug { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN, device: Device::Disc(DATA, 1) }
             .into(),
-        AccessCommand::AddUser { name: "backup".into(), role: Role::Viewer, key: [7; 32] }.into(),
-        AccessCommand::SetRole { name: "backup".into(), role: Role::Operator }.into(),
+        AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32] }.into(),
+        AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
         AccessCommand::RemoveUser { name: "backup".into() }.into(),
         AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
         VolumeCommand::SetSerial { volume: DATA, serial: "volume-7".into() }.into(),
         Command::RewindVolumes { replicas: vec![(DATA, Generation(4), R2)] },
-        Command::Observed { what: Observation::Down(N2) },
-        Command::Observed { what: Observation::Up(N2) },
-        Command::Observed { what: Observation::QuorumRestored { lost_ms: 9_000, applied: 7 } },
+        Command::Observed { what: AvailabilityChange::Down(N2) },
+        Command::Observed { what: AvailabilityChange::Up(N2) },
+        Command::Observed { what: AvailabilityChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
         VmCommand::ChangeVm {
             vm: WEB,
-            change: Change {
+            change: VmSpecChange {
                 placement: Some(placement().into()),
                 protection: Some(Protection::Restart),
-                expect: Some(Box::new(World::with_web().web().into())),
-                ..Change::default()
+                expect: Some(Box::new(StateFixture::with_web().web().into())),
+                ..VmSpecChange::default()
             },
         }
         .into(),
@@ -252,17 +252,17 @@ pub(super) fn one_of_each() -> Vec<Proposal> {
     commands.into_iter().enumerate().map(number).collect()
 }
 
-/// One that names everything that can be named.
-fn placement() -> Placement {
+/// Affinity rules with every field set.
+fn placement() -> AffinityRules {
     let (nodes, labels) = ([N2].into(), ["rack1".to_string()].into());
-    Placement { nodes, labels, apart_from: [VmId(7)].into(), together_with: [VmId(8)].into() }
+    AffinityRules { nodes, labels, apart_from: [VmId(7)].into(), together_with: [VmId(8)].into() }
 }
 
 /// One that changes everything.
-fn change() -> Change {
+fn change() -> VmSpecChange {
     let VmSpec { name, memory_mib, vcpus, kernel, initrd, append, nics, machine, cpu, autostart, disks, .. } =
         spec("ftp");
-    Change {
+    VmSpecChange {
         name: Some(name),
         autostart: Some(autostart),
         disks: Some(disks),
@@ -274,54 +274,60 @@ fn change() -> Change {
         nics: Some(nics),
         machine: Some(machine),
         cpu: Some(cpu),
-        ..Change::default()
+        ..VmSpecChange::default()
     }
 }
 
-/// A cluster with a VM in every phase, a token used and one unused, moves that ended in every way, and answers of many kinds.
-fn one_of_everything() -> ClusterState {
-    let mut world = World::with_web_running();
-    let begin = |world: &mut World, generation| {
-        let outcome = world.accept(N3, begin_move(generation, N2));
+/// A cluster with a VM in every phase, a used and an unused token, migrations with every result, and many kinds of
+/// outcomes.
+fn sample_state() -> ClusterState {
+    let mut cluster = StateFixture::with_web_running();
+    let begin = |cluster: &mut StateFixture, generation| {
+        let outcome = cluster.accept(N3, begin_migration(generation, N2));
         let Outcome::Accepted(op) = outcome else { panic!("accepted, not {outcome:?}") };
         op
     };
-    let op = begin(&mut world, 1);
-    world.accept(N1, abort_move(op, 1));
-    let op = begin(&mut world, 1);
-    world.accept(N3, Command::Cancel { op });
-    world.accept(N1, abort_move(op, 1));
-    let op = begin(&mut world, 1);
-    world.accept(N2, switchover(op, 1, FIRST_LIFE));
-    world.accept(N2, arrived(op, 2));
-    world.accept(N1, token(NodeId(4), NOON + 1_000));
+    let op = begin(&mut cluster, 1);
+    cluster.accept(N1, abort_migration(op, 1));
+    let op = begin(&mut cluster, 1);
+    cluster.accept(N3, Command::Cancel { op });
+    cluster.accept(N1, abort_migration(op, 1));
+    let op = begin(&mut cluster, 1);
+    cluster.accept(N2, switchover(op, 1, FIRST_RUN));
+    cluster.accept(N2, arrived(op, 2));
+    cluster.accept(N1, token(NodeId(4), NOON + 1_000));
 
-    let create = |world: &mut World, name: &str| {
-        let outcome = world.accept(N1, create(name, N1, Desired::Running));
+    let create = |cluster: &mut StateFixture, name: &str| {
+        let outcome = cluster.accept(N1, create(name, N1, DesiredState::Running));
         let Outcome::Created(vm) = outcome else { panic!("created, not {outcome:?}") };
         vm
     };
-    create(&mut world, "new");
+    create(&mut cluster, "new");
     for (name, switched) in [("moving", false), ("arriving", true)] {
-        let vm = create(&mut world, name);
-        world.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_LIFE }));
-        let begin =
-            Command::Vm(VmCommand::BeginMove { vm, expect: Generation(1), to: N3, wishes: wishes(50), along: vec![] });
-        let Outcome::Accepted(op) = world.accept(N2, begin) else { panic!("accepted") };
+        let vm = create(&mut cluster, name);
+        cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
+        let begin = Command::Vm(VmCommand::BeginMove {
+            vm,
+            expect: Generation(1),
+            to: N3,
+            wishes: migration_options(50),
+            along: vec![],
+        });
+        let Outcome::Accepted(op) = cluster.accept(N2, begin) else { panic!("accepted") };
         if switched {
-            world.accept(
+            cluster.accept(
                 N3,
-                Command::Vm(VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_LIFE }),
+                Command::Vm(VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_RUN }),
             );
         }
     }
-    let vm = create(&mut world, "broken");
-    world.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_LIFE }));
+    let vm = create(&mut cluster, "broken");
+    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
     let cause = StopCause::StartFailed("no kernel".to_string());
-    world.accept(N1, Command::Vm(VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_LIFE, cause }));
+    cluster.accept(N1, Command::Vm(VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause }));
 
-    world.accept(N1, token(NodeId(5), NOON + 1_000));
-    world.accept(
+    cluster.accept(N1, token(NodeId(5), NOON + 1_000));
+    cluster.accept(
         N1,
         Command::Join {
             secret_hash: bytes(NodeId(5)),
@@ -330,68 +336,72 @@ fn one_of_everything() -> ClusterState {
             key: bytes(NodeId(5)),
         },
     );
-    world.accept(N1, Command::RemoveNode { node: NodeId(4), after: Incarnation(0), heir: N1, lost: false });
-    let vm = create(&mut world, "lost");
-    world.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_LIFE }));
-    world.accept(N2, Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".to_string() }));
+    cluster.accept(N1, Command::RemoveNode { node: NodeId(4), after: Incarnation(0), heir: N1, lost: false });
+    let vm = create(&mut cluster, "lost");
+    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
+    cluster
+        .accept(N2, Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".to_string() }));
 
-    disks(&mut world);
-    world.refuse(N1, found());
-    world.refuse(NodeId(4), claim(9, FIRST_LIFE));
-    world.refuse(N1, remove(N2));
-    world.refuse(N1, claim(9, FIRST_LIFE));
-    world.refuse(N1, claim(2, FIRST_LIFE));
-    world.refuse(N2, claim(2, Incarnation(7)));
-    world.refuse(N1, begin_move(2, NodeId(9)));
-    world.refuse(N1, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
-    world.refuse(N1, Command::Cancel { op });
-    world.refuse(N1, Command::Cancel { op: op_id(9_999) });
-    world.state
+    add_volumes(&mut cluster);
+    cluster.refuse(N1, bootstrap());
+    cluster.refuse(NodeId(4), claim(9, FIRST_RUN));
+    cluster.refuse(N1, remove(N2));
+    cluster.refuse(N1, claim(9, FIRST_RUN));
+    cluster.refuse(N1, claim(2, FIRST_RUN));
+    cluster.refuse(N2, claim(2, Incarnation(7)));
+    cluster.refuse(N1, begin_migration(2, NodeId(9)));
+    cluster.refuse(N1, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
+    cluster.refuse(N1, Command::Cancel { op });
+    cluster.refuse(N1, Command::Cancel { op: op_id(9_999) });
+    cluster.state
 }
 
-/// Pools, and volumes that are used, held, out of sync, moving in every stage and moved.
-fn disks(world: &mut World) {
+/// Adds pools, and volumes that are attached, held, out of sync, and in every stage of migration.
+fn add_volumes(cluster: &mut StateFixture) {
     for (node, name) in [(N1, "fast"), (N2, "fast"), (N3, "fast"), (N1, "slow")] {
-        world.accept(node, add_pool(name));
+        cluster.accept(node, add_pool(name));
     }
-    let volume = |world: &mut World, name: &str, pools: &[PoolId]| {
-        let Outcome::VolumeCreated(volume) = world.accept(N1, create_volume(name, pools)) else { panic!("created") };
-        let replicas = world.state.volumes[&volume].replicas.clone();
+    let volume = |cluster: &mut StateFixture, name: &str, pools: &[PoolId]| {
+        let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(name, pools)) else { panic!("created") };
+        let replicas = cluster.state.volumes[&volume].replicas.clone();
         for (replica, pool) in replicas.into_iter().map(|(id, replica)| (id, replica.pool)) {
-            world
-                .accept(world.state.pools[&pool].node, Command::Volume(VolumeCommand::ReplicaMade { volume, replica }));
+            cluster.accept(
+                cluster.state.pools[&pool].node,
+                Command::Volume(VolumeCommand::ReplicaMade { volume, replica }),
+            );
         }
         volume
     };
-    let held = volume(world, "held", &[P1, P2]);
-    let purpose = Purpose::Import;
+    let held = volume(cluster, "held", &[P1, P2]);
+    let purpose = HoldPurpose::Import;
     let hold = Command::Volume(VolumeCommand::HoldVolume {
         volume: held,
         expect: Generation(0),
-        incarnation: FIRST_LIFE,
+        incarnation: FIRST_RUN,
         purpose,
     });
-    world.accept(N2, hold);
-    let replica = *world.state.volumes[&held].set.last().expect("two");
+    cluster.accept(N2, hold);
+    let replica = *cluster.state.volumes[&held].set.last().expect("two");
     let (generation, why) = (Generation(1), "no answer".to_string());
-    world.accept(N2, Command::Volume(VolumeCommand::LeaveSet { volume: held, replica, generation, version: 1, why }));
-    world.accept(
+    cluster.accept(N2, Command::Volume(VolumeCommand::LeaveSet { volume: held, replica, generation, version: 1, why }));
+    cluster.accept(
         N2,
         Command::Volume(VolumeCommand::ReplicaFailed { volume: held, replica, reason: "its disk is full".to_string() }),
     );
 
-    let (used, variables) = (volume(world, "used", &[P1]), volume(world, "variables", &[P1]));
+    let (used, variables) = (volume(cluster, "used", &[P1]), volume(cluster, "variables", &[P1]));
     let spec =
         VmSpec { disks: vec![Disk::data(used), Disk::firmware(variables)], kernel: String::new(), ..spec("disks") };
     let spec = VmSpec { initrd: String::new(), append: String::new(), ..spec };
-    let Outcome::Created(vm) = world.accept(N1, Command::CreateVm { spec, home: N1, desired: Desired::Running }) else {
+    let Outcome::Created(vm) = cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running })
+    else {
         panic!("created")
     };
-    world.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_LIFE }));
+    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
     for stage in 0..3 {
-        let from = world.state.volumes[&used].authority;
+        let from = cluster.state.volumes[&used].authority;
         let pool = [P2, P3, P1][stage];
-        let mut version = world.state.volumes[&used].version;
+        let mut version = cluster.state.volumes[&used].version;
         let begin = Command::Volume(VolumeCommand::BeginVolumeMove {
             volume: used,
             from,
@@ -400,14 +410,14 @@ fn disks(world: &mut World) {
             version,
             bandwidth: Some(1_000_000),
         });
-        let Outcome::Accepted(op) = world.accept(N1, begin) else { panic!("accepted") };
-        let replica = world.state.last_replica;
-        world.accept(
-            world.state.pools[&pool].node,
+        let Outcome::Accepted(op) = cluster.accept(N1, begin) else { panic!("accepted") };
+        let replica = cluster.state.last_replica;
+        cluster.accept(
+            cluster.state.pools[&pool].node,
             Command::Volume(VolumeCommand::ReplicaMade { volume: used, replica }),
         );
         version += 1;
-        world.accept(
+        cluster.accept(
             N1,
             Command::Volume(VolumeCommand::JoinSet { volume: used, replica, generation: Generation(2), version }),
         );
@@ -417,7 +427,7 @@ fn disks(world: &mut World) {
         else {
             panic!("compared")
         };
-        world.accept(
+        cluster.accept(
             N1,
             Command::Volume(VolumeCommand::Compared {
                 volume: used,
@@ -428,17 +438,17 @@ fn disks(world: &mut World) {
             }),
         );
         if stage == 0 {
-            world.accept(N1, Command::Volume(VolumeCommand::EndVolumeMove { volume: used, op, version }));
+            cluster.accept(N1, Command::Volume(VolumeCommand::EndVolumeMove { volume: used, op, version }));
         }
     }
     for (volume, version) in [(held, 1), (used, 1)] {
-        world.refuse(N1, Command::Volume(VolumeCommand::DeleteVolume { volume, expect: Generation(9) }));
-        world.refuse(N1, Command::Volume(VolumeCommand::RemoveReplica { volume, replica: ReplicaId(99), version }));
+        cluster.refuse(N1, Command::Volume(VolumeCommand::DeleteVolume { volume, expect: Generation(9) }));
+        cluster.refuse(N1, Command::Volume(VolumeCommand::RemoveReplica { volume, replica: ReplicaId(99), version }));
     }
-    world.refuse(N1, leave(R1, 1, 2));
-    world.refuse(N1, Command::RemovePool { pool: P1 });
-    world.refuse(N1, Command::RemovePool { pool: PoolId(99) });
-    world.refuse(N1, Command::Volume(VolumeCommand::GrowVolume { volume: VolumeId(99), size: GIB }));
+    cluster.refuse(N1, leave(R1, 1, 2));
+    cluster.refuse(N1, Command::RemovePool { pool: P1 });
+    cluster.refuse(N1, Command::RemovePool { pool: PoolId(99) });
+    cluster.refuse(N1, Command::Volume(VolumeCommand::GrowVolume { volume: VolumeId(99), size: GIB }));
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -453,25 +463,25 @@ fn from_hex(digits: &str) -> Vec<u8> {
 /// One line for each kind of command, as it was first written. If this fails, logs that exist can no longer be read, or mean
 /// something else: a field that was added needs a default, and a name stays for ever.
 #[test]
-fn what_the_log_holds_means_what_it_did() {
-    let encode = |proposal: &Proposal| hex(&record::encode(proposal, Limit::Small).expect("it can be written"));
+fn golden_proposals_still_decode() {
+    let encode = |proposal: &Proposal| hex(&record::encode(proposal, SizeLimit::Small).expect("it can be written"));
     let pinned: Vec<&str> = include_str!("golden/proposals.hex").lines().collect();
-    let proposals = one_of_each();
+    let proposals = sample_proposals();
     let new: Vec<String> = proposals.iter().skip(pinned.len()).map(encode).collect();
-    assert!(new.is_empty(), "add to golden/proposals.hex what new kinds of commands look like:\n{}", new.join("\n"));
+    assert!(new.is_empty(), "add the encodings of the new commands to golden/proposals.hex:\n{}", new.join("\n"));
     for (proposal, pinned) in proposals.iter().zip(pinned) {
-        let then = record::decode::<Proposal>(&from_hex(pinned), Limit::Small);
+        let then = record::decode::<Proposal>(&from_hex(pinned), SizeLimit::Small);
         assert_eq!(then.as_ref(), Ok(proposal), "written today it is {}", encode(proposal));
     }
 }
 
 /// The same for snapshots. The wording of events and refusals may change; what was written down stays readable.
 #[test]
-fn a_snapshot_that_was_written_can_still_be_read() {
-    let now = one_of_everything();
+fn golden_snapshot_still_decodes() {
+    let now = sample_state();
     let bytes = from_hex(include_str!("golden/state.hex").trim());
-    let fresh = || hex(&record::encode(&now, Limit::State).expect("it can be written"));
-    let Ok(then) = record::decode::<ClusterState>(&bytes, Limit::State) else {
+    let fresh = || hex(&record::encode(&now, SizeLimit::State).expect("it can be written"));
+    let Ok(then) = record::decode::<ClusterState>(&bytes, SizeLimit::State) else {
         panic!("it cannot be read; a new one is:\n{}", fresh())
     };
     then.check().expect("sound");
@@ -480,16 +490,16 @@ fn a_snapshot_that_was_written_can_still_be_read() {
     assert_eq!((&then.vms, &then.operations), (&now.vms, &now.operations));
     assert_eq!((&then.pools, &then.volumes), (&now.pools, &now.volumes));
     assert!(then.outcomes.keys().eq(now.outcomes.keys()));
-    let again = record::encode(&then, Limit::State).expect("it can be written");
-    assert_eq!(record::decode(&again, Limit::State), Ok(then));
+    let again = record::encode(&then, SizeLimit::State).expect("it can be written");
+    assert_eq!(record::decode(&again, SizeLimit::State), Ok(then));
 }
 
 #[test]
-fn the_largest_state_there_can_be_fits_into_a_snapshot() {
-    let mut state = one_of_everything();
-    let fact = || "f".repeat(FACT_MAX);
+fn largest_possible_state_fits_in_a_snapshot() {
+    let mut state = sample_state();
+    let fact = || "f".repeat(HOST_INFO_MAX);
     let text = || "t".repeat(TEXT_MAX);
-    let facts = Facts {
+    let facts = HostInfo {
         version: fact(),
         kernel: fact(),
         qemu: fact(),
@@ -498,18 +508,18 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         processors: 1,
         bridges: vec!["b".repeat(BRIDGE_MAX); BRIDGES_MAX],
         tracking_refused: fact(),
-        extra: (0..EXTRA_FACTS_MAX).map(|at| (format!("{at:0FACT_MAX$}"), fact())).collect(),
+        extra: (0..EXTRA_HOST_INFO_MAX).map(|at| (format!("{at:0HOST_INFO_MAX$}"), fact())).collect(),
     };
     let words = |many: usize| (0..many).map(|at| format!("{at:0NAME_MAX$}")).collect();
-    let wish = DrainWish {
+    let wish = DrainSpec {
         reason: text(),
         deadline: Some(u64::MAX),
-        without: (0..STAYING_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
+        without: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
         over: None,
     };
     let drain = Some(Drain { op: op_id(1), since: u64::MAX, wish });
     let name = "n".repeat(NAME_MAX);
-    let node = Node { name, facts, labels: words(WISHES_MAX), drain, ..state.nodes[&N1].clone() };
+    let node = Node { name, facts, labels: words(AFFINITY_ENTRIES_MAX), drain, ..state.nodes[&N1].clone() };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
     let trunk: Vec<_> = (0..crate::limits::TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
@@ -523,7 +533,7 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         machine: "m".repeat(MACHINE_MAX),
         cpu: "c".repeat(CPU_MAX),
         disks: vec![Disk::data(VolumeId(u64::MAX)); DISKS_MAX],
-        uuid: Some(MachineUuid::of(OpId([0xff; 16]))),
+        uuid: Some(MachineUuid::from_proposal(OpId([0xff; 16]))),
         watchdog: Watchdog::Restart,
         priority: Priority::High,
         screen: true,
@@ -533,33 +543,35 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     };
     let phase = stopped(StopCause::QemuEnded(text()));
     let secondary = Owner { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX) };
-    let pair = Some(Pair { op: op_id(1), secondary, protects: true, since: u64::MAX });
-    let vms = |first: u64| (first..first + WISHES_MAX as u64).map(VmId).collect();
-    let placement = Placement {
-        nodes: (0..WISHES_MAX as u64).map(|at| NodeId(u64::MAX - at)).collect(),
-        labels: words(WISHES_MAX),
+    let pair = Some(LockstepPair { op: op_id(1), secondary, protects: true, since: u64::MAX });
+    let vms = |first: u64| (first..first + AFFINITY_ENTRIES_MAX as u64).map(VmId).collect();
+    let placement = AffinityRules {
+        nodes: (0..AFFINITY_ENTRIES_MAX as u64).map(|at| NodeId(u64::MAX - at)).collect(),
+        labels: words(AFFINITY_ENTRIES_MAX),
         apart_from: vms(u64::MAX - 100),
         together_with: vms(u64::MAX - 50),
     };
-    let (next, reboot) = (Some(Box::new(spec.clone())), Some(Reboot { force: true }));
-    let taken = Some(Taken { op: op_id(1), from: secondary, in_vain: true });
-    let successor = Some(Successor { op: op_id(1), of: Part::Secondary, from: secondary, to: secondary });
+    let (next, reboot) = (Some(Box::new(spec.clone())), Some(PendingReboot { force: true }));
+    let taken = Some(PendingTakeover { op: op_id(1), from: secondary, in_vain: true });
+    let successor = Some(Successor { op: op_id(1), of: PairRole::Secondary, from: secondary, to: secondary });
     let mut vm =
         Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, successor, ..state.vms[&WEB].clone() };
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]
         .into_iter()
-        .for_each(|(at_risk, at)| vm.exposure.follow(at_risk, at));
+        .for_each(|(at_risk, at)| vm.exposure.update(at_risk, at));
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())));
-    let silence = Silence { noticed_ms: u32::MAX, decided_ms: u32::MAX };
-    let outage = Outage { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
+    let silence = RestartTiming { noticed_ms: u32::MAX, decided_ms: u32::MAX };
+    let outage = PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
     let (vm, from, to) = ("v".repeat(NAME_MAX), NodeId(u64::MAX), NodeId(u64::MAX));
     let last = Some(Failover { vm, from, to, at: u64::MAX, parts: outage_parts() });
     let outages = (0..VMS_MAX as u64).map(|id| (VmId(u64::MAX - id), outage)).collect();
-    state.failovers = Failovers { lockstep: last.clone(), restart: last, outages };
+    state.failovers = FailoverHistory { lockstep: last.clone(), restart: last, outages };
     let refusal = Refusal::WrongPhase { vm: "v".repeat(NAME_MAX), why: text(), current: Generation(1), phase };
     let ids = (0..OUTCOMES_MAX as u64).map(|number| op_id(1_000_000 + number));
-    state.outcomes =
-        ids.clone().map(|id| (id, crate::Applied { index: 1, outcome: Outcome::Refused(refusal.clone()) })).collect();
+    state.outcomes = ids
+        .clone()
+        .map(|id| (id, crate::AppliedEntry { index: 1, outcome: Outcome::Refused(refusal.clone()) }))
+        .collect();
     state.outcome_order = ids.collect();
     let mut operation = state.operations.values().next().expect("there are some").clone();
     let place = || "p".repeat(2 * NAME_MAX + 1);
@@ -577,9 +589,9 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
     let user = |number| {
-        (alloc::format!("{number:u<NAME_MAX$}"), User { role: Role::Operator, key: [0xff; 32], since: u64::MAX })
+        (alloc::format!("{number:u<NAME_MAX$}"), User { role: AccessRole::Operator, key: [0xff; 32], since: u64::MAX })
     };
-    state.access = Access {
+    state.access = AccessControl {
         users: (0..crate::limits::USERS_MAX).map(user).collect(),
         authority: vec![0xff; crate::limits::CERTIFICATE_MAX],
     };
@@ -587,14 +599,14 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     let event =
         Event { user, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op: Some(op_id(1)), text: text(), volume };
     state.events = vec![event; EVENTS_MAX].into();
-    let token = JoinToken {
+    let token = JoinTokenRecord {
         node_name: "n".repeat(NAME_MAX),
         expires: NOON,
         used: Some(([1; 32], N1)),
         by: Some(N1),
         witness: true,
     };
-    let removed = Removed { name: "n".repeat(NAME_MAX), key: [9; 32], at: NOON, index: 1 };
+    let removed = RemovedNode { name: "n".repeat(NAME_MAX), key: [9; 32], at: NOON, index: 1 };
     state.removed = (0..REMOVED_MAX as u64).map(|id| (NodeId(id), removed.clone())).collect();
     state.tokens = (0..TOKENS_MAX as u64).map(|number| (bytes(NodeId(number)), token.clone())).collect();
 
@@ -604,7 +616,7 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     let replica = Replica {
         pool: PoolId(u64::MAX),
         made: true,
-        failed: Some("f".repeat(FAILED_MAX)),
+        failed: Some("f".repeat(FAILURE_REASON_MAX)),
         copies: Some(ReplicaId(u64::MAX)),
         filling: true,
     };
@@ -618,16 +630,16 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         size: u64::MAX,
         generation: Generation(u64::MAX),
         user: Some(VmId(u64::MAX)),
-        holder: Some(Hold { owner, purpose: Purpose::Verify, since: u64::MAX }),
+        holder: Some(VolumeHold { owner, purpose: HoldPurpose::Verify, since: u64::MAX }),
         set: replicas.keys().copied().collect(),
         replicas,
         version: u64::MAX,
         authority: ReplicaId(u64::MAX),
         created: u64::MAX,
-        moving: Some(VolumeMove { op: op_id(1), from, to, kept: Some(Kept { since: u64::MAX, report }) }),
+        moving: Some(StorageMigration { op: op_id(1), from, to, kept: Some(VerifiedCopy { since: u64::MAX, report }) }),
         incomplete: true,
         serial: Some("s".repeat(20)),
-        rewind: Some(crate::volume::Rewind {
+        rewind: Some(crate::volume::EpochRewind {
             replica: ReplicaId(u64::MAX),
             generation: Generation(u64::MAX),
             ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),
@@ -643,7 +655,7 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
     state.volumes = (0..VOLUMES_MAX as u64).map(|id| (VolumeId(u64::MAX - id), volume.clone())).collect();
 
     let operator = || "o".repeat(NAME_MAX);
-    let permission = Permission {
+    let permission = FaultPermission {
         id: op_id(1),
         operator: operator(),
         since: u64::MAX,
@@ -652,7 +664,7 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         kinds: FaultKind::ALL.into(),
         left: FAULTS_MAX,
     };
-    let fault = Fault {
+    let fault = InjectedFault {
         id: op_id(2),
         node: NodeId(u64::MAX),
         kind: FaultKind::IoError,
@@ -662,14 +674,14 @@ fn the_largest_state_there_can_be_fits_into_a_snapshot() {
         operator: operator(),
         aborted: true,
     };
-    state.chaos = Chaos { permission: Some(permission), fault: Some(fault) };
+    state.chaos = ChaosState { permission: Some(permission), fault: Some(fault) };
 
-    let bytes = record::encode(&state, Limit::State).expect("it fits");
+    let bytes = record::encode(&state, SizeLimit::State).expect("it fits");
     assert!(bytes.len() < STATE_BYTES_MAX, "{} bytes", bytes.len());
-    assert_eq!(record::decode::<ClusterState>(&bytes, Limit::State).as_ref(), Ok(&state), "and is read back");
+    assert_eq!(record::decode::<ClusterState>(&bytes, SizeLimit::State).as_ref(), Ok(&state), "and is read back");
 
     // Negative control: twice the VMs would not fit.
     let vm = state.vms[&VmId(0)].clone();
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(VMS_MAX as u64 + id), vm.clone())));
-    assert!(record::encode(&state, Limit::State).is_err());
+    assert!(record::encode(&state, SizeLimit::State).is_err());
 }

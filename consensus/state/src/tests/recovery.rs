@@ -1,19 +1,19 @@
-//! One survivor's state becomes that of a new cluster.
+//! Quorum recovery: one survivor's state becomes that of a new cluster.
 
 use alloc::string::ToString;
 
-use super::world::{DATA, FIRST_LIFE, N1, N2, N3, NOON, WEB, World};
+use super::fixture::{DATA, FIRST_RUN, N1, N2, N3, NOON, StateFixture, WEB};
 use crate::{
-    Outcome, Place, Recovery, Refusal,
+    EntryPosition, Outcome, QuorumRecovery, Refusal,
     command::VmCommand,
     id::{ClusterId, Generation, NodeId},
-    vm::Desired,
+    vm::DesiredState,
 };
 
-const AFTER: Place = Place { index: 1_000, term: 9 };
+const AFTER: EntryPosition = EntryPosition { index: 1_000, term: 9 };
 
-fn recovery(keys: &[(NodeId, [u8; 32])]) -> Recovery {
-    Recovery {
+fn recovery(keys: &[(NodeId, [u8; 32])]) -> QuorumRecovery {
+    QuorumRecovery {
         cluster: ClusterId([9; 16]),
         founder: N2,
         keys: keys.iter().copied().collect(),
@@ -23,10 +23,10 @@ fn recovery(keys: &[(NodeId, [u8; 32])]) -> Recovery {
 }
 
 #[test]
-fn a_survivor_goes_on_with_all_that_it_knew() {
-    let mut world = World::with_web_writing();
-    let before = world.state.clone();
-    let after = before.recovered(AFTER, &recovery(&[(N2, [2; 32]), (N3, [3; 32])])).expect("two survive");
+fn recovery_keeps_the_survivors_state() {
+    let mut cluster = StateFixture::with_web_writing();
+    let before = cluster.state.clone();
+    let after = before.recover(AFTER, &recovery(&[(N2, [2; 32]), (N3, [3; 32])])).expect("two survive");
     after.check().expect("it is a state like any other");
 
     assert_eq!(after.cluster, Some(ClusterId([9; 16])));
@@ -36,26 +36,28 @@ fn a_survivor_goes_on_with_all_that_it_knew() {
     assert_eq!([N1, N2, N3].map(|node| after.nodes[&node].authority), [false, true, false]);
     assert!(after.tokens.is_empty() && !before.tokens.is_empty(), "nobody joins by the lost cluster's CA");
     assert_eq!(after.vms, before.vms, "nothing is decided about VMs");
-    // A writer that only lost nodes heard of had the next number.
+    // A writer known only to the lost nodes would have had the next generation.
     assert!(after.volumes[&DATA].generation > before.volumes[&DATA].generation.next());
     assert!(after.volumes[&DATA].version > before.volumes[&DATA].version + 1);
-    assert!(after.events.back().is_some_and(|event| event.text.starts_with("ada made a new cluster")));
+    assert!(
+        after.events.back().is_some_and(|event| event.text.starts_with("ada recovered the survivors as a new cluster"))
+    );
 
-    // And what its lost owner ran is released as after any loss.
-    world.state = after;
+    // VMs of a lost owner are released as after any host failure.
+    cluster.state = after;
     let expect = Generation(1);
-    let released = world.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() }.into());
+    let released = cluster.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() }.into());
     assert_eq!(released, Outcome::Owned(expect.next()));
-    world.accept(N2, VmCommand::SetDesired { vm: WEB, desired: Desired::Running, home: Some(N2) }.into());
-    world.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_LIFE }.into());
+    cluster.accept(N2, VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) }.into());
+    cluster.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_RUN }.into());
 }
 
 #[test]
-fn survivors_are_members_and_somebody_answers_for_it() {
-    let state = World::three_nodes().state;
-    let nobody = Recovery { operator: " ".to_string(), ..recovery(&[(N2, [2; 32])]) };
-    assert!(matches!(state.recovered(AFTER, &nobody), Err(Refusal::Invalid { .. })));
-    for strangers in [&[(N3, [3; 32])][..], &[(N2, [2; 32]), (NodeId(7), [7; 32])]] {
-        assert!(matches!(state.recovered(AFTER, &recovery(strangers)), Err(Refusal::NoSuchNode(_))));
+fn recovery_needs_members_and_an_operator() {
+    let state = StateFixture::three_nodes().state;
+    let nobody = QuorumRecovery { operator: " ".to_string(), ..recovery(&[(N2, [2; 32])]) };
+    assert!(matches!(state.recover(AFTER, &nobody), Err(Refusal::Invalid { .. })));
+    for invalid in [&[(N3, [3; 32])][..], &[(N2, [2; 32]), (NodeId(7), [7; 32])]] {
+        assert!(matches!(state.recover(AFTER, &recovery(invalid)), Err(Refusal::NoSuchNode(_))));
     }
 }

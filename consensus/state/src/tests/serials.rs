@@ -2,11 +2,11 @@
 
 use alloc::{string::ToString, vec};
 
-use super::world::*;
+use super::fixture::*;
 use crate::{
     Command, Refusal, VmCommand, VolumeCommand,
     id::VolumeId,
-    vm::{Change, Disk},
+    vm::{Disk, VmSpecChange},
 };
 
 const LOGS: VolumeId = VolumeId(2);
@@ -17,27 +17,27 @@ fn set(volume: VolumeId, serial: &str) -> Command {
 
 #[test]
 fn two_disks_of_a_vm_never_share_a_serial_number() {
-    let mut world = upgraded(World::with_web_on_data());
-    assert_eq!(world.data().serial(), "volume-1");
-    world.accept(N1, create_volume("logs", &[P1]));
-    world.accept(N1, set(LOGS, "volume-1"));
-    let expect = world.state.volumes[&LOGS].generation;
+    let mut cluster = upgraded(StateFixture::with_web_on_data());
+    assert_eq!(cluster.data().serial(), "volume-1");
+    cluster.accept(N1, create_volume("logs", &[P1]));
+    cluster.accept(N1, set(LOGS, "volume-1"));
+    let expect = cluster.state.volumes[&LOGS].generation;
     let attach = Command::from(VolumeCommand::AttachVolume { vm: WEB, volume: LOGS, expect, boot: false });
-    let change = Change { disks: Some(vec![Disk::data(DATA), Disk::data(LOGS)]), ..Change::default() };
+    let change = VmSpecChange { disks: Some(vec![Disk::data(DATA), Disk::data(LOGS)]), ..VmSpecChange::default() };
     for command in [attach.clone(), VmCommand::ChangeVm { vm: WEB, change }.into()] {
-        assert!(world.refuse(N1, command).to_string().contains("share the serial number volume-1"));
+        assert!(cluster.refuse(N1, command).to_string().contains("share the serial number volume-1"));
     }
 
-    world.accept(N1, set(DATA, "WD_1.a"));
-    world.accept(N1, attach);
-    assert!(world.refuse(N1, set(LOGS, "WD_1.a")).to_string().contains("share the serial number"));
+    cluster.accept(N1, set(DATA, "WD_1.a"));
+    cluster.accept(N1, attach);
+    assert!(cluster.refuse(N1, set(LOGS, "WD_1.a")).to_string().contains("share the serial number"));
 }
 
 #[test]
 fn a_serial_number_is_plain_and_does_not_change_under_a_guest() {
-    let mut world = upgraded(World::with_web_writing());
+    let mut cluster = upgraded(StateFixture::with_web_writing());
     for bad in ["", "a,readonly=on", "012345678901234567890"] {
-        assert!(matches!(world.refuse(N1, set(DATA, bad)), Refusal::Invalid { .. }), "{bad}");
+        assert!(matches!(cluster.refuse(N1, set(DATA, bad)), Refusal::Invalid { .. }), "{bad}");
     }
-    assert!(world.refuse(N1, set(DATA, "root")).to_string().contains("pollux vm stop web"));
+    assert!(cluster.refuse(N1, set(DATA, "root")).to_string().contains("pollux vm stop web"));
 }

@@ -2,55 +2,55 @@
 
 use alloc::{string::ToString, vec::Vec};
 
-use pollux_wire::{limits::Limit, record};
+use pollux_wire::{limits::SizeLimit, record};
 
-use super::world::*;
+use super::fixture::*;
 use crate::{
-    Command, Outcome, Place, Recovery, Refusal, VmCommand,
+    Command, EntryPosition, Outcome, QuorumRecovery, Refusal, VmCommand,
     id::{ClusterId, Generation, Incarnation, NodeId},
     level::{LEVEL, WITNESS_SINCE},
-    node::{DrainWish, Facts},
+    node::{DrainSpec, HostInfo},
     placement::Scheduler,
-    vm::{Desired, Placement, Protection, Terms},
-    volume::Purpose,
+    vm::{AffinityRules, DesiredState, LockstepPolicy, Protection},
+    volume::HoldPurpose,
 };
 
 /// n1 and n2 are hosts, n3 is a witness. `web` runs on n1 at generation 1.
-fn with_witness() -> World {
-    let mut world = World::empty();
-    world.accept(N1, found());
-    world.accept(N1, start(N1, Incarnation(0)));
-    world.accept(N1, token(N2, NOON + 1_000));
-    world.accept(N1, join(N2));
-    world.accept(N2, start(N2, Incarnation(0)));
-    world.accept(N1, witness_token(N3, NOON + 1_000));
-    world.accept(N1, join(N3));
-    world.accept(N3, start_with(N3, Incarnation(0), Facts::default().with_level(LEVEL)));
-    world.accept(N1, create("web", N1, Desired::Running));
-    world.accept(N1, claim(0, FIRST_LIFE));
-    world
+fn with_witness() -> StateFixture {
+    let mut cluster = StateFixture::empty();
+    cluster.accept(N1, bootstrap());
+    cluster.accept(N1, start(N1, Incarnation(0)));
+    cluster.accept(N1, token(N2, NOON + 1_000));
+    cluster.accept(N1, join(N2));
+    cluster.accept(N2, start(N2, Incarnation(0)));
+    cluster.accept(N1, witness_token(N3, NOON + 1_000));
+    cluster.accept(N1, join(N3));
+    cluster.accept(N3, start_with(N3, Incarnation(0), HostInfo::default().with_level(LEVEL)));
+    cluster.accept(N1, create("web", N1, DesiredState::Running));
+    cluster.accept(N1, claim(0, FIRST_RUN));
+    cluster
 }
 
 fn start(node: NodeId, after: Incarnation) -> Command {
-    start_with(node, after, Facts { qemu: "QEMU 10".into(), ..Facts::default() }.with_level(LEVEL))
+    start_with(node, after, HostInfo { qemu: "QEMU 10".into(), ..HostInfo::default() }.with_level(LEVEL))
 }
 
 fn protect(protection: Protection) -> Command {
-    VmCommand::Protect { vm: WEB, protection, terms: Terms::default() }.into()
+    VmCommand::Protect { vm: WEB, protection, terms: LockstepPolicy::default() }.into()
 }
 
 #[test]
-fn a_token_says_who_is_a_witness_and_nobody_else_does() {
-    let world = with_witness();
-    let witnesses: Vec<bool> = world.state.nodes.values().map(|node| node.witness).collect();
+fn only_the_token_determines_the_witness_role() {
+    let cluster = with_witness();
+    let witnesses: Vec<bool> = cluster.state.nodes.values().map(|node| node.witness).collect();
     assert_eq!(witnesses, [false, false, true]);
-    assert!(world.state.hosts().map(|node| node.id).eq([N1, N2]));
+    assert!(cluster.state.hosts().map(|node| node.id).eq([N1, N2]));
 }
 
-/// Its name is in logs for ever, and members' tokens are written as before there were witnesses.
+/// The field's name is part of the log format, and members' tokens are encoded as before witnesses existed.
 #[test]
-fn a_witness_is_one_field_more_in_the_log() {
-    let written = |command: &Command| record::encode(command, Limit::Small).expect("it can be written");
+fn witness_token_encodes_one_extra_field() {
+    let written = |command: &Command| record::encode(command, SizeLimit::Small).expect("it can be written");
     let mut expected = written(&token(N2, NOON));
     // The number of fields, behind the name of the command.
     expected[b"\xa1\x68AddToken".len()] += 1;
@@ -59,91 +59,92 @@ fn a_witness_is_one_field_more_in_the_log() {
 }
 
 #[test]
-fn a_witness_waits_until_all_nodes_know_of_witnesses() {
-    let mut world = World::empty();
-    world.accept(N1, found());
+fn witness_token_needs_its_level() {
+    let mut cluster = StateFixture::empty();
+    cluster.accept(N1, bootstrap());
     let older = WITNESS_SINCE - 1;
-    world.accept(N1, start_with(N1, Incarnation(0), Facts::default().with_level(older)));
-    let refusal = world.refuse(N1, witness_token(N2, NOON + 1_000));
+    cluster.accept(N1, start_with(N1, Incarnation(0), HostInfo::default().with_level(older)));
+    let refusal = cluster.refuse(N1, witness_token(N2, NOON + 1_000));
     assert_eq!(refusal, Refusal::NotYet { needed: WITNESS_SINCE, cluster: older });
-    world.accept(N1, token(N2, NOON + 1_000));
+    cluster.accept(N1, token(N2, NOON + 1_000));
 }
 
 #[test]
 fn with_a_witness_two_hosts_have_lockstep_and_restarts() {
-    let mut world = with_witness();
-    world.accept(N1, protect(Protection::Restart));
-    world.accept(N1, protect(Protection::Lockstep));
-    world.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
-    assert_eq!(world.web().pair.as_ref().map(|pair| pair.secondary.node), Some(N2));
+    let mut cluster = with_witness();
+    cluster.accept(N1, protect(Protection::Restart));
+    cluster.accept(N1, protect(Protection::Lockstep));
+    cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
+    assert_eq!(cluster.web().pair.as_ref().map(|pair| pair.secondary.node), Some(N2));
 
     // Three votes, and one host to run anything.
-    let mut world = with_witness();
-    world.accept(N1, Command::RemoveNode { node: N2, after: FIRST_LIFE, heir: N1, lost: false });
+    let mut cluster = with_witness();
+    cluster.accept(N1, Command::RemoveNode { node: N2, after: FIRST_RUN, heir: N1, lost: false });
     let n4 = NodeId(4);
-    world.accept(N1, witness_token(n4, NOON + 1_000));
-    world.accept(N1, join(n4));
-    world.accept(n4, start_with(n4, Incarnation(0), Facts::default().with_level(LEVEL)));
+    cluster.accept(N1, witness_token(n4, NOON + 1_000));
+    cluster.accept(N1, join(n4));
+    cluster.accept(n4, start_with(n4, Incarnation(0), HostInfo::default().with_level(LEVEL)));
     for protection in [Protection::Restart, Protection::Lockstep] {
-        let refusal = world.refuse(N1, protect(protection)).to_string();
+        let refusal = cluster.refuse(N1, protect(protection)).to_string();
         assert!(refusal.contains("two nodes that run VMs"), "{refusal}");
     }
 }
 
 #[test]
 fn a_witness_gets_no_vm_and_no_volume() {
-    let mut world = with_witness();
-    world.accept(N1, add_pool("fast"));
-    world.accept(N1, create_volume("data", &[P1]));
-    world.accept(N1, made(R1));
-    let on_n3 = Placement { nodes: [N3].into(), ..Placement::default() };
-    let second = Terms { second_node: Some(N3), ..Terms::default() };
+    let mut cluster = with_witness();
+    cluster.accept(N1, add_pool("fast"));
+    cluster.accept(N1, create_volume("data", &[P1]));
+    cluster.accept(N1, replica_created(R1));
+    let on_n3 = AffinityRules { nodes: [N3].into(), ..AffinityRules::default() };
+    let second = LockstepPolicy { second_node: Some(N3), ..LockstepPolicy::default() };
     for command in [
-        create("db", N3, Desired::Running),
-        begin_move(1, N3),
+        create("db", N3, DesiredState::Running),
+        begin_migration(1, N3),
         VmCommand::Place { vm: WEB, placement: on_n3 }.into(),
         VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: second }.into(),
         add_pool("fast"),
-        hold(0, 1, Purpose::Export),
-        Command::RemoveNode { node: N2, after: FIRST_LIFE, heir: N3, lost: false },
+        hold(0, 1, HoldPurpose::Export),
+        Command::RemoveNode { node: N2, after: FIRST_RUN, heir: N3, lost: false },
     ] {
-        let refusal = world.refuse(N3, command.clone()).to_string();
+        let refusal = cluster.refuse(N3, command.clone()).to_string();
         assert!(refusal.contains("n3 is a witness"), "{command:?}: {refusal}");
     }
-    assert!(world.data().holder.is_none());
+    assert!(cluster.data().holder.is_none());
 
-    // Nothing is near it that could be in its way.
-    let scheduler = Scheduler::new(&world.state, [N2].into());
-    assert_eq!(scheduler.place(world.web().into(), Some(N1)), None);
-    assert_eq!(scheduler.why_nowhere(world.web().into(), Some(N1)), "n2 is silent");
+    // The scheduler does not consider it, not even as the closest fit.
+    let scheduler = Scheduler::new(&cluster.state, [N2].into());
+    assert_eq!(scheduler.best_node(cluster.web().into(), Some(N1)), None);
+    assert_eq!(scheduler.explain_no_fit(cluster.web().into(), Some(N1)), "n2 is not responding");
 }
 
 #[test]
 fn a_witness_never_has_the_cas_key() {
-    let mut world = with_witness();
-    let facts = Facts::default().with_level(LEVEL).with_authority(true);
-    world.accept(N3, start_with(N3, FIRST_LIFE, facts));
-    assert!(!world.state.nodes[&N3].authority);
+    let mut cluster = with_witness();
+    let facts = HostInfo::default().with_level(LEVEL).with_ca_key(true);
+    cluster.accept(N3, start_with(N3, FIRST_RUN, facts));
+    assert!(!cluster.state.nodes[&N3].authority);
 }
 
 #[test]
-fn a_witness_that_is_all_that_is_left_becomes_a_member() {
-    let recovery = Recovery {
+fn sole_surviving_witness_becomes_a_member() {
+    let recovery = QuorumRecovery {
         cluster: ClusterId([9; 16]),
         founder: N3,
         keys: [(N3, [3; 32])].into(),
         operator: "ada".to_string(),
         at: NOON,
     };
-    let state = with_witness().state.recovered(Place { index: 1_000, term: 9 }, &recovery).expect("it is recovered");
+    let state =
+        with_witness().state.recover(EntryPosition { index: 1_000, term: 9 }, &recovery).expect("it is recovered");
     let founder = &state.nodes[&N3];
     assert!(founder.authority && !founder.witness, "somebody has to admit others");
 }
 
 #[test]
-fn a_witness_is_drained_like_any_node_and_is_empty_at_once() {
-    let mut world = with_witness();
-    let drain = Some(DrainWish::default());
-    let Outcome::Accepted(op) = world.accept(N1, Command::DrainNode { node: N3, drain }) else { panic!("accepted") };
-    assert!(world.result(op).is_some());
+fn draining_a_witness_completes_immediately() {
+    let mut cluster = with_witness();
+    let drain = Some(DrainSpec::default());
+    let Outcome::Accepted(op) = cluster.accept(N1, Command::DrainNode { node: N3, drain }) else { panic!("accepted") };
+    assert!(cluster.result(op).is_some());
 }

@@ -1,6 +1,6 @@
-//! As much of QEMU's guest agent as Pollux asks for, for a guest that has no other: the clock and the addresses.
+//! A minimal QEMU guest agent for guests without one. It implements what Pollux uses: the clock and the addresses.
 //!
-//! Requests and answers are lines of JSON; those that come are few and known, and told apart by their names.
+//! Requests and responses are JSON lines. The few known requests are matched by name.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,9 +17,9 @@ use nix::{
 
 /// The name of the agent's channel.
 const CHANNEL: &str = "org.qemu.guest_agent.0";
-/// Between two looks whether the host listens.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Comes before a greeting and its answer.
+/// Interval between checks for a connected host.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Precedes a sync request and its response.
 const SENTINEL: char = '\u{ff}';
 
 /// Answers for as long as the machine lives, if it has such a channel.
@@ -28,8 +28,8 @@ pub(crate) fn serve() {
     thread::spawn(move || {
         loop {
             // The host may have gone, and another come.
-            let _ = OpenOptions::new().read(true).write(true).open(&path).and_then(converse);
-            thread::sleep(PAUSE);
+            let _ = OpenOptions::new().read(true).write(true).open(&path).and_then(serve_channel);
+            thread::sleep(RETRY_INTERVAL);
         }
     });
 }
@@ -43,8 +43,8 @@ fn channel() -> Option<PathBuf> {
     Some(PathBuf::from("/dev").join(port.file_name()))
 }
 
-fn converse(channel: File) -> io::Result<()> {
-    let mut answers = channel.try_clone()?;
+fn serve_channel(channel: File) -> io::Result<()> {
+    let mut responses = channel.try_clone()?;
     let mut requests = BufReader::new(channel);
     let mut line = Vec::new();
     loop {
@@ -52,28 +52,28 @@ fn converse(channel: File) -> io::Result<()> {
         if requests.read_until(b'\n', &mut line)? == 0 {
             return Ok(());
         }
-        // Latin-1: the sentinel is a letter like any other.
+        // Latin-1, so that the sentinel is an ordinary character.
         let request: String = line.iter().map(|byte| char::from(*byte)).collect();
-        let answer = answer(&request);
-        let bytes: Vec<u8> = answer.chars().filter_map(|letter| u8::try_from(letter).ok()).collect();
-        answers.write_all(&bytes)?;
+        let response = respond(&request);
+        let bytes: Vec<u8> = response.chars().filter_map(|letter| u8::try_from(letter).ok()).collect();
+        responses.write_all(&bytes)?;
     }
 }
 
-fn answer(request: &str) -> String {
+fn respond(request: &str) -> String {
     if request.contains("guest-sync-delimited") {
         return format!("{SENTINEL}{{\"return\": {}}}\n", number_after(request, "\"id\":").unwrap_or(0));
     }
-    let told = if request.contains("guest-get-time") {
+    let result = if request.contains("guest-get-time") {
         Ok(now().as_nanos().to_string())
     } else if request.contains("guest-set-time") {
-        number_after(request, "\"time\":").ok_or("no time").and_then(set).map(|()| "{}".to_owned())
+        number_after(request, "\"time\":").ok_or("no time").and_then(set_clock).map(|()| "{}".to_owned())
     } else if request.contains("guest-network-get-interfaces") {
         Ok(format!("[{{\"name\": \"eth0\", \"ip-addresses\": [{}]}}]", addresses()))
     } else {
         Err("not known here")
     };
-    match told {
+    match result {
         Ok(value) => format!("{{\"return\": {value}}}\n"),
         Err(why) => format!("{{\"error\": {{\"class\": \"GenericError\", \"desc\": \"{why}\"}}}}\n"),
     }
@@ -84,7 +84,7 @@ pub(crate) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-fn set(nanoseconds: u64) -> Result<(), &'static str> {
+fn set_clock(nanoseconds: u64) -> Result<(), &'static str> {
     let time = TimeSpec::from(Duration::from_nanos(nanoseconds));
     clock_settime(ClockId::CLOCK_REALTIME, time).map_err(|_| "the clock cannot be set")
 }
@@ -106,15 +106,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greeting_comes_back_with_its_number() {
+    fn sync_request_echoes_its_id() {
         let request = "\u{ff}{\"arguments\":{\"id\":42},\"execute\":\"guest-sync-delimited\"}\n";
-        assert_eq!(answer(request), "\u{ff}{\"return\": 42}\n");
+        assert_eq!(respond(request), "\u{ff}{\"return\": 42}\n");
     }
 
     #[test]
-    fn the_clock_is_told_and_what_is_not_known_is_refused() {
-        let told = answer("{\"execute\":\"guest-get-time\"}");
-        assert!(number_after(&told, "\"return\":") > Some(1_700_000_000_000_000_000), "{told}");
-        assert!(answer("{\"execute\":\"guest-shutdown\"}").contains("error"));
+    fn reports_time_and_refuses_unknown_commands() {
+        let result = respond("{\"execute\":\"guest-get-time\"}");
+        assert!(number_after(&result, "\"return\":") > Some(1_700_000_000_000_000_000), "{result}");
+        assert!(respond("{\"execute\":\"guest-shutdown\"}").contains("error"));
     }
 }

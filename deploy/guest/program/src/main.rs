@@ -1,59 +1,59 @@
-//! The one program inside the test guests: a small service that keeps everything in memory, so that whatever a move loses shows.
+//! The service inside the test guests. It keeps everything in memory, so that anything a migration loses is detected.
 //!
-//! In the small guest `/init` starts it as its only child, in the Debian guest systemd does; it ends when the machine does. The
-//! client outside is `pollux-probe`, which keeps a ledger of what was acknowledged and of the gaps between answers.
+//! The small guest's `/init` starts it as its only child, and in the Debian guest systemd does; it runs until shutdown.
+//! Its client is `pollux-probe`, which records acknowledged requests and gaps between responses.
 //!
 //! # TCP, port 7000: one line in, one line out, in order
 //!
-//! | request | answer | meaning |
+//! | request | response | meaning |
 //! |---|---|---|
 //! | `PING` | `PONG` | alive |
-//! | `HELLO` | `boot <16 hex digits> counter <n>` | which boot this is, and the counter without raising it |
-//! | `INC` | `<n>` | raises the counter by one and tells its new value |
+//! | `HELLO` | `boot <16 hex digits> counter <n>` | the boot ID and the counter |
+//! | `INC` | `<n>` | increments the counter and returns its new value |
 //! | `GET` | `<n>` | the counter |
-//! | `PUT <key> <value>` | `OK <version>` | stores the value; the version rises with every `PUT` of any key |
+//! | `PUT <key> <value>` | `OK <version>` | stores the value; every `PUT` of any key increments the version |
 //! | `GET <key>` | `<value>` | the last value stored under the key |
-//! | `FILL <MiB> random\|text` | `OK <pages>` | makes the buffer that large and gives every page its contents |
-//! | `DIRTY <MiB> <MB/s>` | `OK <pages>` | makes the buffer that large and rewrites its pages at that rate; a rate of 0 stops |
-//! | `CHECK` | `OK <pages>` | reads the whole buffer and compares every word with what must be there |
-//! | `DISK /dev/vdX <blocks> <per second>` | `OK <blocks>` | writes, flushes and reads back the disk's first blocks; a rate of 0 stops |
-//! | `DISK` | `OK writes <n> reads <n> flushes <n> errors <n> longest_ms <n> p99_us <n>` | what came of it; the longest of all, and of the writes what 99 in a hundred did not exceed, since the rate was set |
-//! | `DISKHURRY <ms>` | `OK` | does that as fast as it goes, for so long |
-//! | `DISKCHECK` | `OK <blocks>` | reads all of them and compares every word with what must be there |
-//! | `DISKFLUSH` | `OK <sum>` | puts all on stable storage and tells the sum of the blocks' numbers, which never falls |
-//! | `DISKFLUSH each` | `OK <n> <n> ...` | the same, with the number of each block; from then on a flush follows each write |
-//! | `DISKADOPT /dev/vdX <blocks>` | `OK <sum>` | after a boot: every block is whole, and what is there is what must be there |
-//! | `FLOOD udp\|tcp <address:port> <bytes> <seconds>` | `OK <writes>` | writes that much at a time, as fast as it goes |
-//! | `TIME` | `OK <milliseconds>` | the guest's clock, since 1970 |
-//! | `NET` | `OK <packets> <bytes> <packets> <bytes>` | what the card has received, and sent, since the boot |
-//! | `RUN <command>` | `EXIT <code> <output>` | a shell carries the command out, as root; answered when it has ended |
-//! | `POWEROFF`, `REBOOT`, `PANIC` | `OK` | what it says, right after the answer; in order where systemd runs the machine |
+//! | `FILL <MiB> random\|text` | `OK <pages>` | resizes the buffer and fills every page |
+//! | `DIRTY <MiB> <MB/s>` | `OK <pages>` | resizes the buffer and rewrites its pages at that rate; 0 stops |
+//! | `CHECK` | `OK <pages>` | verifies every word of the buffer |
+//! | `DISK /dev/vdX <blocks> <per second>` | `OK <blocks>` | writes, flushes and reads back the first blocks; rate 0 stops |
+//! | `DISK` | `OK writes <n> reads <n> flushes <n> errors <n> longest_ms <n> p99_us <n>` | counts; longest step and p99 write latency since the rate was set |
+//! | `DISKHURRY <ms>` | `OK` | lifts the rate limit for that long |
+//! | `DISKCHECK` | `OK <blocks>` | verifies every word of all blocks |
+//! | `DISKFLUSH` | `OK <sum>` | flushes, and returns the sum of the blocks' numbers, which never decreases |
+//! | `DISKFLUSH each` | `OK <n> <n> ...` | the same, per block; from then on every write is flushed |
+//! | `DISKADOPT /dev/vdX <blocks>` | `OK <sum>` | after a boot: checks that every block is intact, and accepts it |
+//! | `FLOOD udp\|tcp <address:port> <bytes> <seconds>` | `OK <writes>` | sends writes of that size at full speed |
+//! | `TIME` | `OK <milliseconds>` | the guest's Unix time |
+//! | `NET` | `OK <packets> <bytes> <packets> <bytes>` | received and sent by the NIC since boot |
+//! | `RUN <command>` | `EXIT <code> <output>` | runs a shell command as root, and responds when it exits |
+//! | `POWEROFF`, `REBOOT`, `PANIC` | `OK` | acts right after the response; gracefully under systemd |
 //!
-//! Anything else, and a request that cannot be met, is answered by `ERR <reason>`; no stored value begins with `ERR `. A line has
-//! at most [`LINE_BYTES_MAX`] bytes; a longer one ends the connection.
+//! An unknown or failed request gets `ERR <reason>`; no stored value starts with `ERR `. A line longer than
+//! [`LINE_BYTES_MAX`] bytes closes the connection.
 //!
-//! The output of a command is its last 64 KiB, errors included, in one line: `\n`, `\r` and `\\` stand for a line end, a carriage
-//! return and a backslash. A command goes on when the connection that asked for it breaks.
+//! A command's output is its last 64 KiB, including stderr, on one line with the escapes `\n`, `\r` and `\\`. A command
+//! keeps running if its connection breaks.
 //!
-//! With `ledger` in `POLLUX_GUEST_REMOTE` only the requests from `PING` to `GET <key>` are answered: whoever else is in the guest's
-//! network cannot have it do anything. Without a request for a quarter of an hour it powers itself off: its ledger's owner is gone.
+//! With `ledger` in `POLLUX_GUEST_REMOTE`, only the requests from `PING` to `GET <key>` are served, so others on the
+//! network cannot control the guest. After 15 minutes without a request it powers off, since its client is gone.
 //!
 //! # UDP, port 7001
 //!
-//! Every datagram comes back with ` <count> <16 hex digits>` appended: how many datagrams this boot has answered, this one
-//! included, and the boot's id. A guest that woke up with older memory counts backwards; one that booted afresh has another id.
+//! Every datagram is echoed with ` <count> <16 hex digits>` appended: the number of datagrams answered in this boot,
+//! including this one, and the boot ID. Stale memory shows as a lower count, and a reboot as a new ID.
 //!
 //! # UDP and TCP, port 7002
 //!
-//! Everything is read and thrown away.
+//! Everything is read and discarded.
 //!
-//! # QEMU's guest agent
+//! # QEMU guest agent
 //!
-//! In the small guest this program answers what Pollux asks of that ([`agent`]).
+//! In the small guest this program serves the agent requests that Pollux uses ([`agent`]).
 //!
 //! # Power button
 //!
-//! A press of the ACPI power button powers the machine off, as `POWEROFF` does. The kernel tells of it through the event devices.
+//! The ACPI power button, reported through the event devices, acts like `POWEROFF`.
 
 mod agent;
 mod disk;
@@ -75,7 +75,7 @@ use std::{
     time::Duration,
 };
 
-use service::{Answer, Remote, Service};
+use service::{RemoteAccess, Response, Service};
 
 /// Port of the line protocol.
 const TCP_PORT: u16 = 7000;
@@ -85,14 +85,14 @@ const UDP_PORT: u16 = 7001;
 const LINE_BYTES_MAX: u64 = 4096;
 /// Connections served at the same time; a further one is closed at once.
 const CONNECTIONS_MAX: usize = 64;
-/// Time without a request after which a guest that only keeps a ledger powers itself off, and the pause between two looks.
-const ALONE_MAX: Duration = Duration::from_secs(900);
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Longest datagram answered whole; what is longer comes back cut.
+/// Idle time after which a ledger-only guest powers off, and the interval between checks.
+const IDLE_POWEROFF: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer datagrams are echoed truncated.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
 fn main() -> io::Result<()> {
-    // `POWEROFF` means it. Outside the guest image this program must not run by mistake.
+    // `POWEROFF` is real, so this program must not run outside the guest image by mistake.
     if std::env::var_os("POLLUX_GUEST").is_none() {
         eprintln!(
             "pollux-guest: this is the program of the Pollux test guest; it powers its machine off when told to."
@@ -103,9 +103,9 @@ fn main() -> io::Result<()> {
 
     let boot = boot_id()?;
     let remote = if std::env::var_os("POLLUX_GUEST_REMOTE").is_some_and(|remote| remote == "ledger") {
-        Remote::Ledger
+        RemoteAccess::Ledger
     } else {
-        Remote::Everything
+        RemoteAccess::Everything
     };
     let service = Arc::new(Service::new(boot, remote));
     let listener = TcpListener::bind(("0.0.0.0", TCP_PORT))?;
@@ -118,12 +118,12 @@ fn main() -> io::Result<()> {
         agent::serve();
     }
     thread::spawn(move || echo(&socket, boot));
-    let knob = Arc::clone(&service);
-    thread::spawn(move || knob.memory().dirty_for_ever());
+    let dirtier = Arc::clone(&service);
+    thread::spawn(move || dirtier.memory().dirty_forever());
 
-    if remote == Remote::Ledger {
+    if remote == RemoteAccess::Ledger {
         let service = Arc::clone(&service);
-        thread::spawn(move || end_when_alone(&service));
+        thread::spawn(move || power_off_when_idle(&service));
     }
 
     println!("pollux-guest ready boot={boot:016x} buttons={buttons}");
@@ -140,7 +140,7 @@ fn boot_id() -> io::Result<u64> {
 fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
     let open = Arc::new(AtomicUsize::new(0));
     loop {
-        // A client that went away between its knock and our answer is its own affair.
+        // Ignore a client that disconnected before the accept.
         let Ok((stream, _)) = listener.accept() else { continue };
         if open.fetch_add(1, Ordering::SeqCst) >= CONNECTIONS_MAX {
             open.fetch_sub(1, Ordering::SeqCst);
@@ -148,7 +148,7 @@ fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
         }
         let (service, open) = (Arc::clone(service), Arc::clone(&open));
         thread::Builder::new().stack_size(64 << 10).spawn(move || {
-            if let Err(error) = converse(stream, &service) {
+            if let Err(error) = serve_connection(stream, &service) {
                 println!("pollux-guest: a connection ended: {error}");
             }
             open.fetch_sub(1, Ordering::SeqCst);
@@ -157,7 +157,7 @@ fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
 }
 
 /// Answers one connection's lines until it ends.
-fn converse(stream: TcpStream, service: &Service) -> io::Result<()> {
+fn serve_connection(stream: TcpStream, service: &Service) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut writer = stream;
@@ -171,23 +171,23 @@ fn converse(stream: TcpStream, service: &Service) -> io::Result<()> {
         if line.pop() != Some(b'\n') {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a line without end"));
         }
-        match service.answer(&String::from_utf8_lossy(&line)) {
-            Answer::Line(text) => writer.write_all(format!("{text}\n").as_bytes())?,
-            Answer::Power(action) => {
+        match service.handle(&String::from_utf8_lossy(&line)) {
+            Response::Line(text) => writer.write_all(format!("{text}\n").as_bytes())?,
+            Response::Power(action) => {
                 writer.write_all(b"OK\n")?;
-                power::carry_out(action)?;
+                power::execute(action)?;
             }
         }
     }
 }
 
-/// Powers the machine off once nobody has asked it for anything for [`ALONE_MAX`].
-fn end_when_alone(service: &Service) {
-    while service.idle() < ALONE_MAX {
-        thread::sleep(LOOK_EVERY);
+/// Powers the machine off after [`IDLE_POWEROFF`] without a request.
+fn power_off_when_idle(service: &Service) {
+    while service.idle() < IDLE_POWEROFF {
+        thread::sleep(POLL_INTERVAL);
     }
     println!("pollux-guest: nobody asks any more");
-    if let Err(error) = power::carry_out(power::PowerAction::Off) {
+    if let Err(error) = power::execute(power::PowerAction::Off) {
         println!("pollux-guest: the machine does not power off: {error}");
     }
 }
@@ -200,9 +200,9 @@ fn echo(socket: &UdpSocket, boot: u64) {
         // An unreachable client's ICMP answer comes back as an error here; it concerns none of the others.
         let Ok((length, client)) = socket.recv_from(&mut buffer) else { continue };
         answered += 1;
-        let mut answer = buffer[..length].to_vec();
-        answer.extend_from_slice(format!(" {answered} {boot:016x}").as_bytes());
+        let mut response = buffer[..length].to_vec();
+        response.extend_from_slice(format!(" {answered} {boot:016x}").as_bytes());
         // A datagram that cannot be sent is a lost one, which the client counts.
-        let _ = socket.send_to(&answer, client);
+        let _ = socket.send_to(&response, client);
     }
 }

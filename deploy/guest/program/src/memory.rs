@@ -1,9 +1,8 @@
-//! The knob on memory: a buffer whose pages are rewritten at a set rate, and whose every word can be checked afterwards.
+//! The memory workload: a buffer whose pages are dirtied at a set rate, and can be verified word by word.
 //!
-//! Page *i* holds in its first word the number of the sweep that wrote it last, and in all others contents that follow from *i*
-//! alone. A sweep goes through the pages in order, so at any time the pages before the cursor carry this sweep's number and the
-//! others the one before. A move that mixes up, loses or takes an old copy of a single page is therefore found by
-//! [`DirtyMemory::check`].
+//! The first word of page *i* is the number of the sweep that last wrote it, and the rest is derived from *i*. A sweep
+//! visits the pages in order, so those before the cursor carry the current number and the others the previous one.
+//! [`DirtyMemory::check`] therefore detects a single misplaced, lost or stale page after a migration.
 
 use std::{
     fs,
@@ -13,15 +12,15 @@ use std::{
 
 const PAGE_BYTES: usize = 4096;
 const PAGE_WORDS: usize = PAGE_BYTES / 8;
-/// The buffer grows and shrinks by pieces of this size, so that growing never copies it.
-const PIECE_BYTES: usize = 1 << 20;
-const PIECE_PAGES: usize = PIECE_BYTES / PAGE_BYTES;
-/// Least and most time between two wake-ups of the dirtying thread. Between those it wakes for so many pages: under emulation, waking costs
-/// more than writing them.
+/// The buffer is resized in chunks of this size, so that growing never copies it.
+const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_PAGES: usize = CHUNK_BYTES / PAGE_BYTES;
+/// Minimum and maximum wake-up interval of the dirtying thread, and the pages per wake-up within that range. Under
+/// emulation, waking costs more than writing them.
 const TICK: Duration = Duration::from_millis(10);
 const TICK_MAX: Duration = Duration::from_millis(50);
 const TICK_PAGES: u32 = 12;
-/// Work that may pile up while the thread cannot run; what is beyond is forgone, not caught up with in a burst.
+/// Maximum backlog while the thread cannot run. Any more is skipped, to avoid a burst.
 const BACKLOG_MAX: Duration = Duration::from_millis(100);
 /// Memory left to the rest of the guest.
 const RESERVE_MIB: usize = 48;
@@ -46,8 +45,8 @@ pub(crate) struct DirtyMemory {
 
 #[derive(Default)]
 struct State {
-    /// One allocation per piece, page after page.
-    pieces: Vec<Box<[u64]>>,
+    /// One allocation per chunk.
+    chunks: Vec<Box<[u64]>>,
     contents: Contents,
     pages_per_second: usize,
     /// The page that the sweep writes next.
@@ -57,7 +56,7 @@ struct State {
 }
 
 impl DirtyMemory {
-    /// Makes the buffer `mib` MiB large and gives every page its contents. Returns the number of pages.
+    /// Resizes the buffer to `mib` MiB and fills every page. Returns the number of pages.
     pub(crate) fn fill(&self, mib: usize, contents: Contents) -> Result<usize, String> {
         let mut state = self.state();
         state.resize(mib)?;
@@ -66,11 +65,11 @@ impl DirtyMemory {
         Ok(state.pages())
     }
 
-    /// Makes the buffer `mib` MiB large and has it rewritten at this rate (in 10^6 bytes a second). Returns the number of pages.
+    /// Resizes the buffer to `mib` MiB and dirties it at this rate, in MB/s. Returns the number of pages.
     pub(crate) fn dirty(&self, mib: usize, megabytes_per_second: usize) -> Result<usize, String> {
         let rate = megabytes_per_second.checked_mul(1_000_000).ok_or("this rate is beyond reason")? / PAGE_BYTES;
         let mut state = self.state();
-        if state.pieces.len() != mib {
+        if state.chunks.len() != mib {
             state.resize(mib)?;
             state.write_all();
         }
@@ -79,14 +78,14 @@ impl DirtyMemory {
         Ok(state.pages())
     }
 
-    /// Compares every word of the buffer with what must be there. Returns the number of pages, or what is wrong first.
+    /// Verifies every word of the buffer. Returns the number of pages, or the first mismatch.
     pub(crate) fn check(&self) -> Result<usize, String> {
         let state = self.state();
         (0..state.pages()).try_for_each(|page| state.check_page(page)).map(|()| state.pages())
     }
 
     /// Rewrites pages at the rate that is set, sleeping while that is none. Never returns.
-    pub(crate) fn dirty_for_ever(&self) -> ! {
+    pub(crate) fn dirty_forever(&self) -> ! {
         loop {
             let state = self.state();
             let state = self.rate_changed.wait_while(state, |state| state.pages_per_second == 0);
@@ -119,27 +118,27 @@ impl DirtyMemory {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // The checks below panic nowhere with the lock held, so what is behind a poisoned one is whole.
+        // No code panics with the lock held, so poisoned state is still consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
     fn pages(&self) -> usize {
-        self.pieces.len() * PIECE_PAGES
+        self.chunks.len() * CHUNK_PAGES
     }
 
     fn resize(&mut self, mib: usize) -> Result<(), String> {
-        if mib > self.pieces.len() {
-            let more = mib - self.pieces.len();
+        if mib > self.chunks.len() {
+            let more = mib - self.chunks.len();
             let free = available_mib()?.saturating_sub(RESERVE_MIB);
             if more > free {
                 return Err(format!("{more} MiB more do not fit: {free} MiB can be given"));
             }
         }
-        self.pieces.truncate(mib);
-        while self.pieces.len() < mib {
-            self.pieces.push(vec![0; PIECE_BYTES / 8].into_boxed_slice());
+        self.chunks.truncate(mib);
+        while self.chunks.len() < mib {
+            self.chunks.push(vec![0; CHUNK_BYTES / 8].into_boxed_slice());
         }
         Ok(())
     }
@@ -148,23 +147,23 @@ impl State {
     fn write_all(&mut self) {
         self.cursor = 0;
         for page in 0..self.pages() {
-            self.write_whole(page);
+            self.write_page(page);
         }
     }
 
     fn page(&self, page: usize) -> &[u64] {
-        let start = page % PIECE_PAGES * PAGE_WORDS;
-        &self.pieces[page / PIECE_PAGES][start..start + PAGE_WORDS]
+        let start = page % CHUNK_PAGES * PAGE_WORDS;
+        &self.chunks[page / CHUNK_PAGES][start..start + PAGE_WORDS]
     }
 
     fn page_mut(&mut self, page: usize) -> &mut [u64] {
-        let start = page % PIECE_PAGES * PAGE_WORDS;
-        &mut self.pieces[page / PIECE_PAGES][start..start + PAGE_WORDS]
+        let start = page % CHUNK_PAGES * PAGE_WORDS;
+        &mut self.chunks[page / CHUNK_PAGES][start..start + PAGE_WORDS]
     }
 
-    fn write_whole(&mut self, page: usize) {
+    fn write_page(&mut self, page: usize) {
         let (contents, stamp) = (self.contents, self.sweep.wrapping_sub(1));
-        let mut words = words_of(contents, page);
+        let mut words = page_pattern(contents, page);
         let target = self.page_mut(page);
         target[0] = stamp;
         target[1..].fill_with(|| words.next_word());
@@ -186,7 +185,7 @@ impl State {
         if found[0] != expected {
             return Err(format!("page {page} is of sweep {}, not {expected}", found[0]));
         }
-        let mut words = words_of(self.contents, page);
+        let mut words = page_pattern(self.contents, page);
         match found[1..].iter().position(|word| *word != words.next_word()) {
             None => Ok(()),
             Some(word) => Err(format!("page {page} differs in word {}", word + 1)),
@@ -195,17 +194,17 @@ impl State {
 }
 
 /// The contents of one page, word after word.
-struct Words {
+struct PagePattern {
     contents: Contents,
     state: u64,
     next: usize,
 }
 
-fn words_of(contents: Contents, page: usize) -> Words {
-    Words { contents, state: page as u64 + 1, next: 0 }
+fn page_pattern(contents: Contents, page: usize) -> PagePattern {
+    PagePattern { contents, state: page as u64 + 1, next: 0 }
 }
 
-impl Words {
+impl PagePattern {
     fn next_word(&mut self) -> u64 {
         match self.contents {
             Contents::Text => {
@@ -250,26 +249,26 @@ mod tests {
     #[test]
     fn every_page_is_as_expected_at_any_point_of_a_sweep() {
         for contents in [Contents::Text, Contents::Random] {
-            for pages in [0, 1, PIECE_PAGES - 1, PIECE_PAGES, PIECE_PAGES + 7] {
-                assert_eq!(touched(contents, pages).check(), Ok(PIECE_PAGES), "{contents:?} after {pages} pages");
+            for pages in [0, 1, CHUNK_PAGES - 1, CHUNK_PAGES, CHUNK_PAGES + 7] {
+                assert_eq!(touched(contents, pages).check(), Ok(CHUNK_PAGES), "{contents:?} after {pages} pages");
             }
         }
     }
 
     #[test]
-    fn an_old_copy_of_one_page_is_found() {
+    fn stale_page_is_detected() {
         let memory = touched(Contents::Text, 3);
         let old = memory.state().page(4).to_vec();
         for _ in 0..3 {
             memory.state().touch_next();
         }
-        assert_eq!(memory.check(), Ok(PIECE_PAGES));
+        assert_eq!(memory.check(), Ok(CHUNK_PAGES));
         memory.state().page_mut(4).copy_from_slice(&old);
         assert!(memory.check().unwrap_err().starts_with("page 4 is of sweep"));
     }
 
     #[test]
-    fn a_page_in_the_place_of_another_and_a_flipped_bit_are_found() {
+    fn misplaced_page_and_bit_flip_are_detected() {
         for contents in [Contents::Text, Contents::Random] {
             let memory = touched(contents, 0);
             let other = memory.state().page(8).to_vec();
@@ -285,8 +284,8 @@ mod tests {
     #[test]
     fn the_buffer_grows_and_shrinks_and_stays_checkable() {
         let memory = touched(Contents::Random, 700);
-        assert_eq!(memory.dirty(3, 0), Ok(3 * PIECE_PAGES));
-        assert_eq!(memory.check(), Ok(3 * PIECE_PAGES));
+        assert_eq!(memory.dirty(3, 0), Ok(3 * CHUNK_PAGES));
+        assert_eq!(memory.check(), Ok(3 * CHUNK_PAGES));
         assert_eq!(memory.dirty(0, 50), Ok(0));
         assert_eq!(memory.check(), Ok(0));
         assert!(memory.dirty(1 << 30, 1).unwrap_err().contains("do not fit"));

@@ -1,4 +1,4 @@
-//! The ways in which this machine ends, on request and by its power button.
+//! Shutdown, reboot and panic, on request or by the power button.
 
 use std::{
     fs::{self, File},
@@ -16,33 +16,33 @@ const TYPE_KEY: u16 = 1;
 const CODE_POWER: u16 = 116;
 const VALUE_PRESSED: i32 = 1;
 
-/// The way in which the machine is to end.
+/// How to stop the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PowerAction {
     /// Power off.
     Off,
-    /// Start afresh.
+    /// Reboot.
     Reboot,
     /// Crash the kernel.
     Panic,
 }
 
-/// There only where systemd runs the machine (`sd_booted(3)`).
+/// Exists only under systemd (`sd_booted(3)`).
 const SYSTEMD: &str = "/run/systemd/system";
 
-/// Ends the machine: at once, or in order where there is something to be ended in order.
+/// Stops the machine: gracefully under systemd, otherwise immediately.
 ///
-/// Returns where that was refused, and where it has only begun.
-pub(crate) fn carry_out(action: PowerAction) -> io::Result<()> {
+/// Returns if that was refused, or has only been initiated.
+pub(crate) fn execute(action: PowerAction) -> io::Result<()> {
     println!("pollux-guest: {action:?}");
-    let (mode, order) = match action {
+    let (mode, verb) = match action {
         PowerAction::Off => (RebootMode::RB_POWER_OFF, "poweroff"),
         PowerAction::Reboot => (RebootMode::RB_AUTOBOOT, "reboot"),
         PowerAction::Panic => return fs::write("/proc/sysrq-trigger", "c"),
     };
     if Path::new(SYSTEMD).is_dir() {
-        let ordered = Command::new("systemctl").args(["--no-block", order]).status()?;
-        return if ordered.success() { Ok(()) } else { Err(io::Error::other(format!("systemctl {order}: {ordered}"))) };
+        let status = Command::new("systemctl").args(["--no-block", verb]).status()?;
+        return if status.success() { Ok(()) } else { Err(io::Error::other(format!("systemctl {verb}: {status}"))) };
     }
     match reboot(mode) {
         Ok(never) => match never {},
@@ -69,7 +69,7 @@ fn watch(mut device: File) {
     let mut event = [0; EVENT_BYTES];
     while device.read_exact(&mut event).is_ok() {
         if is_power_press(&event)
-            && let Err(error) = carry_out(PowerAction::Off)
+            && let Err(error) = execute(PowerAction::Off)
         {
             println!("pollux-guest: the power button was pressed, but {error}");
         }

@@ -1,4 +1,4 @@
-//! The meaning of the requests: the counter, the register and the knob on memory, without a socket in sight.
+//! Request handling for the counter, the register and the workloads, independent of sockets.
 
 use std::{
     collections::BTreeMap,
@@ -10,11 +10,11 @@ use std::{
 };
 
 use crate::{
-    disk::DiskWork,
+    disk::DiskWorkload,
     memory::{Contents, DirtyMemory},
     power::PowerAction,
     shell,
-    traffic::{self, Kind},
+    traffic::{self, FloodKind},
 };
 
 /// Keys the register holds at most.
@@ -22,23 +22,23 @@ const KEYS_MAX: usize = 65_536;
 
 /// The answer to a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// One line.
     Line(String),
     /// `OK`, and then this.
     Power(PowerAction),
 }
 
-/// Requests that are answered.
+/// Which requests are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remote {
+pub(crate) enum RemoteAccess {
     /// All.
     Everything,
     /// Those that a ledger needs, and none that does something to the machine or its network.
     Ledger,
 }
 
-impl Remote {
+impl RemoteAccess {
     fn allows(self, line: &str) -> bool {
         let word = line.split_ascii_whitespace().next();
         self == Self::Everything || matches!(word, Some("PING" | "HELLO" | "INC" | "GET" | "PUT"))
@@ -48,13 +48,13 @@ impl Remote {
 /// The state behind the line protocol, one per boot.
 pub(crate) struct Service {
     boot: u64,
-    remote: Remote,
+    remote: RemoteAccess,
     /// The time of the last request.
-    asked: Mutex<Instant>,
+    last_request: Mutex<Instant>,
     counter: AtomicU64,
     register: Mutex<Register>,
     memory: DirtyMemory,
-    disk: DiskWork,
+    disk: DiskWorkload,
 }
 
 #[derive(Default)]
@@ -64,36 +64,36 @@ struct Register {
 }
 
 impl Service {
-    pub(crate) fn new(boot: u64, remote: Remote) -> Self {
+    pub(crate) fn new(boot: u64, remote: RemoteAccess) -> Self {
         Self {
             boot,
             remote,
-            asked: Mutex::new(Instant::now()),
+            last_request: Mutex::new(Instant::now()),
             counter: AtomicU64::new(0),
             register: Mutex::default(),
             memory: DirtyMemory::default(),
-            disk: DiskWork::default(),
+            disk: DiskWorkload::default(),
         }
     }
 
     /// Time since the last request, or else since the boot.
     pub(crate) fn idle(&self) -> Duration {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.last_request.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
     pub(crate) fn memory(&self) -> &DirtyMemory {
         &self.memory
     }
 
-    /// Carries one request out and says what to answer.
-    pub(crate) fn answer(&self, line: &str) -> Answer {
-        *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    /// Executes one request and returns the response.
+    pub(crate) fn handle(&self, line: &str) -> Response {
+        *self.last_request.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         if !self.remote.allows(line) {
-            return Answer::Line("ERR this guest only keeps a ledger".to_owned());
+            return Response::Line("ERR this guest only keeps a ledger".to_owned());
         }
-        // Its blanks are the shell's affair.
+        // Pass its whitespace to the shell unchanged.
         if let Some(command) = line.strip_prefix("RUN ") {
-            return Answer::Line(shell::run(command).unwrap_or_else(|reason| format!("ERR {reason}")));
+            return Response::Line(shell::run(command).unwrap_or_else(|reason| format!("ERR {reason}")));
         }
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let result = match words.as_slice() {
@@ -109,19 +109,19 @@ impl Service {
             ["NET"] => traffic::counters().map(|[a, b, c, d]| format!("OK {a} {b} {c} {d}")),
             ["TIME"] => Ok(format!("OK {}", crate::agent::now().as_millis())),
             ["CHECK"] => self.memory.check().map(pages),
-            ["DISK", device, blocks, rate] => self.work_on(device, blocks, rate),
+            ["DISK", device, blocks, rate] => self.start_disk(device, blocks, rate),
             ["DISK"] => self.disk.report(),
-            ["DISKHURRY", ms] => number(ms).and_then(|ms| self.disk.hurry(Duration::from_millis(ms as u64))),
+            ["DISKHURRY", ms] => number(ms).and_then(|ms| self.disk.burst(Duration::from_millis(ms as u64))),
             ["DISKCHECK"] => self.disk.check(),
-            ["DISKFLUSH"] => self.disk.flushed(),
-            ["DISKFLUSH", "each"] => self.disk.flushed_each(),
+            ["DISKFLUSH"] => self.disk.flush_sum(),
+            ["DISKFLUSH", "each"] => self.disk.flush_each(),
             ["DISKADOPT", device, blocks] => number(blocks).and_then(|blocks| self.disk.adopt(device, blocks)),
-            ["POWEROFF"] => return Answer::Power(PowerAction::Off),
-            ["REBOOT"] => return Answer::Power(PowerAction::Reboot),
-            ["PANIC"] => return Answer::Power(PowerAction::Panic),
+            ["POWEROFF"] => return Response::Power(PowerAction::Off),
+            ["REBOOT"] => return Response::Power(PowerAction::Reboot),
+            ["PANIC"] => return Response::Power(PowerAction::Panic),
             _ => Err("not a request; see the documentation of pollux-guest".to_owned()),
         };
-        Answer::Line(result.unwrap_or_else(|reason| format!("ERR {reason}")))
+        Response::Line(result.unwrap_or_else(|reason| format!("ERR {reason}")))
     }
 
     fn put(&self, key: &str, value: &str) -> Result<String, String> {
@@ -150,20 +150,20 @@ impl Service {
         self.memory.dirty(number(size)?, number(rate)?).map(pages)
     }
 
-    fn work_on(&self, device: &str, blocks: &str, rate: &str) -> Result<String, String> {
+    fn start_disk(&self, device: &str, blocks: &str, rate: &str) -> Result<String, String> {
         self.disk.start(device, number(blocks)?, number(rate)? as u64)
     }
 
     fn register(&self) -> MutexGuard<'_, Register> {
-        // No code panics with the lock held, so what is behind a poisoned one is whole.
+        // No code panics with the lock held, so poisoned state is still consistent.
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn flood(kind: &str, to: &str, bytes: &str, seconds: &str) -> Result<String, String> {
     let kind = match kind {
-        "udp" => Kind::Datagrams,
-        "tcp" => Kind::Stream,
+        "udp" => FloodKind::Datagrams,
+        "tcp" => FloodKind::Stream,
         other => return Err(format!("a flood is udp or tcp, not {other}")),
     };
     traffic::flood(kind, to, number(bytes)?, number(seconds)?).map(|writes| format!("OK {writes}"))
@@ -182,15 +182,15 @@ mod tests {
     use super::*;
 
     fn line(service: &Service, request: &str) -> String {
-        match service.answer(request) {
-            Answer::Line(line) => line,
-            Answer::Power(action) => panic!("{request} would have done {action:?}"),
+        match service.handle(request) {
+            Response::Line(line) => line,
+            Response::Power(action) => panic!("{request} would have done {action:?}"),
         }
     }
 
     #[test]
-    fn the_counter_rises_by_one_and_is_told_with_the_boot() {
-        let service = Service::new(0xabc, Remote::Everything);
+    fn counter_increments_and_appears_in_hello() {
+        let service = Service::new(0xabc, RemoteAccess::Everything);
         assert_eq!(line(&service, "PING"), "PONG");
         assert_eq!(line(&service, "HELLO"), "boot 0000000000000abc counter 0");
         assert_eq!(line(&service, "INC"), "1");
@@ -200,8 +200,8 @@ mod tests {
     }
 
     #[test]
-    fn the_register_gives_back_the_last_value() {
-        let service = Service::new(1, Remote::Everything);
+    fn register_returns_the_last_value() {
+        let service = Service::new(1, RemoteAccess::Everything);
         assert_eq!(line(&service, "GET a"), "ERR no such key");
         assert_eq!(line(&service, "PUT a one"), "OK 1");
         assert_eq!(line(&service, "PUT b two"), "OK 2");
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_register_is_bounded_but_known_keys_stay_writable() {
-        let service = Service::new(1, Remote::Everything);
+        let service = Service::new(1, RemoteAccess::Everything);
         for key in 0..KEYS_MAX {
             line(&service, &format!("PUT k{key} v"));
         }
@@ -221,18 +221,18 @@ mod tests {
     }
 
     #[test]
-    fn a_commands_blanks_reach_its_shell() {
-        let service = Service::new(1, Remote::Everything);
+    fn run_preserves_command_whitespace() {
+        let service = Service::new(1, RemoteAccess::Everything);
         assert_eq!(line(&service, "RUN printf '%s' 'a  b'"), "EXIT 0 a  b");
         assert!(line(&service, "RUN").starts_with("ERR "));
     }
 
     #[test]
-    fn power_requests_are_told_apart_and_nonsense_is_refused() {
-        let service = Service::new(1, Remote::Everything);
-        assert_eq!(service.answer("POWEROFF"), Answer::Power(PowerAction::Off));
-        assert_eq!(service.answer("REBOOT"), Answer::Power(PowerAction::Reboot));
-        assert_eq!(service.answer("PANIC"), Answer::Power(PowerAction::Panic));
+    fn parses_power_requests_and_refuses_invalid_ones() {
+        let service = Service::new(1, RemoteAccess::Everything);
+        assert_eq!(service.handle("POWEROFF"), Response::Power(PowerAction::Off));
+        assert_eq!(service.handle("REBOOT"), Response::Power(PowerAction::Reboot));
+        assert_eq!(service.handle("PANIC"), Response::Power(PowerAction::Panic));
         for nonsense in
             ["", "POWEROFF now", "inc", "PUT a", "PUT a ERR", "DIRTY 1", "DIRTY x 1", "FILL 1 water", "FLOOD ip x 1 1"]
         {
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_guest_that_only_keeps_a_ledger_does_nothing_else() {
-        let service = Service::new(1, Remote::Ledger);
+        let service = Service::new(1, RemoteAccess::Ledger);
         assert_eq!((line(&service, "INC"), line(&service, "GET")), ("1".to_owned(), "1".to_owned()));
         assert_eq!((line(&service, "PUT k v"), line(&service, "GET k")), ("OK 1".to_owned(), "v".to_owned()));
         for request in ["RUN true", " RUN true", "POWEROFF", "PANIC", "FILL 1 random", "DISK"] {

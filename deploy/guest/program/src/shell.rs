@@ -1,4 +1,4 @@
-//! Commands that somebody outside has this machine carry out, each by a shell of its own.
+//! Runs remote commands, each in its own shell.
 
 use std::{
     io::{self, Read},
@@ -7,35 +7,35 @@ use std::{
     process::{Command, ExitStatus, Stdio},
 };
 
-/// Longest part of a command's output that is reported, in bytes: its end, for that is where the reason stands.
+/// Maximum output returned, in bytes. The tail is kept, since errors appear there.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
-/// Read at once.
-const PIECE_BYTES: usize = 8 << 10;
+/// Read buffer size.
+const CHUNK_BYTES: usize = 8 << 10;
 /// A shell's exit code for a command that a signal ended, before the signal's number is added.
-const ENDED_BY_SIGNAL: i32 = 128;
+const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Carries a command out and waits for its end: the exit code, and what it wrote, errors included, in one line.
+/// Runs a command to completion. Returns its exit code and combined output on one line.
 ///
-/// A command that leaves something running in the background with the same output is waited for until that has ended, too.
+/// It also waits for background processes that share the output.
 pub(crate) fn run(command: &str) -> Result<String, String> {
-    let (status, output) = carry_out(command).map_err(|error| format!("the command was not carried out: {error}"))?;
+    let (status, output) = execute(command).map_err(|error| format!("the command was not carried out: {error}"))?;
     Ok(format!("EXIT {} {}", code(status), escape(&String::from_utf8_lossy(&output))))
 }
 
-fn carry_out(command: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
+fn execute(command: &str) -> io::Result<(ExitStatus, Vec<u8>)> {
     let (mut reader, writer) = io::pipe()?;
     let mut shell = shell();
     shell.arg("-c").arg(command).stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
     let mut child = shell.spawn()?;
-    // It holds the writing ends; the output would never end.
+    // It holds the pipe's write ends, which would prevent EOF.
     drop(shell);
-    let output = end_of(&mut reader);
-    // Whatever came of reading: nobody else waits for the child.
+    let output = read_tail(&mut reader);
+    // Reap the child even if reading failed.
     let status = child.wait()?;
     Ok((status, output?))
 }
 
-/// The shell there is: a distribution's, or the one in busybox where that is all.
+/// The distribution's shell, or else that of busybox.
 fn shell() -> Command {
     if Path::new("/bin/sh").exists() {
         return Command::new("/bin/sh");
@@ -46,13 +46,13 @@ fn shell() -> Command {
 }
 
 /// Reads to the end and keeps what came last.
-fn end_of(reader: &mut impl Read) -> io::Result<Vec<u8>> {
-    let (mut kept, mut piece) = (Vec::new(), vec![0; PIECE_BYTES]);
+fn read_tail(reader: &mut impl Read) -> io::Result<Vec<u8>> {
+    let (mut kept, mut chunk) = (Vec::new(), vec![0; CHUNK_BYTES]);
     loop {
-        match reader.read(&mut piece) {
+        match reader.read(&mut chunk) {
             Ok(0) => return Ok(kept),
             Ok(count) => {
-                kept.extend_from_slice(&piece[..count]);
+                kept.extend_from_slice(&chunk[..count]);
                 kept.drain(..kept.len().saturating_sub(OUTPUT_BYTES_MAX));
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -62,10 +62,10 @@ fn end_of(reader: &mut impl Read) -> io::Result<Vec<u8>> {
 }
 
 fn code(status: ExitStatus) -> i32 {
-    status.code().unwrap_or_else(|| ENDED_BY_SIGNAL + status.signal().unwrap_or(0))
+    status.code().unwrap_or_else(|| SIGNAL_EXIT_BASE + status.signal().unwrap_or(0))
 }
 
-/// One line out of many: line ends, carriage returns and backslashes are written as in C.
+/// Escapes newlines, carriage returns and backslashes as in C.
 fn escape(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_answered_by_its_exit_code_and_its_output() {
+    fn returns_exit_code_and_output() {
         assert_eq!(run("printf '%s\n' one 'a\\b'; exit 3").unwrap(), "EXIT 3 one\\na\\\\b\\n");
         assert_eq!(run("echo wrong >&2").unwrap(), "EXIT 0 wrong\\n");
         assert_eq!(run("true").unwrap(), "EXIT 0 ");
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn of_much_output_the_end_is_told() {
+    fn long_output_keeps_its_tail() {
         let answer = run("yes beginning | head -n 20000; echo end").unwrap();
         assert!(answer.ends_with("beginning\\nend\\n"));
         let lines = answer.matches("\\n").count();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn many_lines_become_one_that_tells_them_apart() {
+    fn escapes_newlines_and_backslashes() {
         assert_eq!(escape("a\\n\r\nü\tb"), "a\\\\n\\r\\nü\tb");
     }
 }

@@ -1,4 +1,4 @@
-//! As much traffic as this machine makes or takes, for benchmarks of the network between it and the world.
+//! A traffic generator and sink for network benchmarks.
 
 use std::{
     fs,
@@ -14,22 +14,22 @@ pub(crate) const DISCARD_PORT: u16 = 7002;
 const BYTES_MAX: usize = 64 << 10;
 /// Longest flood, in seconds.
 const SECONDS_MAX: u64 = 120;
-/// Writes between two looks at the clock.
+/// Writes between clock checks.
 const BURST: u32 = 32;
-/// The guest's one card.
-const CARD: &str = "eth0";
+/// The guest's only NIC.
+const INTERFACE: &str = "eth0";
 
 /// Kind of traffic.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum FloodKind {
     /// One datagram per write.
     Datagrams,
     /// One connection.
     Stream,
 }
 
-/// Sends for that many seconds as fast as it goes; how often it wrote.
-pub(crate) fn flood(kind: Kind, to: &str, bytes: usize, seconds: usize) -> Result<u64, String> {
+/// Sends at full speed for `seconds`. Returns the number of writes.
+pub(crate) fn flood(kind: FloodKind, to: &str, bytes: usize, seconds: usize) -> Result<u64, String> {
     let to: SocketAddr = to.parse().map_err(|_| format!("{to} is no ADDRESS:PORT"))?;
     let seconds = u64::try_from(seconds).unwrap_or(u64::MAX);
     if bytes == 0 || bytes > BYTES_MAX || seconds == 0 || seconds > SECONDS_MAX {
@@ -37,12 +37,12 @@ pub(crate) fn flood(kind: Kind, to: &str, bytes: usize, seconds: usize) -> Resul
     }
     let (payload, length) = (vec![0x5a; bytes], Duration::from_secs(seconds));
     let sent = match kind {
-        Kind::Datagrams => UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| {
+        FloodKind::Datagrams => UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| {
             socket.connect(to)?;
-            // A datagram that does not go is a lost one; whoever counts them counts elsewhere.
+            // A failed send is a lost datagram; the receiver does the counting.
             Ok(repeat(length, || Ok(socket.send(&payload).is_ok())))
         }),
-        Kind::Stream => TcpStream::connect(to).map(|mut stream| {
+        FloodKind::Stream => TcpStream::connect(to).map(|mut stream| {
             // Beyond the last write nothing may be waited for.
             repeat(length, || stream.write_all(&payload).map(|()| true))
         }),
@@ -51,8 +51,8 @@ pub(crate) fn flood(kind: Kind, to: &str, bytes: usize, seconds: usize) -> Resul
 }
 
 fn repeat(length: Duration, mut write: impl FnMut() -> io::Result<bool>) -> u64 {
-    let (began, mut sent) = (Instant::now(), 0);
-    while began.elapsed() < length {
+    let (started, mut sent) = (Instant::now(), 0);
+    while started.elapsed() < length {
         for _ in 0..BURST {
             match write() {
                 Ok(went) => sent += u64::from(went),
@@ -63,20 +63,20 @@ fn repeat(length: Duration, mut write: impl FnMut() -> io::Result<bool>) -> u64 
     sent
 }
 
-/// The packets and bytes that the card has received since the boot, and then those that it has sent.
+/// Packets and bytes received by the NIC since boot, then those sent.
 pub(crate) fn counters() -> Result<[u64; 4], String> {
     let table = fs::read_to_string("/proc/net/dev").map_err(|error| error.to_string())?;
-    parse(&table).ok_or_else(|| format!("there is no {CARD}"))
+    parse(&table).ok_or_else(|| format!("there is no {INTERFACE}"))
 }
 
 fn parse(table: &str) -> Option<[u64; 4]> {
-    let line = table.lines().find_map(|line| line.trim().strip_prefix(CARD)?.strip_prefix(':'))?;
-    let figures: Vec<u64> = line.split_whitespace().filter_map(|figure| figure.parse().ok()).collect();
+    let line = table.lines().find_map(|line| line.trim().strip_prefix(INTERFACE)?.strip_prefix(':'))?;
+    let fields: Vec<u64> = line.split_whitespace().filter_map(|field| field.parse().ok()).collect();
     // Received: bytes first, then packets, then six more; sent the same way.
-    Some([*figures.get(1)?, *figures.first()?, *figures.get(9)?, *figures.get(8)?])
+    Some([*fields.get(1)?, *fields.first()?, *fields.get(9)?, *fields.get(8)?])
 }
 
-/// Takes whatever comes, for ever.
+/// Starts threads that discard all incoming traffic.
 pub(crate) fn discard() -> io::Result<()> {
     let datagrams = UdpSocket::bind(("0.0.0.0", DISCARD_PORT))?;
     thread::spawn(move || {
@@ -89,7 +89,7 @@ pub(crate) fn discard() -> io::Result<()> {
     let streams = TcpListener::bind(("0.0.0.0", DISCARD_PORT))?;
     thread::spawn(move || {
         let mut buffer = vec![0; BYTES_MAX];
-        // One after the other: whoever measures sends one.
+        // One at a time: a benchmark uses a single stream.
         while let Ok((mut stream, _)) = streams.accept() {
             while stream.read(&mut buffer).is_ok_and(|bytes| bytes > 0) {}
         }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cards_figures_are_found_in_the_kernels_table() {
+    fn parses_nic_counters_from_proc() {
         let table = "Inter-|   Receive  |  Transmit\n face |bytes packets errs\n    lo: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n  \
                      eth0: 100 20 0 0 0 0 0 0 300 40 0 0 0 0 0 0\n";
         assert_eq!(parse(table), Some([20, 100, 40, 300]));
@@ -113,23 +113,23 @@ mod tests {
     fn a_flood_arrives_and_ends() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let to = listener.local_addr().unwrap().to_string();
-        let taker = thread::spawn(move || {
-            let mut taken = 0;
+        let receiver = thread::spawn(move || {
+            let mut received = 0;
             let (mut stream, mut buffer) = (listener.accept().unwrap().0, vec![0; BYTES_MAX]);
             while let Ok(bytes @ 1..) = stream.read(&mut buffer) {
-                taken += bytes as u64;
+                received += bytes as u64;
             }
-            taken
+            received
         });
-        let sent = flood(Kind::Stream, &to, 1000, 1).unwrap();
+        let sent = flood(FloodKind::Stream, &to, 1000, 1).unwrap();
         assert!(sent > 0);
-        assert_eq!(taker.join().unwrap(), sent * 1000);
+        assert_eq!(receiver.join().unwrap(), sent * 1000);
     }
 
     #[test]
     fn a_flood_without_bounds_is_refused() {
         for (to, bytes, seconds) in [("nowhere", 1, 1), ("127.0.0.1:9", 0, 1), ("127.0.0.1:9", 1, 100_000)] {
-            assert!(flood(Kind::Datagrams, to, bytes, seconds).is_err());
+            assert!(flood(FloodKind::Datagrams, to, bytes, seconds).is_err());
         }
     }
 }

@@ -1,10 +1,10 @@
-//! One guest in QEMU, with all operations for its actor's worker and the sessions of its moves.
+//! One QEMU guest, with all operations needed by its actor's worker and its migration sessions.
 
-mod cut;
+mod dirty_traces;
 mod events;
-mod plugging;
-mod state;
-mod traces;
+mod hotplug;
+mod replication;
+mod safe_point;
 
 use std::{
     net::IpAddr,
@@ -18,17 +18,17 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use nix::{time::ClockId, unistd::Pid};
-use pollux_cgroup::{Group, Precedence};
+use pollux_cgroup::{Cgroup, CpuBoost};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
-use pollux_qemu::{GuestAgent, Machine, Processors, QmpError, Screen, Status};
-use pollux_replication::{Compared, Cost, Costs, GuestError, GuestState, readers::Traces};
+use pollux_qemu::{GuestAgent, MachineStatus, QemuMachine, QmpError, VcpuStats, VncConnection};
+use pollux_replication::{EpochHistory, EpochStats, GuestError, GuestState, VerifyProgress, dirty_readers::PairTraces};
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
     vm::{Device, VmSpec},
 };
-use pollux_vm::Ticket;
-use pollux_wire::{OUTPUT_COMMIT_EVENTS, fault::in_words};
+use pollux_vm::RequestTicket;
+use pollux_wire::{OUTPUT_COMMIT_EVENTS, fault::error_chain};
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -36,137 +36,142 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::host::{Guest, Left, Origin, PlugError, ResumeError, Typed, Used},
-    Maker, Order, blocking,
-    cards::{Cards, NicPort},
-    drives::{Drives, locked},
-    empty, end_group, failed,
-    inside::Inside,
-    run::Run,
-    setups::Setups,
-    tracking::Tracked,
-    trial::Trial,
+    super::host::{ConsoleWrite, Guest, GuestOrigin, GuestUsage, HotplugError, KeptGuestInfo, ResumeError},
+    LaunchRequest, MachineFactory,
+    agent_monitor::GuestAgentMonitor,
+    blocking, destroy_cgroup,
+    device_init::DeviceInitTracker,
+    dirty_tracking::DirtyTracking,
+    drives::{GuestDrives, locked},
+    error_context,
+    nics::{GuestNics, NicPort},
+    run_control::RunControl,
+    trial_load::TrialLoader,
     video::{self, VideoCopy},
+    zero_memory,
 };
 
 /// Expected maximum time until a killed QEMU is gone, in milliseconds. If the kernel cannot end it, the wait continues,
 /// with a log line at this interval.
-const END_MS: u64 = 10_000;
+const KILL_WARN_MS: u64 = 10_000;
 /// Maximum time for flushing the guest's disks before it is paused. The rest is flushed during the pause.
-const FLUSH_BEFORE_PAUSE_MAX: Duration = Duration::from_millis(1_000);
+const PRE_PAUSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Longest wait for QEMU to answer a probe, or to close its monitor. One that is merely slow may hold the guest's last copy.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time until the console of an ended QEMU has been read to its end, in milliseconds. Otherwise the guest
 /// counts as having written to it.
 const CONSOLE_END_MS: u64 = 2_000;
-/// Time for which a guest that goes on in another machine keeps its precedence: enough to answer those who have waited.
-const CATCHES_UP: Duration = Duration::from_millis(500);
+/// How long a guest keeps its CPU boost after resuming in another machine: enough to serve waiting clients.
+const BOOST_DURATION: Duration = Duration::from_millis(500);
 
 /// A guest in QEMU.
 pub(super) struct QemuGuest {
     vm: VmId,
-    /// See [`Order::offloads`].
+    /// See [`LaunchRequest::offloads`].
     offloads: bool,
     has_screen: bool,
-    maker: Arc<Maker>,
-    machine: Machine,
+    factory: Arc<MachineFactory>,
+    machine: QemuMachine,
     memory: Arc<GuestMemory>,
-    group: Option<Arc<Group>>,
-    /// Of a machine in which a guest is to go on, until it has: its clients wait, and those of other guests do not.
-    precedence: StdMutex<Option<Precedence>>,
-    pub(super) cards: Cards,
-    drives: Drives,
-    tracker: Arc<Mutex<Tracked>>,
-    pub(super) run: Run,
-    /// Lock order: this, then its `compared` channel or the marks of a reader in its `traces`.
-    lockstep: StdMutex<Lockstep>,
+    cgroup: Option<Arc<Cgroup>>,
+    /// CPU priority for a machine that is to resume a guest, until it has: its clients are waiting, unlike those of
+    /// other guests.
+    boost: StdMutex<Option<CpuBoost>>,
+    pub(super) nics: GuestNics,
+    drives: GuestDrives,
+    tracker: Arc<Mutex<DirtyTracking>>,
+    pub(super) run: RunControl,
+    /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
+    lockstep: StdMutex<GuestLockstepState>,
     /// Devices that a driver is setting up.
-    setups: StdMutex<Setups>,
+    setups: StdMutex<DeviceInitTracker>,
     /// The guest agent, and its answers.
-    inside: Inside,
-    trial: Trial,
-    /// True if its memory belongs to the next incarnation of this daemon or to the next machine, or is a remnant.
-    pub(super) left: AtomicBool,
+    agent: GuestAgentMonitor,
+    trial: TrialLoader,
+    /// True if its memory belongs to the next incarnation or the next machine, or is retained.
+    pub(super) memory_handed_off: AtomicBool,
     /// True until a guest is loaded into it: QEMU has not written its memory.
     is_standby: AtomicBool,
     /// Its device state for the next incarnation, until it runs again.
     saved: StdMutex<Option<Bytes>>,
-    pub(super) over: CancellationToken,
+    pub(super) stopped: CancellationToken,
 }
 
 /// Lockstep with the secondaries that a guest has had, one after the other.
 #[derive(Default)]
-struct Lockstep {
+struct GuestLockstepState {
     /// Their number.
     secondaries: u64,
     /// The last of them for which its output is no longer held.
-    parted: u64,
-    /// Its processors, from the first secondary on.
-    processors: Option<Arc<Processors>>,
+    last_released: u64,
+    /// Its vCPU threads, from the first secondary on.
+    vcpus: Option<Arc<VcpuStats>>,
     /// The cost of lockstep with the last secondary.
-    costs: Costs,
+    costs: EpochHistory,
     /// Delay of the frames that were released last.
     waited: Option<Duration>,
     /// The progress of comparing its secondary's copy.
-    compared: watch::Sender<Option<Compared>>,
-    traces: Traces,
+    compared: watch::Sender<Option<VerifyProgress>>,
+    traces: PairTraces,
 }
 
-/// The key of a question for the kernel's fence: any two that are open within its time differ.
-fn key(question: Ticket) -> u32 {
-    u32::try_from(question.0 & u64::from(u32::MAX)).unwrap_or_default()
+/// A request's key in the kernel fence. Unique among those outstanding within the fence's time limit.
+fn fence_key(ticket: RequestTicket) -> u32 {
+    u32::try_from(ticket.0 & u64::from(u32::MAX)).unwrap_or_default()
 }
 
 impl QemuGuest {
     pub(super) fn new(
-        maker: Arc<Maker>,
-        order: &Order,
-        (mut machine, agent): (Machine, Option<GuestAgent>),
+        factory: Arc<MachineFactory>,
+        request: &LaunchRequest,
+        (mut machine, agent): (QemuMachine, Option<GuestAgent>),
         memory: Arc<GuestMemory>,
-        group: Option<Arc<Group>>,
+        cgroup: Option<Arc<Cgroup>>,
         ports: Vec<NicPort>,
-        drives: Drives,
+        drives: GuestDrives,
     ) -> Arc<Self> {
-        let video = machine.video().filter(|_| order.from == Origin::Nothing);
+        let video = machine.video().filter(|_| request.from == GuestOrigin::Boot);
         let video = video.map(|video| VideoCopy::new(video.clone(), memory.clone()));
-        let tracked = Tracked::new(machine.take_tracking(), video);
-        let precedence = match order.from {
-            Origin::Nothing => None,
-            Origin::Standby | Origin::Remnant | Origin::Left | Origin::Own => {
-                Precedence::give(group.as_deref(), machine.child().pid())
-                    .inspect_err(|error| tracing::debug!(vm = machine.name(), %error, "its machine gets no precedence"))
+        let tracked = DirtyTracking::new(machine.take_tracking(), video);
+        let boost = match request.from {
+            GuestOrigin::Boot => None,
+            GuestOrigin::Standby | GuestOrigin::RetainedMemory | GuestOrigin::Kept | GuestOrigin::SameMemory => {
+                CpuBoost::apply(cgroup.as_deref(), machine.child().pid())
+                    .inspect_err(
+                        |error| tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority"),
+                    )
                     .ok()
             }
         };
-        let run = Run::default();
-        let inside = Inside::new(agent.map(|agent| agent.between_halts(run.halting())));
+        let run = RunControl::default();
+        let inside = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
         Arc::new(Self {
-            vm: order.vm,
-            offloads: order.offloads,
-            has_screen: order.spec.screen,
-            trial: Trial::of(maker.clone(), order),
-            maker,
-            cards: Cards::new(machine.name(), ports),
+            vm: request.vm,
+            offloads: request.offloads,
+            has_screen: request.spec.screen,
+            trial: TrialLoader::new(factory.clone(), request),
+            factory,
+            nics: GuestNics::new(machine.name(), ports),
             machine,
             memory,
-            group,
-            precedence: StdMutex::new(precedence),
+            cgroup,
+            boost: StdMutex::new(boost),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run,
             lockstep: StdMutex::default(),
             setups: StdMutex::default(),
-            inside,
-            left: AtomicBool::new(false),
-            is_standby: AtomicBool::new(order.from != Origin::Nothing),
+            agent: inside,
+            memory_handed_off: AtomicBool::new(false),
+            is_standby: AtomicBool::new(request.from != GuestOrigin::Boot),
             saved: StdMutex::default(),
-            over: CancellationToken::new(),
+            stopped: CancellationToken::new(),
         })
     }
 
     /// Maintains the guest through its agent until it ends.
-    pub(super) async fn tend(self: Arc<Self>) {
-        self.inside.tend(&self).await;
+    pub(super) async fn monitor_agent(self: Arc<Self>) {
+        self.agent.run(&self).await;
     }
 
     pub(super) fn name(&self) -> &str {
@@ -174,133 +179,133 @@ impl QemuGuest {
     }
 
     /// True if it is in lockstep.
-    pub(super) fn is_halted_often(&self) -> bool {
-        self.lockstep().costs.lasts(Instant::now())
+    pub(super) fn is_in_lockstep(&self) -> bool {
+        self.lockstep().costs.is_active(Instant::now())
     }
 
-    pub(super) fn clock_is_right(&self) {
-        self.lockstep().costs.clock_is_right();
+    pub(super) fn mark_clock_synced(&self) {
+        self.lockstep().costs.reset_clock_lag();
     }
 
-    fn lockstep(&self) -> MutexGuard<'_, Lockstep> {
+    fn lockstep(&self) -> MutexGuard<'_, GuestLockstepState> {
         locked(&self.lockstep)
     }
 
-    /// Closes the gate for good and ends the process; when this returns, the process is gone.
+    /// Closes the gate permanently, kills the process and waits for its exit.
     async fn shut_down(&self) {
         self.close_gate().await;
         self.machine.kill();
         // Nothing else may begin for this VM while the process exists (safety rule 18).
-        while tokio::time::timeout(Duration::from_millis(END_MS), self.machine.child().exited()).await.is_err() {
-            tracing::error!(vm = self.machine.name(), "a killed QEMU has not ended; the kernel holds it");
+        while tokio::time::timeout(Duration::from_millis(KILL_WARN_MS), self.machine.child().exited()).await.is_err() {
+            tracing::error!(vm = self.machine.name(), "a killed QEMU has not exited; it is stuck in the kernel");
         }
     }
 
     /// Scans for all readers. Returns the number of pages that were written since anybody's last scan.
-    async fn written_pages(&self) -> Result<u64, GuestError> {
+    async fn scan_dirty_pages(&self) -> Result<u64, GuestError> {
         let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
         blocking(move || tracked.scan(pages)).await
     }
 
-    /// Gives the disk at this place of a guest that stands still its new size.
-    async fn enlarge(&self, disk: usize, size: u64) -> Result<(), GuestError> {
-        let socket = self.drives.connect_again(disk).await?;
-        self.machine.grow_disk(disk, socket, size).await.map_err(failed("a larger disk"))
+    /// Resizes the disk in this slot of a paused guest.
+    async fn resize_disk(&self, disk: usize, size: u64) -> Result<(), GuestError> {
+        let socket = self.drives.reconnect(disk).await?;
+        self.machine.grow_disk(disk, socket, size).await.map_err(error_context("resizing a disk"))
     }
 
     /// Volumes may have grown since a standby was made, and its guest may know that: it must not find a smaller disk (safety rule 13).
-    async fn follow_growth(&self) -> Result<(), GuestError> {
-        for volume in self.drives.opened_larger() {
+    async fn resize_grown_disks(&self) -> Result<(), GuestError> {
+        for volume in self.drives.grown_volumes() {
             if let Some((disk, size)) = self.drives.grow(volume).await? {
-                self.enlarge(disk, size).await?;
+                self.resize_disk(disk, size).await?;
             }
         }
         Ok(())
     }
 
     /// Halts the guest briefly.
-    async fn halt_by(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestError> {
+    async fn halt_with(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestError> {
         self.run.begin_halt().await;
-        let stopped = stop.await.map_err(failed("stop"));
+        let stopped = stop.await.map_err(error_context("stop"));
         if stopped.is_err() {
             // The guest must not stay halted because of the error.
-            let _ = self.go_on().await;
+            let _ = self.unpause().await;
         }
         stopped
     }
 
-    /// Totals of everything that this machine ever let out: frames, bytes of its console, changes of its disks.
-    async fn emitted(&self) -> (u64, u64, u64) {
-        (self.cards.frames_out().await, self.log().end(), self.drives.changes())
+    /// This machine's total output: frames, console bytes and disk writes.
+    async fn output_totals(&self) -> (u64, u64, u64) {
+        (self.nics.frames_out().await, self.log().end(), self.drives.changes())
     }
 
     /// Ends a machine that did not resume its guest. `before`: the totals of its output until then.
-    async fn gives_up(&self, why: GuestError, before: (u64, u64, u64)) -> ResumeError {
+    async fn abort_resume(&self, why: GuestError, before: (u64, u64, u64)) -> ResumeError {
         self.shut_down().await;
         // Its end is reported here.
-        self.over.cancel();
+        self.stopped.cancel();
         // Its guest may have executed something. That does not matter if nothing was let out. Its last output may still
         // be in its console's socket.
-        let console = tokio::time::timeout(Duration::from_millis(CONSOLE_END_MS), self.machine.console().ended());
-        if console.await.is_ok() && self.emitted().await == before {
+        let console = tokio::time::timeout(Duration::from_millis(CONSOLE_END_MS), self.machine.console().wait_closed());
+        if console.await.is_ok() && self.output_totals().await == before {
             return ResumeError::Ended(why);
         }
         ResumeError::Unknown(why)
     }
 
-    /// The guest runs; its machine's precedence ends soon.
-    fn catches_up(&self) {
-        let Some(precedence) = locked(&self.precedence).take() else { return };
-        self.maker.tasks.spawn(self.over.clone().run_until_cancelled_owned(async move {
-            tokio::time::sleep(CATCHES_UP).await;
-            drop(precedence);
+    /// Ends the CPU boost shortly after the guest has resumed.
+    fn schedule_boost_end(&self) {
+        let Some(boost) = locked(&self.boost).take() else { return };
+        self.factory.tasks.spawn(self.stopped.clone().run_until_cancelled_owned(async move {
+            tokio::time::sleep(BOOST_DURATION).await;
+            drop(boost);
         }));
     }
 
     /// The guest was not resumed, and will not send anything.
-    async fn stands_still(&self, why: GuestError) -> ResumeError {
-        self.cards.close().await;
-        ResumeError::StandsStill(why)
+    async fn stay_paused(&self, why: GuestError) -> ResumeError {
+        self.nics.close().await;
+        ResumeError::StillPaused(why)
     }
 }
 
 #[async_trait]
 impl Guest for QemuGuest {
     async fn resume(&self, generation: Generation) -> Result<(), ResumeError> {
-        let _alone = self.run.begin_resume().await;
-        let before = self.emitted().await;
+        let _guard = self.run.begin_resume().await;
+        let before = self.output_totals().await;
         let opened = async {
             self.drives.open(generation).await?;
-            self.follow_growth().await?;
-            self.cards.open(generation).await
+            self.resize_grown_disks().await?;
+            self.nics.open(generation).await
         };
         let opened = opened.await;
         *locked(&self.saved) = None;
-        let told = match opened {
+        let result = match opened {
             Ok(()) => self.machine.cont().await,
             // No later attempt brings back what a disk has lost.
-            Err(error) if self.drives.lost_writes().is_some() => return Err(self.gives_up(error, before).await),
-            Err(error) => return Err(self.stands_still(error).await),
+            Err(error) if self.drives.lost_writes().is_some() => return Err(self.abort_resume(error, before).await),
+            Err(error) => return Err(self.stay_paused(error).await),
         };
         // KVM reports only now whether it can execute this guest at all.
-        if told.is_ok()
-            && let Ok(Status::Failed(word)) = self.machine.status().await
+        if result.is_ok()
+            && let Ok(MachineStatus::Failed(status)) = self.machine.status().await
         {
-            let why = format!("this host cannot execute the guest (QEMU: {word})");
-            return Err(self.gives_up(GuestError(why), before).await);
+            let why = format!("this host cannot execute the guest (QEMU: {status})");
+            return Err(self.abort_resume(GuestError(why), before).await);
         }
-        match told {
-            Ok(stood) => {
-                self.run.resumed(&self.over, stood);
-                self.inside.look.notify_one();
-                self.catches_up();
+        match result {
+            Ok(paused_for) => {
+                self.run.mark_resumed(&self.stopped, paused_for);
+                self.agent.wake.notify_one();
+                self.schedule_boost_end();
                 Ok(())
             }
             Err(error @ (QmpError::Rejected { .. } | QmpError::Busy { .. })) => {
-                Err(self.stands_still(failed("cont")(error)).await)
+                Err(self.stay_paused(error_context("cont")(error)).await)
             }
             Err(error @ (QmpError::Slow { .. } | QmpError::Closed { .. })) => {
-                Err(self.gives_up(failed("cont")(error), before).await)
+                Err(self.abort_resume(error_context("cont")(error), before).await)
             }
         }
     }
@@ -310,96 +315,96 @@ impl Guest for QemuGuest {
     }
 
     async fn before_pause(&self) {
-        self.drives.flush(FLUSH_BEFORE_PAUSE_MAX).await;
+        self.drives.flush(PRE_PAUSE_FLUSH_TIMEOUT).await;
     }
 
-    async fn settle(&self) {
-        self.drives.settle().await;
+    async fn flush_disks(&self) {
+        self.drives.finish_writes().await;
     }
 
     async fn pause(&self) -> Result<(), GuestError> {
         let ran = self.run.may_run();
         self.run.begin_pause().await;
-        self.stop_between_setups(ran).await?;
+        self.stop_at_safe_point(ran).await?;
         // QEMU sends no more frames; those that it has sent precede the pause.
-        self.cards.drain_and_close().await;
-        self.machine.console().drained();
+        self.nics.drain_and_close().await;
+        self.machine.console().read_pending();
         Ok(())
     }
 
-    fn note(&self, question: Ticket) {
-        self.cards.note(key(question));
+    fn stamp_request(&self, ticket: RequestTicket) {
+        self.nics.stamp_request(fence_key(ticket));
     }
 
-    fn unlock(&self, question: Ticket) -> bool {
-        self.cards.each_fence("unlock", |port| port.unlock(key(question)))
+    fn unlock_fence(&self, ticket: RequestTicket) -> bool {
+        self.nics.try_each_fence("unlock", |port| port.unlock(fence_key(ticket)))
     }
 
     async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
-        self.cards.advance(generation, time).await
+        self.nics.advance(generation, time).await
     }
 
-    fn holds(&self) -> u64 {
+    fn hold_count(&self) -> u64 {
         self.lockstep().secondaries
     }
 
-    async fn let_go(&self, number: u64) {
+    async fn stop_holding(&self, number: u64) {
         {
             let mut lockstep = self.lockstep();
-            lockstep.parted = lockstep.parted.max(number);
-            lockstep.costs.over();
+            lockstep.last_released = lockstep.last_released.max(number);
+            lockstep.costs.clear();
         }
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "hold_ended", hold = number);
-        self.drives.part(number).await;
-        self.cards.let_go(number).await;
-        self.machine.console().let_go(number);
-        self.machine.pictures().let_go(number);
+        self.drives.end_pair(number).await;
+        self.nics.stop_holding(number).await;
+        self.machine.console().stop_holding(number);
+        self.machine.screen_gate().stop_holding(number);
     }
 
     fn renew_fence(&self) -> bool {
-        self.cards.each_fence("keep unlocked", PortHandle::renew)
+        self.nics.try_each_fence("renew the fence", PortHandle::renew)
     }
 
     async fn close_gate(&self) {
         self.run.forbid();
-        self.cards.close_for_good().await;
+        self.nics.close_permanently().await;
     }
 
     async fn announce(&self) {
-        self.cards.announce().await;
+        self.nics.announce().await;
     }
 
     async fn throttle(&self, percent: u8) -> Result<(), GuestError> {
-        self.machine.throttle(percent).await.map_err(failed("its speed"))
+        self.machine.throttle(percent).await.map_err(error_context("its CPU throttle"))
     }
 
-    async fn heard(&self) -> Instant {
-        self.cards.heard().await
+    async fn first_frame(&self) -> Instant {
+        self.nics.first_frame().await
     }
 
     async fn power_button(&self) -> Result<(), GuestError> {
-        self.machine.powerdown().await.map_err(failed("system_powerdown"))
+        self.machine.powerdown().await.map_err(error_context("system_powerdown"))
     }
 
-    fn stands_since(&self, since: Instant) {
-        self.run.clock(|clock| clock.comes(since));
+    fn set_paused_since(&self, since: Instant) {
+        self.run.with_clock(|clock| clock.on_arrival(since));
     }
 
     async fn load(&self, state: Bytes) -> Result<(), GuestError> {
         let state = self.drives.receive(state)?;
         self.before_loading().await;
-        let state = if self.has_screen { video::completed(state, &self.memory) } else { state };
-        self.machine.load_state(state).await.map_err(|error| GuestError(in_words(&error)))?;
+        let state = if self.has_screen { video::append_to_state(state, &self.memory) } else { state };
+        self.machine.load_state(state).await.map_err(|error| GuestError(error_chain(&error)))?;
         if let Some(video) = self.machine.video() {
-            self.tracker.lock().await.keep(VideoCopy::new(video.clone(), self.memory.clone()));
+            self.tracker.lock().await.set_video(VideoCopy::new(video.clone(), self.memory.clone()));
         }
         Ok(())
     }
 
-    async fn leave(&self, generation: Generation) -> Result<(), GuestError> {
-        let kept = self.maker.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
-        self.maker.forget_remnant(self.vm);
-        self.drives.before_leaving();
+    async fn keep(&self, generation: Generation) -> Result<(), GuestError> {
+        let kept = self.factory.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
+        self.factory.discard_retained_memory(self.vm);
+        self.drives.prepare_keep();
         let saved = locked(&self.saved).clone();
         let state = match saved {
             // An earlier attempt failed after this. QEMU does not save a second time.
@@ -408,76 +413,76 @@ impl Guest for QemuGuest {
         };
         *locked(&self.saved) = Some(state.clone());
         let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
-        blocking(move || tracked.settle_video(pages)).await?;
-        let memory = self.memory.fd().try_clone_to_owned().map_err(failed("its memory"))?;
+        blocking(move || tracked.sync_video(pages)).await?;
+        let memory = self.memory.fd().try_clone_to_owned().map_err(error_context("its memory"))?;
         // Set this first: dropping this future does not stop the work, and the memory must not be freed under the next
         // incarnation.
-        self.left.store(true, Ordering::Release);
+        self.memory_handed_off.store(true, Ordering::Release);
         let log = self.log();
-        let held = self.said_since(log.end()).bytes;
-        let left = Left { generation, log, held, since: self.run.clock(|clock| clock.since()) };
-        let left = kept.leave(self.vm, left, memory, state).await;
+        let held = self.console_since(log.end()).bytes;
+        let left = KeptGuestInfo { generation, log, held, since: self.run.with_clock(|clock| clock.since()) };
+        let left = kept.keep(self.vm, left, memory, state).await;
         if left.is_err() {
-            self.left.store(false, Ordering::Release);
+            self.memory_handed_off.store(false, Ordering::Release);
         }
         left
     }
 
-    async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        let written = if self.is_standby.load(Ordering::Acquire) { Ok(0) } else { self.written_pages().await };
+    async fn step_down(&self, request: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+        let written = if self.is_standby.load(Ordering::Acquire) { Ok(0) } else { self.scan_dirty_pages().await };
         // The sink of the next pair has the memory.
-        self.left.store(true, Ordering::Release);
-        self.end().await;
+        self.memory_handed_off.store(true, Ordering::Release);
+        self.destroy().await;
         match written? {
             0 => {
-                self.maker.take_remnant(&order);
-                self.maker.launch(order, self.memory.clone(), None).await
+                self.factory.take_retained_memory(&request);
+                self.factory.launch(request, self.memory.clone(), None).await
             }
             pages => Err(GuestError(format!("{pages} pages of its memory changed after its last epoch"))),
         }
     }
 
-    async fn end(&self) {
+    async fn destroy(&self) {
         let owns_memory = self.owns_memory();
-        self.over.cancel();
+        self.stopped.cancel();
         if owns_memory {
             self.close_gate().await;
-            if let Err(error) = self.leave_trace().await {
-                tracing::debug!(vm = self.machine.name(), %error, "its remnant will be compared as a whole");
+            if let Err(error) = self.save_trace().await {
+                tracing::debug!(vm = self.machine.name(), %error, "its retained memory will be compared in full");
             }
         }
         self.shut_down().await;
         // Its vCPUs may have groups of their own within that of the VM, which is removed next.
         if let Err(error) = self.machine.throttle(0).await {
-            tracing::warn!(%error, "cannot remove the throttle of an ended guest");
+            tracing::warn!(%error, "cannot remove the throttle of a stopped guest");
         }
-        end_group(self.group.clone()).await;
-        self.drives.end().await;
-        self.cards.end(&self.maker.census.gone).await;
-        if self.maker.remnants.get().is_some_and(|remnants| remnants.release(self.vm)) {
-            self.left.store(true, Ordering::Release);
+        destroy_cgroup(self.cgroup.clone()).await;
+        self.drives.shutdown().await;
+        self.nics.destroy(&self.factory.roster.retired_counters).await;
+        if self.factory.retained.get().is_some_and(|retained| retained.release(self.vm)) {
+            self.memory_handed_off.store(true, Ordering::Release);
         }
-        if self.left.load(Ordering::Acquire) {
+        if self.memory_handed_off.load(Ordering::Acquire) {
             return;
         }
-        // Sessions of a move may still hold the memory; its pages are freed now. They cannot hand over anything that
-        // they read, since they were cancelled before.
-        if let Err(error) = empty(&self.memory).await {
-            tracing::error!(vm = self.machine.name(), %error, "the memory of an ended guest could not be freed");
+        // Migration sessions may still reference the memory; its pages are freed now. They were cancelled earlier, so
+        // they cannot hand over anything they read.
+        if let Err(error) = zero_memory(&self.memory).await {
+            tracing::error!(vm = self.machine.name(), %error, "cannot free the memory of a stopped guest");
         }
     }
 
-    async fn rehearse(&self) -> Result<Duration, GuestError> {
+    async fn measure_pause(&self) -> Result<Duration, GuestError> {
         let mut halted = Duration::ZERO;
         // The first halt takes longer than later ones.
         for _ in 0..2 {
-            self.before_halt().await;
+            self.prepare_pause().await;
             let began = Instant::now();
-            self.halt_to_save().await?;
+            self.pause_to_save().await?;
             let saved = self.machine.checkpoint().await;
-            self.go_on().await?;
+            self.unpause().await?;
             halted = began.elapsed();
-            saved.map_err(|error| GuestError(in_words(&error)))?;
+            saved.map_err(|error| GuestError(error_chain(&error)))?;
         }
         Ok(halted)
     }
@@ -486,72 +491,72 @@ impl Guest for QemuGuest {
         self.machine.kill();
     }
 
-    fn troubles(&self) -> Vec<(VolumeId, String)> {
-        self.drives.troubles()
+    fn stalled_volumes(&self) -> Vec<(VolumeId, String)> {
+        self.drives.stalled_volumes()
     }
 
-    fn unsaved(&self) -> Option<(VolumeId, String)> {
-        let (volume, lasts, why) = self.drives.unsaved()?;
-        Some((volume, format!("not saved for {} s: {why}", lasts.as_secs())))
+    fn unsaved_firmware(&self) -> Option<(VolumeId, String)> {
+        let (volume, age, why) = self.drives.unsaved()?;
+        Some((volume, format!("not saved for {} s: {why}", age.as_secs())))
     }
 
-    fn cost(&self) -> Option<Cost> {
-        let held_bytes = self.cards.held_bytes().unwrap_or_default() + *self.machine.console().held().borrow();
-        self.lockstep().costs.cost().map(|cost| Cost { held_bytes, ..cost })
+    fn cost(&self) -> Option<EpochStats> {
+        let held_bytes = self.nics.held_bytes().unwrap_or_default() + *self.machine.console().held().borrow();
+        self.lockstep().costs.stats().map(|cost| EpochStats { held_bytes, ..cost })
     }
 
-    fn comparison(&self) -> Option<watch::Receiver<Option<Compared>>> {
+    fn comparison(&self) -> Option<watch::Receiver<Option<VerifyProgress>>> {
         Some(self.lockstep().compared.subscribe())
     }
 
     async fn grow(&self, volume: VolumeId) -> Result<(), GuestError> {
         let Some((disk, size)) = self.drives.grow(volume).await? else { return Ok(()) };
-        self.before_halt().await;
-        self.halt().await?;
-        let replaced = self.enlarge(disk, size).await;
-        self.go_on().await?;
+        self.prepare_pause().await;
+        self.pause_briefly().await?;
+        let replaced = self.resize_disk(disk, size).await;
+        self.unpause().await?;
         replaced
     }
 
-    async fn plug(&self, generation: Generation, spec: &VmSpec, device: &Device) -> Result<(), PlugError> {
-        self.plug_in(generation, spec, device).await
+    async fn plug(&self, generation: Generation, spec: &VmSpec, device: &Device) -> Result<(), HotplugError> {
+        self.hotplug(generation, spec, device).await
     }
 
     async fn unplug(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
-        self.take_out(spec, device, force).await
+        self.hot_unplug(spec, device, force).await
     }
 
     async fn freeze(&self) -> bool {
-        self.inside.freeze().await
+        self.agent.freeze().await
     }
 
     async fn thaw(&self) {
-        self.over.run_until_cancelled(self.inside.thaw()).await;
+        self.stopped.run_until_cancelled(self.agent.thaw()).await;
     }
 
-    async fn has_saved(&self) -> bool {
-        self.drives.has_saved().await
+    async fn wait_firmware_saved(&self) -> bool {
+        self.drives.wait_firmware_saved().await
     }
 
     fn addresses(&self) -> Option<Vec<IpAddr>> {
-        self.inside.addresses()
+        self.agent.addresses()
     }
 
-    fn agent_silent_since(&self) -> Option<u64> {
-        self.inside.silent_since()
+    fn agent_unresponsive_since(&self) -> Option<u64> {
+        self.agent.unresponsive_since()
     }
 
-    fn cut_off(&self) -> Vec<(MacAddr, String)> {
-        self.cards.troubles()
+    fn disconnected_nics(&self) -> Vec<(MacAddr, String)> {
+        self.nics.problems()
     }
 
-    async fn used(&self) -> Option<Used> {
-        let (process, frames) = (self.machine.child().pid(), self.cards.counters().await);
-        let processors = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
+    async fn usage(&self) -> Option<GuestUsage> {
+        let (process, frames) = (self.machine.child().pid(), self.nics.counters().await);
+        let cpu_time = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
         let sectors = u64::try_from(rustix::fs::fstat(self.memory.fd()).ok()?.st_blocks).ok()?;
-        Some(Used {
+        Some(GuestUsage {
             process,
-            processors,
+            cpu_time,
             memory_bytes: sectors * 512,
             disks: self.drives.traffic(),
             received_bytes: frames.bytes_in,
@@ -559,32 +564,34 @@ impl Guest for QemuGuest {
         })
     }
 
-    fn written(&self) -> watch::Receiver<u64> {
+    fn console_position(&self) -> watch::Receiver<u64> {
         self.machine.console().written()
     }
 
-    async fn screen(&self) -> Result<Screen, GuestError> {
+    async fn screen(&self) -> Result<VncConnection, GuestError> {
         if !self.has_screen {
             return Err(GuestError("it has no screen".into()));
         }
-        self.machine.screen().await.map_err(failed("its screen"))
+        self.machine.screen().await.map_err(error_context("its screen"))
     }
 
-    async fn give_input(&self, screen: &Screen, input: &[u8]) -> Result<bool, GuestError> {
-        let Some(_running) = self.run.without_halts().await else { return Ok(false) };
+    async fn send_input(&self, screen: &VncConnection, input: &[u8]) -> Result<bool, GuestError> {
+        let Some(_running) = self.run.lock_running().await else { return Ok(false) };
         // QEMU stops a guest whose disk has failed by itself.
-        if !self.drives.troubles().is_empty() && !matches!(self.machine.status().await, Ok(Status::Running)) {
+        if !self.drives.stalled_volumes().is_empty()
+            && !matches!(self.machine.status().await, Ok(MachineStatus::Running))
+        {
             return Ok(false);
         }
-        screen.give(input).await.map(|()| true).map_err(failed("its screen"))
+        screen.send_input(input).await.map(|()| true).map_err(error_context("its screen"))
     }
 
-    fn type_in(&self, bytes: &[u8]) -> Typed {
-        match self.run.unless_paused(|| self.machine.console().type_in(bytes)) {
-            Some(Ok(0)) => Typed::Full,
-            Some(Ok(taken)) => Typed::Taken(taken),
+    fn write_console(&self, bytes: &[u8]) -> ConsoleWrite {
+        match self.run.unless_paused(|| self.machine.console().write_input(bytes)) {
+            Some(Ok(0)) => ConsoleWrite::Full,
+            Some(Ok(taken)) => ConsoleWrite::Accepted(taken),
             // A console that QEMU has closed accepts nothing; the end of its machine is reported elsewhere.
-            Some(Err(_)) | None => Typed::Shut,
+            Some(Err(_)) | None => ConsoleWrite::Paused,
         }
     }
 }

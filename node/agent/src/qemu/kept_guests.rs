@@ -1,9 +1,9 @@
-//! Guests that a daemon leaves to its next incarnation (safety rule 22): for each a file with everything except its
+//! Guests that a daemon keeps for its next incarnation (safety rule 22). Each has a file with everything except its
 //! memory, which a separate process holds.
 //!
-//! They are valid only during this boot of the host, and at the generation at which the guest was left. Every new owner
-//! raises the generation, so a guest is continued once or never. The files need no sync, since they have to outlive a
-//! process, not the host.
+//! They are valid only during this host boot, and at the generation at which they were kept. Every new owner raises the
+//! generation, so a guest resumes at most once. The files need no sync, since they have to outlive a process, not the
+//! host.
 
 use std::{
     collections::BTreeSet,
@@ -16,18 +16,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_cgroup::{Groups, Holder};
+use pollux_cgroup::{HolderCommand, NodeCgroups};
 use pollux_memory::GuestMemory;
 use pollux_replication::{ConsoleLog, GuestError};
 use pollux_state::id::{Generation, VmId, VolumeId};
-use pollux_wire::{limits::Limit, record};
+use pollux_wire::{limits::SizeLimit, record};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    super::host::{Left, Order},
+    super::host::{KeptGuestInfo, LaunchRequest},
     blocking,
-    drives::{cut_off, pack, still_sealed, unpack},
-    failed,
+    drives::{pack, reseal_state, truncated_state, unpack},
+    error_context,
 };
 
 /// The guests that are kept for the next incarnation. Cheap to clone.
@@ -37,14 +37,14 @@ pub(super) struct KeptGuests(Arc<Inner>);
 struct Inner {
     dir: PathBuf,
     boot: String,
-    groups: Groups,
-    holder: Holder,
+    cgroups: NodeCgroups,
+    holder: HolderCommand,
 }
 
 /// The header of a guest's file.
 #[derive(Serialize, Deserialize)]
-struct Record {
-    /// The boot id of the host when it was left.
+struct KeptGuestHeader {
+    /// The host's boot ID when the guest was kept.
     boot: String,
     generation: Generation,
     /// Position of the first kept byte of its console output.
@@ -53,85 +53,93 @@ struct Record {
     /// Console output after that which waited for a secondary.
     #[serde(default)]
     held: Vec<u8>,
-    /// The time since which it stands still, by the host's monotonic clock.
+    /// When it was paused, by the host's monotonic clock.
     #[serde(default)]
     since: Option<Duration>,
 }
 
 impl KeptGuests {
     /// Guests in `dir` (made if missing), on a host with the current boot id `boot`.
-    pub(super) fn open(dir: PathBuf, boot: String, groups: Groups, holder: Holder) -> io::Result<Self> {
+    pub(super) fn open(dir: PathBuf, boot: String, cgroups: NodeCgroups, holder: HolderCommand) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
-        Ok(Self(Arc::new(Inner { dir, boot, groups, holder })))
+        Ok(Self(Arc::new(Inner { dir, boot, cgroups, holder })))
     }
 
-    /// The guest that an earlier incarnation left here, if its next owner can continue with it.
-    pub(super) fn left(&self, vm: VmId) -> Option<Left> {
-        self.read(vm).ok().map(|(left, _)| left)
+    /// The guest that an earlier incarnation kept, if its next owner can resume it.
+    pub(super) fn info(&self, vm: VmId) -> Option<KeptGuestInfo> {
+        self.read(vm).ok().map(|(info, _)| info)
     }
 
-    /// Called when an incarnation begins. It may continue with the guests that earlier ones left if `left_at` permits
-    /// it; that function returns the generation at which the guest counts as left now. Discards all others. `written`: the
-    /// current generations of volumes.
-    pub(super) fn look(
+    /// At daemon start, adopts the kept guests for which `resume_generation` returns a generation to count them at, and
+    /// discards the rest. `written` gives the current volume generations.
+    pub(super) fn adopt_all(
         &self,
-        left_at: impl Fn(VmId, Generation) -> Option<Generation>,
+        resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
         written: impl Fn(VolumeId) -> Option<Generation>,
     ) -> Result<(), GuestError> {
-        let Inner { dir, groups, .. } = &*self.0;
-        let files = fs::read_dir(dir).map_err(failed("the guests that an earlier daemon left"))?;
+        let Inner { dir, cgroups, .. } = &*self.0;
+        let files = fs::read_dir(dir).map_err(error_context("the guests kept by an earlier daemon"))?;
         let names = files.flatten().filter_map(|file| file.file_name().into_string().ok());
-        let names: BTreeSet<String> = names.chain(groups.all_held()).collect();
+        let names: BTreeSet<String> = names.chain(cgroups.held_names()).collect();
         for name in names {
             let Some(vm) = name.strip_prefix("vm-").and_then(|number| number.parse().ok()).map(VmId) else {
                 // An incomplete file from an incarnation that was killed.
                 let _ = fs::remove_file(dir.join(name));
                 continue;
             };
-            if let Err(why) = self.count_as_now(vm, &left_at, &written) {
-                tracing::warn!(%vm, %why, "discarding the guest that an earlier daemon left");
-                self.forget(vm)?;
+            if let Err(why) = self.adopt(vm, &resume_generation, &written) {
+                tracing::warn!(%vm, %why, "discarding a guest kept by an earlier daemon");
+                self.discard(vm)?;
             }
         }
         Ok(())
     }
 
-    fn count_as_now(
+    fn adopt(
         &self,
         vm: VmId,
-        left_at: impl Fn(VmId, Generation) -> Option<Generation>,
+        resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
         written: impl Fn(VolumeId) -> Option<Generation>,
     ) -> Result<(), GuestError> {
-        let (left, state) = self.read(vm)?;
-        let over = || GuestError("it is over, or went on elsewhere".into());
-        let generation = left_at(vm, left.generation).ok_or_else(over)?;
-        self.0.groups.held(&vm.to_string()).map_err(failed("its memory, which is kept for a limited time"))?;
-        if generation == left.generation {
+        let (info, state) = self.read(vm)?;
+        let stale = || GuestError("it has stopped, or resumed elsewhere".into());
+        let generation = resume_generation(vm, info.generation).ok_or_else(stale)?;
+        self.0
+            .cgroups
+            .open_held(&vm.to_string())
+            .map_err(error_context("its memory, which is kept for a limited time"))?;
+        if generation == info.generation {
             return Ok(());
         }
-        // Its pair has ended, or an incarnation had the right to continue with it and did not, perhaps after a takeover in
-        // vain: nobody has written since.
-        self.write(vm, Left { generation, ..left }, &still_sealed(&state, written)?)
+        // Its pair has ended, or an incarnation could have resumed it and did not, perhaps after a failed takeover:
+        // nothing was written since.
+        self.write(vm, KeptGuestInfo { generation, ..info }, &reseal_state(&state, written)?)
     }
 
-    /// Leaves a paused guest. Until this has returned the next incarnation finds nothing.
-    pub(super) async fn leave(&self, vm: VmId, left: Left, memory: OwnedFd, state: Bytes) -> Result<(), GuestError> {
+    /// Keeps a paused guest. The next incarnation finds nothing until this has returned.
+    pub(super) async fn keep(
+        &self,
+        vm: VmId,
+        info: KeptGuestInfo,
+        memory: OwnedFd,
+        state: Bytes,
+    ) -> Result<(), GuestError> {
         let kept = self.clone();
         blocking(move || {
-            kept.0.groups.hold(&vm.to_string(), memory, &kept.0.holder).map_err(failed("its memory"))?;
-            let written = kept.write(vm, left, &state);
+            kept.0.cgroups.hold(&vm.to_string(), memory, &kept.0.holder).map_err(error_context("its memory"))?;
+            let written = kept.write(vm, info, &state);
             if written.is_err() {
-                kept.forget(vm)?;
+                kept.discard(vm)?;
             }
             written
         })
         .await
     }
 
-    fn write(&self, vm: VmId, left: Left, state: &Bytes) -> Result<(), GuestError> {
-        let Left { generation, log, held, since } = left;
+    fn write(&self, vm: VmId, info: KeptGuestInfo, state: &Bytes) -> Result<(), GuestError> {
+        let KeptGuestInfo { generation, log, held, since } = info;
         let (boot, console_start, console) = (self.0.boot.clone(), log.start, log.bytes);
-        let record = Record { boot, generation, console_start, console, held, since };
+        let record = KeptGuestHeader { boot, generation, console_start, console, held, since };
         let (path, unfinished) = (self.path(vm), self.0.dir.join("unfinished").with_extension(vm.to_string()));
         let bytes = pack(&record, state)?;
         let written = || {
@@ -140,44 +148,47 @@ impl KeptGuests {
             file.write_all(&bytes)?;
             fs::rename(&unfinished, &path)
         };
-        written().map_err(failed("the state for the next daemon"))
+        written().map_err(error_context("the state for the next daemon"))
     }
 
-    /// Takes a guest with which this incarnation has the right to continue: its memory, its device state, and the time since which
-    /// it stands still.
-    pub(super) async fn take(&self, order: &Order) -> Result<(GuestMemory, Bytes, Option<Duration>), GuestError> {
-        let (kept, vm) = (self.clone(), order.vm);
-        let (called, bytes) = (order.spec.name.clone(), super::video::file_bytes(&order.spec));
+    /// Takes a guest that this incarnation may resume: its memory, device state and pause time.
+    pub(super) async fn take(
+        &self,
+        request: &LaunchRequest,
+    ) -> Result<(GuestMemory, Bytes, Option<Duration>), GuestError> {
+        let (kept, vm) = (self.clone(), request.vm);
+        let (name, bytes) = (request.spec.name.clone(), super::video::memory_file_bytes(&request.spec));
         blocking(move || {
-            let (left, state) = kept.read(vm)?;
-            let file = kept.0.groups.held(&vm.to_string()).map_err(failed("its memory"))?;
-            let memory = GuestMemory::of(&called, bytes, file.into()).map_err(failed("its memory"))?;
-            Ok((memory, state, left.since))
+            let (info, state) = kept.read(vm)?;
+            let file = kept.0.cgroups.open_held(&vm.to_string()).map_err(error_context("its memory"))?;
+            let memory = GuestMemory::from_fd(&name, bytes, file.into()).map_err(error_context("its memory"))?;
+            Ok((memory, state, info.since))
         })
         .await
     }
 
-    fn read(&self, vm: VmId) -> Result<(Left, Bytes), GuestError> {
-        let packed = Bytes::from(fs::read(self.path(vm)).map_err(failed("the state that the previous daemon left"))?);
-        let (head, state) = unpack(&packed).ok_or_else(cut_off)?;
-        let Record { boot, generation, console_start: start, console: bytes, held, since } =
-            record::decode(head, Limit::State).map_err(failed("the state that the previous daemon left"))?;
+    fn read(&self, vm: VmId) -> Result<(KeptGuestInfo, Bytes), GuestError> {
+        let packed =
+            Bytes::from(fs::read(self.path(vm)).map_err(error_context("the state saved by the previous daemon"))?);
+        let (head, state) = unpack(&packed).ok_or_else(truncated_state)?;
+        let KeptGuestHeader { boot, generation, console_start: start, console: bytes, held, since } =
+            record::decode(head, SizeLimit::State).map_err(error_context("the state saved by the previous daemon"))?;
         if boot != self.0.boot {
-            return Err(GuestError("the host has rebooted since its guest was left".into()));
+            return Err(GuestError("the host has rebooted since the guest was kept".into()));
         }
-        Ok((Left { generation, log: ConsoleLog { start, bytes }, held, since }, packed.slice_ref(state)))
+        Ok((KeptGuestInfo { generation, log: ConsoleLog { start, bytes }, held, since }, packed.slice_ref(state)))
     }
 
     /// Frees the memory of a guest with which nobody will continue. Blocks. After an error somebody still could.
-    pub(super) fn forget(&self, vm: VmId) -> Result<(), GuestError> {
+    pub(super) fn discard(&self, vm: VmId) -> Result<(), GuestError> {
         match fs::remove_file(self.path(vm)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(failed("the guest that an earlier daemon left")(error));
+                return Err(error_context("the guest kept by an earlier daemon")(error));
             }
             _ => {}
         }
-        if let Err(error) = self.0.groups.let_go(&vm.to_string()) {
-            tracing::error!(%vm, %error, "cannot free the memory of a guest that an earlier daemon left");
+        if let Err(error) = self.0.cgroups.release(&vm.to_string()) {
+            tracing::error!(%vm, %error, "cannot free the memory of a guest kept by an earlier daemon");
         }
         Ok(())
     }

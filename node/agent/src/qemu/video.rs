@@ -15,29 +15,29 @@ use pollux_replication::GuestError;
 use pollux_state::vm::VmSpec;
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::failed;
+use super::error_context;
 
 const PAGES: u64 = VIDEO_BYTES / PAGE_BYTES as u64;
 
 /// The size of a VM's memory file.
-pub(super) fn file_bytes(spec: &VmSpec) -> u64 {
+pub(super) fn memory_file_bytes(spec: &VmSpec) -> u64 {
     (spec.memory_mib << 20) + if spec.screen { VIDEO_BYTES } else { 0 }
 }
 
-fn pages_in(memory: &GuestMemory) -> Range<u64> {
+fn video_pages(memory: &GuestMemory) -> Range<u64> {
     memory.pages() - PAGES..memory.pages()
 }
 
 /// The device state of a guest with a screen as QEMU loads it: with the video memory whose copy is in `memory`.
-pub(super) fn completed(state: Bytes, memory: &GuestMemory) -> Bytes {
-    let Range { start, end } = pages_in(memory);
+pub(super) fn append_to_state(state: Bytes, memory: &GuestMemory) -> Bytes {
+    let Range { start, end } = video_pages(memory);
     // A hole would be filled by reading it, and the guest waits.
     let first = |from: u64| Some(memory.next_data(from)).filter(|page| *page < end);
     let pages: Vec<u64> = successors(first(start), |page| first(page + 1)).map(|page| page - start).collect();
     pollux_qemu::with_video(state, &pages, |page, into| memory.read_page(start + page, into))
 }
 
-/// Keeps the copy. Only for a machine that has its guest: the video memory of a standby is empty.
+/// Maintains the copy. Only for a machine with a loaded guest: a standby's video memory is empty.
 pub(super) struct VideoCopy {
     video: Arc<VideoMemory>,
     memory: Arc<GuestMemory>,
@@ -52,21 +52,25 @@ impl VideoCopy {
     /// Has the tracker report writes to the video memory. The first time, any page of it may differ, and is added to `written`.
     pub(super) fn track(&mut self, tracker: &mut DirtyTracker, written: &mut PageSet) -> Result<(), GuestError> {
         if !self.is_tracked {
-            tracker.also_track(self.video.address(), pages_in(&self.memory)).map_err(failed("its video memory"))?;
-            written.insert_range(pages_in(&self.memory));
+            tracker
+                .also_track(self.video.address(), video_pages(&self.memory))
+                .map_err(error_context("its video memory"))?;
+            written.insert_range(video_pages(&self.memory));
             self.is_tracked = true;
         }
         Ok(())
     }
 
     /// Copies the `written` pages of the video memory, and takes those out of the set that the copy had already.
-    pub(super) fn follow(&self, written: &mut PageSet) -> Result<(), GuestError> {
-        let (pages, mut now, mut copy) = (pages_in(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);
+    pub(super) fn copy_dirty(&self, written: &mut PageSet) -> Result<(), GuestError> {
+        let (pages, mut now, mut copy) = (video_pages(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);
         for page in pages.clone() {
             if !written.contains(page) {
                 continue;
             }
-            self.video.read((page - pages.start) * PAGE_BYTES as u64, &mut now).map_err(failed("its video memory"))?;
+            self.video
+                .read((page - pages.start) * PAGE_BYTES as u64, &mut now)
+                .map_err(error_context("its video memory"))?;
             if self.memory.next_data(page) == page {
                 self.memory.read_page(page, &mut copy);
             } else {
@@ -82,7 +86,7 @@ impl VideoCopy {
     }
 
     /// Copies all of it.
-    pub(super) fn renew(&self) -> Result<(), GuestError> {
-        self.follow(&mut PageSet::full(self.memory.pages()))
+    pub(super) fn copy_all(&self) -> Result<(), GuestError> {
+        self.copy_dirty(&mut PageSet::full(self.memory.pages()))
     }
 }

@@ -1,61 +1,61 @@
-//! Forecasts for faults on purpose: the fate of each VM, and the reasons against them.
+//! Fault injection forecasts: the impact on each VM, and what blocks the fault.
 
 use pollux_api::{ApiError, ErrorCode, FaultForecast, Problem, ProblemCode, VmFate, VmForecast};
 
-use super::{super::exit::Failure, name};
+use super::{super::exit::CliError, fault_name};
 
 /// `kill n2: web continues on n3, db restarts on n1, cron would be down`
 pub(super) fn text(forecast: &FaultForecast) -> String {
-    let vms: Vec<String> = forecast.vms.iter().map(fate).collect();
-    let vms = if vms.is_empty() { "no VM is concerned".to_owned() } else { vms.join(", ") };
-    format!("{} {}: {vms}\n", name(forecast.fault), forecast.node)
+    let vms: Vec<String> = forecast.vms.iter().map(vm_impact).collect();
+    let vms = if vms.is_empty() { "no VM is affected".to_owned() } else { vms.join(", ") };
+    format!("{} {}: {vms}\n", fault_name(forecast.fault), forecast.node)
 }
 
-fn fate(forecast: &VmForecast) -> String {
+fn vm_impact(forecast: &VmForecast) -> String {
     let VmForecast { vm, fate, to } = forecast;
     let on = to.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
     match fate {
         VmFate::Continues => format!("{vm} continues{on}"),
         VmFate::Restarts => format!("{vm} restarts{on}"),
         VmFate::Down => format!("{vm} would be down"),
-        VmFate::Unprotected => format!("{vm} loses its second node"),
+        VmFate::Unprotected => format!("{vm} loses its secondary"),
     }
 }
 
-/// The problems of a forecast that no wait ends: VMs would be down.
+/// The problems that waiting cannot resolve: VMs that would be down.
 pub(super) fn losses(forecast: &FaultForecast) -> impl Iterator<Item = &Problem> {
     let down = forecast.vms.iter().filter(|vm| vm.fate == VmFate::Down);
-    let whats: Vec<String> = down.map(VmForecast::loss).collect();
+    let messages: Vec<String> = down.map(VmForecast::outage_message).collect();
     // Daemons before 0.4.0 send no code.
     forecast.problems.iter().filter(move |problem| {
         problem.code == ProblemCode::FaultStopsVm
-            || (problem.code == ProblemCode::Unknown && whats.iter().any(|what| problem.what.starts_with(what)))
+            || (problem.code == ProblemCode::Unknown && messages.iter().any(|what| problem.what.starts_with(what)))
     })
 }
 
-/// Refuses faults that could not begin now. What is impossible comes first, because nobody can accept it.
-pub(super) fn judge_all(plan: &[FaultForecast]) -> Result<(), Failure> {
+/// Rejects faults that cannot start now. Impossible faults are listed first, since `--accept` cannot override them.
+pub(super) fn check_plan(plan: &[FaultForecast]) -> Result<(), CliError> {
     let impossible: Vec<&Problem> = plan.iter().filter_map(|fault| fault.impossible.as_ref()).collect();
     let problems = plan.iter().flat_map(|fault| &fault.problems);
-    let Some(first) = impossible.first() else { return judge(problems) };
-    Err(refused(impossible.iter().copied().chain(problems), first.todo.clone()))
+    let Some(first) = impossible.first() else { return check_problems(problems) };
+    Err(rejection(impossible.iter().copied().chain(problems), first.todo.clone()))
 }
 
-/// Refuses faults for these problems.
-pub(super) fn judge<'a>(mut problems: impl Iterator<Item = &'a Problem>) -> Result<(), Failure> {
+/// Fails if there are any problems.
+pub(super) fn check_problems<'a>(mut problems: impl Iterator<Item = &'a Problem>) -> Result<(), CliError> {
     let Some(first) = problems.next() else { return Ok(()) };
-    Err(refused(std::iter::once(first).chain(problems), first.todo_or_accept()))
+    Err(rejection(std::iter::once(first).chain(problems), first.advice_or_accept()))
 }
 
 /// Names each problem once.
-fn refused<'a>(problems: impl Iterator<Item = &'a Problem>, todo: String) -> Failure {
-    let mut whats: Vec<&str> = Vec::new();
+fn rejection<'a>(problems: impl Iterator<Item = &'a Problem>, todo: String) -> CliError {
+    let mut messages: Vec<&str> = Vec::new();
     for Problem { what, .. } in problems {
-        if !whats.contains(&what.as_str()) {
-            whats.push(what);
+        if !messages.contains(&what.as_str()) {
+            messages.push(what);
         }
     }
-    ApiError::new(ErrorCode::FaultRejected, format!("refused: {}", whats.join("; "))).todo(todo).into()
+    ApiError::new(ErrorCode::FaultRejected, format!("refused: {}", messages.join("; "))).todo(todo).into()
 }
 
 #[cfg(test)]
@@ -63,10 +63,10 @@ mod tests {
     use pollux_api::FaultKind;
 
     use super::*;
-    use crate::exit::Exit;
+    use crate::exit::CliExit;
 
     #[test]
-    fn a_forecast_is_one_line_and_each_reason_is_told_once() {
+    fn forecast_is_one_line_with_unique_reasons() {
         let vm = |vm: &str, fate, to: Option<&str>| VmForecast { vm: vm.into(), fate, to: to.map(str::to_owned) };
         let vms = vec![
             vm("cron", VmFate::Down, None),
@@ -78,12 +78,12 @@ mod tests {
         let problems = vec![other, problem.clone(), problem];
         let forecast = FaultForecast { node: "n2".into(), fault: FaultKind::Kill, vms, problems, impossible: None };
         assert_eq!(text(&forecast), "kill n2: cron would be down, db restarts on n1, web continues on n3\n");
-        let refused = judge(forecast.problems.iter()).unwrap_err();
+        let refused = check_problems(forecast.problems.iter()).unwrap_err();
         assert_eq!(refused.message, "refused: volume db is not in sync; VM cron would be down");
-        let refused = judge(losses(&forecast)).unwrap_err();
-        assert_eq!((refused.exit, refused.message.as_str()), (Exit::Conflict, "refused: VM cron would be down"));
+        let refused = check_problems(losses(&forecast)).unwrap_err();
+        assert_eq!((refused.exit, refused.message.as_str()), (CliExit::Conflict, "refused: VM cron would be down"));
         assert!(refused.todo.starts_with("protect it; or accept it"), "{refused:?}");
-        assert_eq!(judge(std::iter::empty()), Ok(()));
+        assert_eq!(check_problems(std::iter::empty()), Ok(()));
 
         let mut older = forecast.clone();
         older.problems.iter_mut().for_each(|problem| problem.code = ProblemCode::Unknown);
@@ -91,8 +91,8 @@ mod tests {
 
         let impossible =
             Some(Problem::new(ProblemCode::FaultImpossible, "nothing would start n2 again", "make it a service"));
-        let refused = judge_all(&[FaultForecast { impossible, ..forecast }]).unwrap_err();
+        let refused = check_plan(&[FaultForecast { impossible, ..forecast }]).unwrap_err();
         assert!(refused.message.starts_with("refused: nothing would start n2 again; volume db"), "{refused:?}");
-        assert_eq!(refused.todo, "make it a service", "nobody can accept that");
+        assert_eq!(refused.todo, "make it a service", "it cannot be overridden");
     }
 }

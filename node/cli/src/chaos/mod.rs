@@ -1,4 +1,4 @@
-//! `pollux chaos`: faults on purpose, to see whether VMs survive them. A run of them is the work of the package `pollux-chaos`.
+//! `pollux chaos`: fault injection, to test whether VMs survive. The `pollux-chaos` package implements complete runs.
 
 mod forecast;
 mod run;
@@ -9,171 +9,171 @@ use clap::{Args, Subcommand, ValueEnum};
 use pollux_api::{AbortFaults, AllowFaults, ChaosView, FaultKind, FaultView, InjectFault};
 
 use super::{
-    Context,
-    exit::Failure,
-    output::{list, moment, show, table},
+    CliContext,
+    exit::CliError,
+    output::{format_time, list, show, table},
 };
 
-/// Verbs about faults on purpose.
+/// Fault injection commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Chaos {
-    /// Break a cluster on purpose, and tell whether it held.
+pub(crate) enum ChaosCommand {
+    /// Inject a series of faults into a cluster, and report whether it survived.
     #[command(after_help = run::EXAMPLES)]
-    Run(run::Run),
-    /// Permit faults on purpose for a time. Without a permission nobody can break a node.
-    #[command(after_help = ALLOW)]
-    Allow(Allow),
-    /// Break a node on purpose, for a time. That needs a permission, and a cluster that is well.
-    #[command(after_help = INJECT)]
-    Inject(Inject),
-    /// End the fault on purpose, and withdraw the permission.
-    #[command(after_help = ABORT)]
+    Run(run::ChaosRunArgs),
+    /// Allow fault injection for a limited time. Without this permission no fault can be injected.
+    #[command(after_help = ALLOW_HELP)]
+    Allow(AllowArgs),
+    /// Inject a time-limited fault into a node. Requires a permission and a healthy cluster.
+    #[command(after_help = INJECT_HELP)]
+    Inject(InjectArgs),
+    /// End the injected fault and revoke the permission.
+    #[command(after_help = ABORT_HELP)]
     Abort {
-        /// Name of the user who decides this; recorded.
+        /// Name of the responsible user, for the record.
         #[arg(long, value_name = "WHO")]
         operator: Option<String>,
     },
-    /// Show the permission, the fault in force, and the effect of each kind of fault.
+    /// Show the permission, the active fault, and the effect of each kind of fault.
     List,
 }
 
-const ALLOW: &str = "Example:
+const ALLOW_HELP: &str = "Example:
   pollux chaos allow 2h --node n2 --node n3 --faults kill,cut \\
       --at-most 6 --operator YOU
 
-It breaks nothing yet: see `pollux chaos inject --help`. The permission ends by itself, or with `pollux chaos abort`.";
+This injects no fault yet: see `pollux chaos inject --help`. The permission expires, or ends with `pollux chaos abort`.";
 
-const INJECT: &str = "Examples:
+const INJECT_HELP: &str = "Examples:
   pollux chaos inject n2 kill --dry-run
   pollux chaos inject n2 kill --for 2m --accept cron
   pollux chaos inject web kill-vm
 
-One node has a fault at a time, and each ends by itself. It is refused for any problem in `pollux cluster status`, and for any VM that would be down,
-unless you accept that by a word in the message.";
+Only one node has a fault at a time, and every fault expires. It is refused if `pollux cluster status` shows a problem or a VM would be down,
+unless you pass a word of the message to --accept.";
 
-const ABORT: &str = "A node that cannot hear of this, such as one that is cut off, ends its fault when its time is over, or its daemon is restarted there.";
+const ABORT_HELP: &str = "An unreachable node, such as a partitioned one, ends its fault when the time is up or when its daemon is restarted locally.";
 
 /// Arguments of `chaos allow`.
 #[derive(Debug, Args)]
-pub(crate) struct Allow {
-    /// Validity of the permission, such as `2h`; a day at most.
+pub(crate) struct AllowArgs {
+    /// Duration of the permission, such as `2h`; at most one day.
     #[arg(value_name = "TIME", value_parser = humantime::parse_duration)]
     time: Duration,
-    /// Name of the user who is responsible; recorded, and shown while a node is broken.
+    /// Name of the responsible user; recorded, and shown while a fault is active.
     #[arg(long, value_name = "WHO")]
     operator: String,
-    /// A node that may have faults; repeatable. Without --node and --label: every node.
+    /// Allow faults on this node; repeatable. Without --node and --label: every node.
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<String>,
-    /// Nodes with this label may have faults; repeated: with all of them.
+    /// Allow faults on nodes with this label; if repeated, nodes must have all labels.
     #[arg(long = "label", value_name = "LABEL")]
     labels: Vec<String>,
     /// Permitted kinds, separated by commas. Without this option: all but `reset`. `pollux chaos list` explains them.
     #[arg(long, value_enum, value_delimiter = ',')]
-    faults: Vec<Kind>,
-    /// Greatest number of faults.
+    faults: Vec<FaultKindArg>,
+    /// Maximum number of faults.
     #[arg(long, default_value_t = 10, value_name = "NUMBER")]
     at_most: u32,
 }
 
 /// Arguments of `chaos inject`.
 #[derive(Debug, Args)]
-pub(crate) struct Inject {
+pub(crate) struct InjectArgs {
     /// The node; for `kill-vm`, the VM.
     #[arg(value_name = "NODE|VM")]
     victim: String,
     /// The fault.
     #[arg(value_enum, value_name = "FAULT")]
-    fault: Kind,
-    /// Its length, from 1s to 10m. `kill-vm`, `restart` and `reset` are over at once.
+    fault: FaultKindArg,
+    /// Duration, from 1s to 10m. `kill-vm`, `restart` and `reset` are instantaneous.
     #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
     time: Duration,
-    /// Accept a problem by the name of each VM in it, or by a word in one without VMs; repeatable.
+    /// Accept a problem by naming each VM in it or, if it has no VMs, a word of its message; repeatable.
     #[arg(long, value_name = "WORD")]
     accept: Vec<String>,
-    /// Change nothing: show the fate of each VM, and the reasons against the fault.
+    /// Only show the impact on each VM and what blocks the fault.
     #[arg(long)]
     dry_run: bool,
 }
 
 /// The kinds of faults, each with its effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
-    /// The daemon and its VMs die, and stay away for the time of the fault.
+pub(crate) enum FaultKindArg {
+    /// The daemon and its VMs are killed, and stay down for the duration of the fault.
     Kill,
-    /// The process of one VM dies.
+    /// The process of one VM is killed.
     KillVm,
-    /// The daemon stops, and wakes up again. Its VMs run, and lose their network.
+    /// The daemon is suspended, then resumed. Its VMs keep running but lose their network.
     Pause,
     /// The daemon restarts as for an upgrade.
     Restart,
-    /// Nothing passes between the node and others.
+    /// The node is partitioned from other nodes.
     Cut,
-    /// Messages of the node reach others later.
+    /// The node's messages to other nodes are delayed.
     Slow,
-    /// Some of what passes between the node and others is lost.
+    /// Some packets between the node and other nodes are dropped.
     Lose,
-    /// The node's pools, or its log, have no room.
+    /// The node's pools or its log run out of space.
     Full,
-    /// The node's pools, or its log, fail.
+    /// The node's pools or its log return I/O errors.
     IoError,
-    /// The node's pools, or its log, are slow.
+    /// The node's pools or its log are slow.
     IoSlow,
-    /// The daemon's clock is an hour ahead. That of the host stays right.
+    /// The daemon's clock is an hour ahead. The host's clock is unchanged.
     Clock,
-    /// The host reboots at once, as after a power cut. A permission has to name this one.
+    /// The host reboots immediately, as after a power cut. Must be allowed explicitly.
     Reset,
 }
 
-impl From<Kind> for FaultKind {
-    fn from(kind: Kind) -> Self {
+impl From<FaultKindArg> for FaultKind {
+    fn from(kind: FaultKindArg) -> Self {
         match kind {
-            Kind::Kill => Self::Kill,
-            Kind::KillVm => Self::KillVm,
-            Kind::Pause => Self::Pause,
-            Kind::Restart => Self::Restart,
-            Kind::Cut => Self::Cut,
-            Kind::Slow => Self::Slow,
-            Kind::Lose => Self::Lose,
-            Kind::Full => Self::Full,
-            Kind::IoError => Self::IoError,
-            Kind::IoSlow => Self::IoSlow,
-            Kind::Clock => Self::Clock,
-            Kind::Reset => Self::Reset,
+            FaultKindArg::Kill => Self::Kill,
+            FaultKindArg::KillVm => Self::KillVm,
+            FaultKindArg::Pause => Self::Pause,
+            FaultKindArg::Restart => Self::Restart,
+            FaultKindArg::Cut => Self::Cut,
+            FaultKindArg::Slow => Self::Slow,
+            FaultKindArg::Lose => Self::Lose,
+            FaultKindArg::Full => Self::Full,
+            FaultKindArg::IoError => Self::IoError,
+            FaultKindArg::IoSlow => Self::IoSlow,
+            FaultKindArg::Clock => Self::Clock,
+            FaultKindArg::Reset => Self::Reset,
         }
     }
 }
 
-/// Runs a verb.
-pub(crate) async fn run(context: &Context, verb: Chaos) -> Result<(), Failure> {
-    let Context { client, format, .. } = context;
+/// Runs a subcommand.
+pub(crate) async fn run(context: &CliContext, verb: ChaosCommand) -> Result<(), CliError> {
+    let CliContext { client, format, .. } = context;
     let view = match verb {
-        Chaos::Run(verb) => return Box::pin(run::run(context, verb)).await,
-        Chaos::Allow(Allow { time, operator, nodes, labels, faults, at_most }) => {
+        ChaosCommand::Run(verb) => return Box::pin(run::run(context, verb)).await,
+        ChaosCommand::Allow(AllowArgs { time, operator, nodes, labels, faults, at_most }) => {
             let faults = faults.into_iter().map(FaultKind::from).collect();
             let request = AllowFaults { for_s: time.as_secs(), operator, at_most, nodes, labels, faults };
             client.allow_faults(&request).await?
         }
-        Chaos::Inject(Inject { victim, fault, time, accept, dry_run }) => {
+        ChaosCommand::Inject(InjectArgs { victim, fault, time, accept, dry_run }) => {
             let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            let request = if fault == Kind::KillVm {
+            let request = if fault == FaultKindArg::KillVm {
                 InjectFault::kill_vm(victim)
             } else {
                 InjectFault::new(victim, fault.into(), for_ms)
             };
             let request = InjectFault { accept, ..request };
             if dry_run {
-                let told = client.forecast_fault(&request).await?;
-                show(*format, &told, forecast::text)?;
-                return forecast::judge_all(&[told]);
+                let report = client.forecast_fault(&request).await?;
+                show(*format, &report, forecast::text)?;
+                return forecast::check_plan(&[report]);
             }
-            let begun = client.inject_fault(&request).await?;
-            return show(*format, &begun, |fault| format!("{}\n", told(fault)));
+            let injected = client.inject_fault(&request).await?;
+            return show(*format, &injected, |fault| format!("{}\n", describe_fault(fault)));
         }
-        Chaos::Abort { operator } => {
+        ChaosCommand::Abort { operator } => {
             client.abort_faults(&AbortFaults { operator: operator.unwrap_or_default() }).await?
         }
-        Chaos::List => {
+        ChaosCommand::List => {
             return show(*format, &client.chaos().await?, |view| format!("{}\n{}", text(view), effects()));
         }
     };
@@ -184,36 +184,36 @@ fn text(view: &ChaosView) -> String {
     let permission = view.permission.as_ref().map_or_else(
         || "no faults".to_owned(),
         |it| {
-            let (nodes, until) = (it.nodes.join(", "), moment(it.until));
+            let (nodes, until) = (it.nodes.join(", "), format_time(it.until));
             format!("{} more until {until}, on {nodes} ({})", it.left, it.operator)
         },
     );
     let mut rows = vec![("allowed", permission)];
     if let Some(it) = &view.permission {
-        rows.push(("kinds", it.faults.iter().copied().map(name).collect::<Vec<_>>().join(", ")));
+        rows.push(("kinds", it.faults.iter().copied().map(fault_name).collect::<Vec<_>>().join(", ")));
     }
-    rows.push(("in force", view.fault.as_ref().map_or_else(|| "none".to_owned(), told)));
+    rows.push(("active", view.fault.as_ref().map_or_else(|| "none".to_owned(), describe_fault)));
     list(rows)
 }
 
-/// `n2 is down on purpose until 14:05:10 UTC (ada)`
-fn told(fault: &FaultView) -> String {
+/// One line with the node, its fault, the end time and the operator.
+fn describe_fault(fault: &FaultView) -> String {
     let vm = fault.vm.as_ref().map(|vm| format!(": {vm}")).unwrap_or_default();
     format!("{} is {}{vm}", fault.node, fault.text)
 }
 
-fn name(fault: FaultKind) -> String {
-    let kind = Kind::value_variants().iter().find(|kind| FaultKind::from(**kind) == fault);
-    kind.and_then(Kind::to_possible_value).map(|word| word.get_name().to_owned()).unwrap_or_default()
+fn fault_name(fault: FaultKind) -> String {
+    let kind = FaultKindArg::value_variants().iter().find(|kind| FaultKind::from(**kind) == fault);
+    kind.and_then(FaultKindArg::to_possible_value).map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
 /// The kinds of faults, with what each does.
 fn effects() -> String {
-    let row = |kind: &Kind| {
+    let row = |kind: &FaultKindArg| {
         let word = kind.to_possible_value()?;
         Some([word.get_name().to_owned(), word.get_help().map(ToString::to_string).unwrap_or_default()])
     };
-    table(["FAULT", "EFFECT"], &[], Kind::value_variants().iter().filter_map(row))
+    table(["FAULT", "EFFECT"], &[], FaultKindArg::value_variants().iter().filter_map(row))
 }
 
 #[cfg(test)]
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_allowed_what_is_said_and_what_is_broken_now() {
+    fn shows_permission_and_active_fault() {
         assert!(text(&ChaosView::default()).contains("no faults"));
         let permission = PermissionView {
             operator: "ada".into(),
@@ -243,13 +243,13 @@ mod tests {
             aborted: false,
             text: "down on purpose until 14:05:10 UTC (ada)".into(),
         };
-        let told = text(&ChaosView { permission: Some(permission), fault: Some(fault) });
+        let report = text(&ChaosView { permission: Some(permission), fault: Some(fault) });
         for part in [
             "5 more until 2023-11-14T22:13:20Z, on n2, n3 (ada)",
             "kill, io-slow",
             "n2 is down on purpose until 14:05:10 UTC (ada)",
         ] {
-            assert!(told.contains(part), "{part} is missing: {told}");
+            assert!(report.contains(part), "{part} is missing: {report}");
         }
         assert!(effects().contains("io-error"), "{}", effects());
     }

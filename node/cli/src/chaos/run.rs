@@ -1,4 +1,4 @@
-//! `pollux chaos run`: a line for each fault, and the verdict. The cluster is a lab of the run's own, or it is on real hosts.
+//! `pollux chaos run`: prints a line per fault, then the verdict. Runs in a dedicated lab or on real hosts.
 
 mod hosts;
 mod lab;
@@ -7,124 +7,125 @@ use std::path::Path;
 
 use clap::Args;
 use pollux_chaos::{
-    course::Script,
-    options::{NotBegun, Options},
+    options::{ChaosRunOptions, RunSetupError},
     outputs,
-    record::Record,
+    record::RunRecord,
+    schedule::FaultScript,
     verdict::{Judgement, Verdict, judge},
 };
-use pollux_wire::fault::in_words;
+use pollux_wire::fault::error_chain;
 use serde_json::json;
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
-    output::{Format, emit, note, show},
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{OutputFormat, emit, note, show},
 };
 
-pub(super) const EXAMPLES: &str = "\
-Faults by chance, in three nodes on this machine, as root:
+pub(super) const EXAMPLES: &str = "Random faults, in three nodes on this machine, as root:
   pollux chaos run --lab                 # for 5 minutes
   pollux chaos run --lab --for 1h --seed 7
 A scenario, and its results for a CI server:
   pollux chaos run failover.toml --lab --junit chaos.xml
-Your own cluster, from a machine that is no node, once faults are allowed:
+Your own cluster, from a machine outside it, once faults are allowed:
   pollux chaos run monthly.toml --via n1,n2,n3 --dry-run
   pollux chaos run monthly.toml --via n1,n2,n3
 
-The manual has the format of the files (docs/cli.md, \"A scenario of faults\") and a monthly exercise (docs/hosts.md). The directory chaos-SEED has \
-the report for a browser, and run.toml, which repeats the faults.
+The manual has the format of the files (docs/cli.md, \"A scenario of faults\") and a monthly exercise (docs/hosts.md). The directory chaos-SEED has the report for a browser, and run.toml, which repeats the faults.
 
-The exit code is 0 for PASS, 11 for FAIL, and 12 for INCONCLUSIVE: no rule was broken, but too little was looked at.";
+The exit code is 0 for PASS, 11 for FAIL, and 12 for INCONCLUSIVE: no rule was broken, but too little was checked.";
 
 /// Arguments of `chaos run`.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct ChaosRunArgs {
     #[command(flatten)]
-    options: Options,
+    options: ChaosRunOptions,
 }
 
-pub(super) async fn run(context: &Context, verb: Run) -> Result<(), Failure> {
-    let Run { options } = verb;
+pub(super) async fn run(context: &CliContext, verb: ChaosRunArgs) -> Result<(), CliError> {
+    let ChaosRunArgs { options } = verb;
     if options.lab { lab::run(context, options).await } else { hosts::run(context, options).await }
 }
 
-/// Makes sure that the files of a run can be written, before any time goes into it.
-fn begin(out: &Path, options: &Options) -> Result<(), Failure> {
-    outputs::begin(out, options.junit.as_deref()).map_err(|error| {
-        Failure::new(Exit::Conflict, format!("{error:#}")).todo("name a directory for the report: --out DIR")
+/// Checks up front that the run's output files can be written.
+fn prepare_outputs(out: &Path, options: &ChaosRunOptions) -> Result<(), CliError> {
+    outputs::prepare(out, options.junit.as_deref()).map_err(|error| {
+        CliError::new(CliExit::Conflict, format!("{error:#}")).todo("name a directory for the report: --out DIR")
     })
 }
 
-/// Writes the reports of a run that is over, and ends with its verdict.
-fn conclude(
-    format: Format,
+/// Writes the reports of a finished run and returns its verdict.
+fn finish_run(
+    format: OutputFormat,
     out: &Path,
-    options: &Options,
-    mut record: Record,
-    script: Option<&Script>,
-) -> Result<(), Failure> {
+    options: &ChaosRunOptions,
+    mut record: RunRecord,
+    script: Option<&FaultScript>,
+) -> Result<(), CliError> {
     let judgement = judge(&record);
-    let (verdict, reason) = (judgement.verdict.word(), judgement.reason(&record));
-    let report = outputs::all(out, options.junit.as_deref(), &mut record, script)
-        .map_err(|error| Failure::new(Exit::Internal, format!("{verdict}  {reason}; without a report: {error:#}")))?;
-    // A path may have bytes that no JSON can.
+    let (verdict, reason) = (judgement.verdict.as_str(), judgement.reason(&record));
+    let report = outputs::write_all(out, options.junit.as_deref(), &mut record, script).map_err(|error| {
+        CliError::new(CliExit::Internal, format!("{verdict}  {reason}; without a report: {error:#}"))
+    })?;
+    // A path may contain bytes that JSON cannot represent.
     let shown = report.display().to_string();
     let value = json!({ "verdict": verdict.to_lowercase(), "reason": reason, "seed": record.seed, "report": shown });
     show(format, &value, |_| format!("{verdict}  {reason}\n      {shown}\n"))?;
-    ended(&judgement)
+    verdict_result(&judgement)
 }
 
-/// The lines of a run are for people: scripts get them beside their value.
-fn told(format: Format, line: &str) {
+/// Prints a progress line; to standard error if the output is JSON or YAML.
+fn print_progress(format: OutputFormat, line: &str) {
     match format {
-        // A reader that has gone does not end the run.
-        Format::Table => drop(emit(&format!("{line}\n"))),
-        Format::Json | Format::Yaml => note(line),
+        // A closed pipe does not stop the run.
+        OutputFormat::Table => drop(emit(&format!("{line}\n"))),
+        OutputFormat::Json | OutputFormat::Yaml => note(line),
     }
 }
 
 /// The exit code for the verdict.
-fn ended(judgement: &Judgement) -> Result<(), Failure> {
+fn verdict_result(judgement: &Judgement) -> Result<(), CliError> {
     let (exit, what) = match judgement.verdict {
         Verdict::Pass => return Ok(()),
-        Verdict::Fail => (Exit::Broken, "the cluster did not hold"),
-        Verdict::Inconclusive => (Exit::Inconclusive, "nobody can tell whether the cluster held"),
+        Verdict::Fail => (CliExit::Broken, "the cluster failed the test"),
+        Verdict::Inconclusive => (CliExit::Inconclusive, "the test was inconclusive"),
     };
     let todo = judgement.findings.first().map(|finding| finding.todo.clone()).unwrap_or_default();
-    Err(Failure::new(exit, what).todo(todo))
+    Err(CliError::new(exit, what).todo(todo))
 }
 
-impl From<NotBegun> for Failure {
-    fn from(error: NotBegun) -> Self {
+impl From<RunSetupError> for CliError {
+    fn from(error: RunSetupError) -> Self {
         match &error {
-            NotBegun::Unread { .. } => Self::from_error(Exit::Usage, &error),
-            NotBegun::NoScenario { error: inner, .. } => Self::usage(in_words(&error)).todo(inner.todo.clone()),
-            NotBegun::Misfit(_) => Self::from_error(Exit::Conflict, &error).todo("change the scenario"),
+            RunSetupError::Unreadable { .. } => Self::from_error(CliExit::Usage, &error),
+            RunSetupError::InvalidScenario { error: inner, .. } => {
+                Self::usage(error_chain(&error)).todo(inner.todo.clone())
+            }
+            RunSetupError::Incompatible(_) => Self::from_error(CliExit::Conflict, &error).todo("change the scenario"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pollux_chaos::file::ScenarioFile;
+    use pollux_chaos::scenario_file::ScenarioFile;
 
     use super::*;
 
     #[test]
-    fn each_verdict_has_the_exit_code_that_its_package_promises() {
+    fn verdicts_map_to_documented_exit_codes() {
         for verdict in [Verdict::Pass, Verdict::Fail, Verdict::Inconclusive] {
-            let judgement = Judgement { verdict, findings: Vec::new(), looks: Vec::new() };
-            let code = ended(&judgement).map_or_else(|failure| failure.exit.code(), |()| 0);
+            let judgement = Judgement { verdict, findings: Vec::new(), checks: Vec::new() };
+            let code = verdict_result(&judgement).map_or_else(|failure| failure.exit.code(), |()| 0);
             assert_eq!(code, verdict.exit_code());
         }
     }
 
     #[test]
-    fn an_error_in_a_scenario_says_where_and_what_to_do() {
+    fn scenario_error_gives_location_and_hint() {
         let error = "\n[[fault]]\ndo = \"kil\"".parse::<ScenarioFile>().unwrap_err();
-        let failure = Failure::from(NotBegun::NoScenario { path: "failover.toml".into(), error });
+        let failure = CliError::from(RunSetupError::InvalidScenario { path: "failover.toml".into(), error });
         assert_eq!(failure.message, "failover.toml, line 3: `do = \"kil\"` is not understood");
-        assert_eq!((failure.exit, failure.todo.starts_with("write one of kill")), (Exit::Usage, true));
+        assert_eq!((failure.exit, failure.todo.starts_with("write one of kill")), (CliExit::Usage, true));
     }
 }

@@ -1,4 +1,4 @@
-//! `pollux cluster pause-healing`, `resume-healing` and `balance`: automatic restarts and the balance of VMs.
+//! `pollux cluster pause-healing`, `resume-healing` and `balance`: HA restarts and load balancing.
 
 use std::time::Duration;
 
@@ -6,84 +6,84 @@ use clap::Args;
 use pollux_api::{Balance, BalanceView, HealingView, SetHealing};
 
 use super::super::{
-    Context,
-    exit::Failure,
-    output::{moment, note, show, table},
+    CliContext,
+    exit::CliError,
+    output::{format_time, note, show, table},
 };
 
-pub(crate) const PAUSE: &str = "Example:
+pub(crate) const PAUSE_HELP: &str = "Example:
   pollux cluster pause-healing 30m   # before work on the network
 
-Until then no VM of a silent host is started on another node. VMs in lockstep still fail over to their second node. The pause ends by itself.";
+Until then no VM of an unresponsive host is started on another node. VMs in lockstep still fail over to their secondary. The pause ends automatically.";
 
-pub(crate) const RESUME: &str =
-    "If more than a third of the nodes are silent at once, the cluster assumes a network failure, not dead hosts, and restarts
+pub(crate) const RESUME_HELP: &str =
+    "If more than a third of the nodes are unresponsive at once, the cluster assumes a network failure, not dead hosts, and restarts
 no VMs on other nodes. If those hosts are really off:
   pollux cluster resume-healing --despite-storm 30m";
 
-/// Moves that one run starts.
-const AT_ONCE: u32 = 2;
+/// Number of migrations that one run starts.
+const MIGRATIONS_PER_RUN: u32 = 2;
 
-/// The length of the pause.
+/// Arguments of `cluster pause-healing`.
 #[derive(Debug, Args)]
-pub(crate) struct Pause {
-    /// Length of the pause, such as `30m`; a day at most.
+pub(crate) struct PauseHealingArgs {
+    /// Duration of the pause, such as `30m`; at most one day.
     #[arg(value_name = "TIME", value_parser = humantime::parse_duration)]
     time: Duration,
 }
 
-/// The end of a pause, or of the storm brake.
+/// Arguments of `cluster resume-healing`.
 #[derive(Debug, Args)]
-pub(crate) struct Resume {
-    /// For this time, also restart VMs while more than a third of the nodes are silent.
+pub(crate) struct ResumeHealingArgs {
+    /// For this long, restart VMs even if more than a third of the nodes are unresponsive.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     despite_storm: Option<Duration>,
 }
 
-/// A balance, or only its plan.
+/// Arguments of `cluster balance`.
 #[derive(Debug, Args)]
-pub(crate) struct Level {
-    /// Move nothing: list the planned moves.
+pub(crate) struct BalanceArgs {
+    /// Only list the planned migrations.
     #[arg(long)]
     dry_run: bool,
 }
 
-pub(crate) async fn pause(context: &Context, verb: &Pause) -> Result<(), Failure> {
+pub(crate) async fn pause(context: &CliContext, verb: &PauseHealingArgs) -> Result<(), CliError> {
     set(context, &SetHealing { pause_s: Some(verb.time.as_secs()), despite_storm_s: None }).await
 }
 
-pub(crate) async fn resume(context: &Context, verb: &Resume) -> Result<(), Failure> {
+pub(crate) async fn resume(context: &CliContext, verb: &ResumeHealingArgs) -> Result<(), CliError> {
     set(context, &SetHealing { pause_s: None, despite_storm_s: verb.despite_storm.map(|time| time.as_secs()) }).await
 }
 
-async fn set(context: &Context, request: &SetHealing) -> Result<(), Failure> {
-    show(context.format, &context.client.set_healing(request).await?, told)
+async fn set(context: &CliContext, request: &SetHealing) -> Result<(), CliError> {
+    show(context.format, &context.client.set_healing(request).await?, healing_text)
 }
 
-fn told(view: &HealingView) -> String {
+fn healing_text(view: &HealingView) -> String {
     match (view.paused_until, view.despite_storm_until) {
         (Some(until), _) => {
-            format!("automatic restart of VMs from silent hosts is paused until {}\n", moment(until))
+            format!("automatic restart of VMs from unresponsive hosts is paused until {}\n", format_time(until))
         }
         (None, Some(until)) => {
             format!(
-                "until {} VMs of silent hosts restart on other nodes, however many hosts are silent\n",
-                moment(until)
+                "until {} VMs of unresponsive hosts restart on other nodes, however many hosts are affected\n",
+                format_time(until)
             )
         }
-        (None, None) => "VMs of silent hosts restart on other nodes\n".to_owned(),
+        (None, None) => "VMs of unresponsive hosts restart on other nodes\n".to_owned(),
     }
 }
 
-pub(crate) async fn balance(context: &Context, verb: &Level) -> Result<(), Failure> {
-    let begin = if verb.dry_run { 0 } else { AT_ONCE };
+pub(crate) async fn balance(context: &CliContext, verb: &BalanceArgs) -> Result<(), CliError> {
+    let begin = if verb.dry_run { 0 } else { MIGRATIONS_PER_RUN };
     let view = context.client.balance(&Balance { begin }).await?;
-    if !verb.dry_run && view.moves.len() > AT_ONCE as usize {
-        note("run this again when these moves have ended: `pollux op list`");
+    if !verb.dry_run && view.moves.len() > MIGRATIONS_PER_RUN as usize {
+        note("run this again when these migrations have finished: `pollux op list`");
     }
     show(context.format, &view, |view: &BalanceView| {
         if view.moves.is_empty() {
-            return "the nodes are balanced: nothing to move\n".to_owned();
+            return "the nodes are balanced: nothing to migrate\n".to_owned();
         }
         let rows = view.moves.iter().map(|it| {
             let what = match (&it.operation, &it.why_not) {

@@ -1,4 +1,4 @@
-//! `pollux lab env`: has the `pollux` of a shell ask the daemon of a lab's node.
+//! `pollux lab env`: points a shell's `pollux` at the daemon of a lab node.
 
 use std::{
     collections::BTreeMap,
@@ -10,10 +10,10 @@ use pollux_lab::Lab;
 
 use super::{
     super::{
-        exit::Failure,
-        output::{Format, show},
+        exit::CliError,
+        output::{OutputFormat, show},
     },
-    OneNode,
+    LabNodeArgs,
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -28,11 +28,11 @@ const PROGRAM: &str = "pollux";
 /// Prints the variables that a shell needs.
 ///
 /// The variable that marks the processes of a lab is not among them: everything that the shell starts would end with the lab.
-pub(super) fn export(format: Format, verb: &OneNode) -> Result<(), Failure> {
+pub(super) fn export(format: OutputFormat, verb: &LabNodeArgs) -> Result<(), CliError> {
     let host = Lab::open(&verb.lab.name)?.host(&verb.node)?;
     let (Some(dir), Some(socket)) = (host.dir(), host.socket()) else {
         let why = format!("{} is the network of the clients, and has no daemon", verb.node);
-        return Err(Failure::usage(why).todo("name a node, such as n1"));
+        return Err(CliError::usage(why).todo("name a node, such as n1"));
     };
     let text = |path: &Path| path.display().to_string();
     let mut variables = BTreeMap::from([("POLLUX_DIR", text(dir)), ("POLLUX_SOCKET", text(&socket))]);
@@ -44,32 +44,32 @@ pub(super) fn export(format: Format, verb: &OneNode) -> Result<(), Failure> {
 }
 
 fn exports(variables: &BTreeMap<&str, String>) -> String {
-    let words: String = variables.iter().map(|(name, value)| format!(" {name}={}", quoted(value))).collect();
+    let words: String = variables.iter().map(|(name, value)| format!(" {name}={}", quote(value))).collect();
     format!("export{words}\n")
 }
 
-/// The word by which a shell runs this program: its name, or its path if that name means another program or none.
-pub(super) fn called(program: &Path) -> String {
+/// How a shell invokes this program: by name, or by path if the name does not resolve to it.
+pub(super) fn command_name(program: &Path) -> String {
     let path = env::var("PATH").unwrap_or_default();
-    if is_found(program, &path) { PROGRAM.to_owned() } else { quoted(&program.display().to_string()) }
+    if is_on_path(program, &path) { PROGRAM.to_owned() } else { quote(&program.display().to_string()) }
 }
 
-/// The search path by which a shell finds `program`. `None`: it does already, or never will because of the program's name.
+/// A `PATH` on which a shell finds `program`; `None` if it already does, or cannot because the file has another name.
 fn path_for(program: &Path, path: &str) -> Option<String> {
-    if is_found(program, path) || program.file_name()? != PROGRAM {
+    if is_on_path(program, path) || program.file_name()? != PROGRAM {
         return None;
     }
     Some(format!("{}:{path}", program.parent()?.display()))
 }
 
-fn is_found(program: &Path, path: &str) -> bool {
+fn is_on_path(program: &Path, path: &str) -> bool {
     let real = |path: PathBuf| path.canonicalize().ok();
-    let found = env::split_paths(path).map(|dir| dir.join(PROGRAM)).find(|place| place.is_file());
+    let found = env::split_paths(path).map(|dir| dir.join(PROGRAM)).find(|candidate| candidate.is_file());
     found.is_some_and(|found| real(found) == real(program.to_owned()))
 }
 
-/// One word for a shell.
-pub(super) fn quoted(text: &str) -> String {
+/// Quotes `text` as one shell word.
+pub(super) fn quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
@@ -84,21 +84,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_takes_the_variables_as_they_are() {
+    fn exported_values_survive_shell_quoting() {
         let variables = BTreeMap::from([("POLLUX_DIR", "/run/it's here/n1".to_owned()), ("X", "/a:/b".to_owned())]);
         let script = format!(r#"{}printf '%s %s' "$POLLUX_DIR" "$X""#, exports(&variables));
-        let said = Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
-        assert_eq!(String::from_utf8(said).unwrap(), "/run/it's here/n1 /a:/b");
+        let output = Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
+        assert_eq!(String::from_utf8(output).unwrap(), "/run/it's here/n1 /a:/b");
     }
 
     #[test]
-    fn the_program_is_called_by_its_name_where_that_means_this_one() {
+    fn path_is_extended_only_when_needed() {
         let dir = tempfile::tempdir().unwrap();
         let [built, installed] = ["built", "installed"].map(|name| {
-            let place = dir.path().join(name);
-            fs::create_dir(&place).unwrap();
-            fs::write(place.join(PROGRAM), "").unwrap();
-            place.display().to_string()
+            let candidate = dir.path().join(name);
+            fs::create_dir(&candidate).unwrap();
+            fs::write(candidate.join(PROGRAM), "").unwrap();
+            candidate.display().to_string()
         });
         let program = Path::new(&built).join(PROGRAM);
 

@@ -1,63 +1,63 @@
-//! The last words of `pollux lab up`: commands that make a VM, protect it, and kill its host. They work as they are typed, in this
-//! order.
+//! The tour that `pollux lab up` prints: commands that create a VM, protect it and kill its host. They work verbatim,
+//! in this order.
 
 use std::path::{Path, PathBuf};
 
 use pollux_lab::LabStatus;
 
-use super::shell::quoted;
+use super::shell::quote;
 
-/// Directory of the small test guest in the package,
-pub(crate) const PACKAGED: &str = "/usr/share/pollux/guest";
-/// and in a checkout.
-const BUILT: &str = "deploy/guest/out";
-/// Its kernel and its initial file system there.
-const FILES: [&str; 2] = ["vmlinuz", "initrd.img"];
+/// Directory of the small test guest in the package.
+pub(crate) const PACKAGED_GUEST_DIR: &str = "/usr/share/pollux/guest";
+/// Its directory in a checkout.
+const BUILT_GUEST_DIR: &str = "deploy/guest/out";
+/// Its kernel and initramfs.
+const GUEST_FILES: [&str; 2] = ["vmlinuz", "initrd.img"];
 /// Smallest cluster that protects VMs (safety rule 21).
-const PROTECTS: usize = 3;
+const PROTECTION_NODES_MIN: usize = 3;
 
 /// The test guest of the checkout in which `program` was built, or the package's.
-pub(crate) fn guest(program: &Path) -> Option<PathBuf> {
-    let built = program.ancestors().skip(1).map(|dir| dir.join(BUILT));
-    built.chain([PathBuf::from(PACKAGED)]).find(|dir| FILES.iter().all(|file| dir.join(file).exists()))
+pub(crate) fn find_guest(program: &Path) -> Option<PathBuf> {
+    let built = program.ancestors().skip(1).map(|dir| dir.join(BUILT_GUEST_DIR));
+    built.chain([PathBuf::from(PACKAGED_GUEST_DIR)]).find(|dir| GUEST_FILES.iter().all(|file| dir.join(file).exists()))
 }
 
-/// The commands for a new lab. A shell knows this program as `program` at first.
+/// The tour of a new lab. `program` is how the shell initially invokes this binary.
 pub(super) fn text(status: &LabStatus, program: &str, guest: Option<&Path>) -> String {
-    let named = status.name.flag();
-    // The last node is asked: another one is killed.
-    let asked = status.nodes.last().map(|node| node.name.as_str()).unwrap_or_default();
+    let name_flag = status.name.flag();
+    // Use the last node's daemon, because the tour kills another.
+    let api_node = status.nodes.last().map(|node| node.name.as_str()).unwrap_or_default();
     let mut parts =
-        vec![format!("Ask {asked}'s daemon from this shell:\n  eval $({program} lab env{named} {asked})\n")];
+        vec![format!("Use {api_node}'s daemon from this shell:\n  eval $({program} lab env{name_flag} {api_node})\n")];
     if let Some(guest) = guest {
-        let [kernel, initrd] = FILES.map(|file| quoted(&guest.join(file).display().to_string()));
+        let [kernel, initrd] = GUEST_FILES.map(|file| quote(&guest.join(file).display().to_string()));
         parts.push(format!(
-            "Create a first guest, which answers at 10.78.0.10, and look at it; Ctrl-] leaves its console:\n  \
-             pollux vm create web --wait --node n1 --nic br0 --kernel {kernel} --initrd {initrd} --append 'console=ttyS0 quiet pollux.ip=10.78.0.10/24'\n  \
-             pollux vm console web\n"
+            "Create a first guest, which answers at 10.78.0.10, and open its console; Ctrl-] detaches:\n  pollux vm \
+             create web --wait --node n1 --nic br0 --kernel {kernel} --initrd {initrd} --append 'console=ttyS0 quiet \
+             pollux.ip=10.78.0.10/24'\n  pollux vm console web\n"
         ));
         if status.nodes.len() > 1 {
-            parts.push("Move it while it runs:\n  pollux vm migrate web --to n2\n".to_owned());
+            parts.push("Migrate it while it runs:\n  pollux vm migrate web --to n2\n".to_owned());
         }
-        if status.nodes.len() >= PROTECTS {
+        if status.nodes.len() >= PROTECTION_NODES_MIN {
             parts.push(format!(
                 "Protect it, and kill its host while a client talks to it:\n  \
                  pollux vm protect web lockstep\n  \
-                 pollux lab exec{named} lan -- ping -q -i 0.2 -w 10 10.78.0.10 &\n  \
-                 pollux lab kill{named} n2\n  \
+                 pollux lab exec{name_flag} lan -- ping -q -i 0.2 -w 10 10.78.0.10 &\n  \
+                 pollux lab kill{name_flag} n2\n  \
                  wait $!\n  \
                  pollux vm show web\n"
             ));
         }
     } else {
         parts.push(
-            "Pollux's Debian package has a small test guest, from which a first VM is made here; in a checkout `deploy/guest/build` makes it. \
-             With a kernel of your own: `pollux vm create --help`\n"
+            "Pollux's Debian package includes a small test guest for a first VM; in a checkout `deploy/guest/build` \
+             builds it. To use your own kernel: `pollux vm create --help`\n"
                 .to_owned(),
         );
     }
     parts.push(format!(
-        "For all this in a browser, and a VM from an installer's ISO image: `{program} lab web{named}`\n"
+        "For all this in a browser, and a VM from an installer's ISO image: `{program} lab web{name_flag}`\n"
     ));
     format!("\n{}", parts.join("\n"))
 }
@@ -86,10 +86,10 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_killed_under_a_protected_vm() {
-        let said = text(&lab("lab", 3), "pollux", Some(Path::new("/guest")));
-        let [env, create, _, migrate, protect, client, kill, wait, show] = commands(&said)[..] else {
-            panic!("{said}")
+    fn tour_kills_host_of_protected_vm() {
+        let output = text(&lab("lab", 3), "pollux", Some(Path::new("/guest")));
+        let [env, create, _, migrate, protect, client, kill, wait, show] = commands(&output)[..] else {
+            panic!("{output}")
         };
         assert_eq!(env, "eval $(pollux lab env n3)");
         assert!(create.contains("--node n1") && create.contains("--kernel /guest/vmlinuz"), "{create}");
@@ -99,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn only_what_this_lab_can_do_is_proposed() {
+    fn tour_omits_steps_the_lab_cannot_run() {
         let guest = Some(Path::new("/guest"));
-        let of = |nodes, guest| text(&lab("demo", nodes), "/x/pollux", guest);
-        assert!(of(3, guest).contains("pollux lab kill --name demo n2"));
-        let two = of(2, guest);
+        let tour = |nodes, guest| text(&lab("demo", nodes), "/x/pollux", guest);
+        assert!(tour(3, guest).contains("pollux lab kill --name demo n2"));
+        let two = tour(2, guest);
         assert!(two.contains("vm migrate") && !two.contains("lockstep") && !two.contains("lab kill"), "{two}");
-        assert!(!of(1, guest).contains("vm migrate"));
-        let without = of(3, None);
+        assert!(!tour(1, guest).contains("vm migrate"));
+        let without = tour(3, None);
         assert_eq!(commands(&without), ["eval $(/x/pollux lab env --name demo n3)"]);
         assert!(without.contains("deploy/guest/build"), "{without}");
     }

@@ -1,4 +1,4 @@
-//! `pollux lab web`: brings a lab's web page to a port of this machine, which has no route to the lab.
+//! `pollux lab web`: proxies a lab's web UI to a local port, since this machine has no route to the lab.
 
 use std::{
     fs,
@@ -20,91 +20,95 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::Named;
+use super::LabNameArgs;
 use crate::{
-    exit::{Exit, Failure},
-    output::{Format, note, show},
+    exit::{CliError, CliExit},
+    output::{OutputFormat, note, show},
 };
 
 /// The user whose key is printed.
 const USER: &str = "lab";
-/// The pool of each node, and its directory in that of the node.
+/// Name of each node's pool, and its subdirectory in the node's directory.
 const POOL: &str = "main";
 const POOL_DIR: &str = "disks";
-/// The kernel's number for a file system in memory.
+/// The `statfs` magic number of tmpfs.
 const TMPFS: FsWord = 0x0102_1994;
-/// Longest wait for the ports that the first user opens, and the pause between two attempts.
-const OPEN_MAX: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(100);
+/// How long to wait for the HTTPS API, which opens with the first user, and the retry interval.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `lab web`.
 #[derive(Debug, Args)]
-pub(crate) struct Web {
+pub(crate) struct WebArgs {
     #[command(flatten)]
-    lab: Named,
-    /// Port of 127.0.0.1 for the page; 0: any free one.
+    lab: LabNameArgs,
+    /// Port on 127.0.0.1 for the web UI; 0 picks a free one.
     #[arg(long, default_value_t = WEB_PORT)]
     port: u16,
 }
 
-/// The way to the page.
+/// URL and key of the web UI.
 #[derive(Debug, Serialize)]
-struct Entrance {
+struct WebLogin {
     url: String,
     key: String,
 }
 
-pub(super) async fn run(format: Format, Web { lab: Named { name }, port }: Web) -> Result<(), Failure> {
+pub(super) async fn run(
+    format: OutputFormat,
+    WebArgs { lab: LabNameArgs { name }, port }: WebArgs,
+) -> Result<(), CliError> {
     let failed =
-        |error| Failure::new(Exit::Failed, format!("cannot serve the page at port {port} of 127.0.0.1: {error}"));
+        |error| CliError::new(CliExit::Failed, format!("cannot serve the web UI on 127.0.0.1:{port}: {error}"));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| failed(error).todo("choose another with --port"))?;
     let url = format!("https://{}", listener.local_addr().map_err(failed)?);
     let lab = Lab::open(&name)?;
-    let client = client_of(&lab)?;
-    let KeyView { key, .. } = make_key(&client).await?;
+    let client = lab_client(&lab)?;
+    let KeyView { key, .. } = create_key(&client).await?;
     add_pools(&lab, &client).await?;
-    let last = Serving::default();
-    let until = Instant::now() + OPEN_MAX;
-    while reach(name.clone(), last.clone()).await.is_none() && Instant::now() < until {
-        sleep(LOOK).await;
+    let last = StickyNode::default();
+    let until = Instant::now() + OPEN_TIMEOUT;
+    while connect_to_node(name.clone(), last.clone()).await.is_none() && Instant::now() < until {
+        sleep(POLL_INTERVAL).await;
     }
     // Before the text that mentions Ctrl-C.
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    show(format, &Entrance { url, key }, |Entrance { url, key }| {
+    show(format, &WebLogin { url, key }, |WebLogin { url, key }| {
         format!(
-            "The page of lab {name} is at {url}, until Ctrl-C. Your browser warns, for it does not know the lab's certificate.\n\
-             Sign in with this key:\n{key}\n"
+            "The web UI of lab {name} is at {url}, until Ctrl-C. Your browser will warn about the lab's unknown \
+             certificate.\nSign in with this key:\n{key}\n"
         )
     })?;
     let mut browsers = JoinSet::new();
     loop {
         tokio::select! {
-            browser = listener.accept() => drop(browsers.spawn(pass_on(name.clone(), last.clone(), browser.map_err(failed)?.0))),
+            browser = listener.accept() => drop(browsers.spawn(proxy(name.clone(), last.clone(), browser.map_err(failed)?.0))),
             Some(_) = browsers.join_next() => {}
             _ = interrupt.recv() => return Ok(()),
         }
     }
 }
 
-fn client_of(lab: &Lab) -> Result<Client, Failure> {
+fn lab_client(lab: &Lab) -> Result<Client, CliError> {
     let socket = lab.running_node().map(|node| lab.host(&node)).transpose()?.and_then(|host| host.socket());
     let none = || {
-        Failure::new(Exit::Conflict, format!("no daemon of lab {} runs", lab.name()))
+        CliError::new(CliExit::Conflict, format!("no daemon of lab {} is running", lab.name()))
             .todo("start one: `pollux lab start n1`")
     };
     socket.map(Client::new).ok_or_else(none)
 }
 
-/// Gives each node of a lab without pools one that goes with the lab, unless a system's installation would fill this machine's memory.
-async fn add_pools(lab: &Lab, client: &Client) -> Result<(), Failure> {
+/// If the lab has no pools, adds one per node inside the lab's directory. Not on tmpfs, where installing an OS would
+/// exhaust memory.
+async fn add_pools(lab: &Lab, client: &Client) -> Result<(), CliError> {
     if !client.pools().await?.is_empty() {
         return Ok(());
     }
     if statfs(lab.dir()).is_ok_and(|it| it.f_type == TMPFS) {
         let named = lab.name().flag();
         note(&format!(
-            "this lab has its files in memory, and so gets no pools for disks. To install a system, make it anew: \
+            "this lab keeps its files in memory, so it gets no pools for disks. To install an OS, recreate it: \
              `pollux lab down{named}; pollux lab up{named} --dir /var/tmp/pollux-lab`"
         ));
         return Ok(());
@@ -112,7 +116,7 @@ async fn add_pools(lab: &Lab, client: &Client) -> Result<(), Failure> {
     for node in lab.status()?.nodes.into_iter().filter(is_running) {
         let path = node.dir.join(POOL_DIR);
         fs::create_dir_all(&path)
-            .map_err(|error| Failure::new(Exit::Failed, format!("cannot make {}: {error}", path.display())))?;
+            .map_err(|error| CliError::new(CliExit::Failed, format!("cannot create {}: {error}", path.display())))?;
         client
             .add_pool(&AddPool { name: POOL.into(), path: path.display().to_string(), node: Some(node.name) })
             .await?;
@@ -125,7 +129,7 @@ fn is_running(node: &NodeStatus) -> bool {
 }
 
 /// A new key for the lab's admin.
-async fn make_key(client: &Client) -> Result<KeyView, Failure> {
+async fn create_key(client: &Client) -> Result<KeyView, CliError> {
     match client.replace_key(USER).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
             Ok(client.add_user(&AddUser { name: USER.into(), role: UserRole::Admin }).await?)
@@ -134,11 +138,11 @@ async fn make_key(client: &Client) -> Result<KeyView, Failure> {
     }
 }
 
-/// The name of the node that answered last. It has the browser's session, so it serves for as long as it can.
-type Serving = Arc<Mutex<String>>;
+/// The node that responded last. It holds the browser's session, so it is preferred.
+type StickyNode = Arc<Mutex<String>>;
 
-/// A connection to that node, or else to the last one that answers: the tour kills others.
-async fn reach(name: LabName, serving: Serving) -> Option<TcpStream> {
+/// Connects to that node, or else to the highest-numbered one that responds, since the tour kills others.
+async fn connect_to_node(name: LabName, serving: StickyNode) -> Option<TcpStream> {
     let connect = move || {
         let lab = Lab::open(&name).ok()?;
         let mut serving = serving.lock().unwrap_or_else(PoisonError::into_inner);
@@ -146,7 +150,8 @@ async fn reach(name: LabName, serving: Serving) -> Option<TcpStream> {
         running.sort_by_key(|node| node.name == *serving);
         let stream = running.into_iter().rev().find_map(|node| {
             let port = SocketAddr::from((*node.address.ip(), WEB_PORT));
-            let stream = lab.host(&node.name).ok()?.within(|| std::net::TcpStream::connect_timeout(&port, OPEN_MAX));
+            let stream =
+                lab.host(&node.name).ok()?.in_netns(|| std::net::TcpStream::connect_timeout(&port, OPEN_TIMEOUT));
             stream.ok()?.ok().inspect(|_| *serving = node.name)
         })?;
         stream.set_nonblocking(true).ok().map(|()| stream)
@@ -154,8 +159,8 @@ async fn reach(name: LabName, serving: Serving) -> Option<TcpStream> {
     TcpStream::from_std(spawn_blocking(connect).await.ok()??).ok()
 }
 
-async fn pass_on(name: LabName, last: Serving, mut browser: TcpStream) {
-    let Some(mut node) = reach(name, last).await else { return };
+async fn proxy(name: LabName, last: StickyNode, mut browser: TcpStream) {
+    let Some(mut node) = connect_to_node(name, last).await else { return };
     if browser.set_nodelay(true).and(node.set_nodelay(true)).is_ok() {
         // Either side may end it at any time.
         let _ = tokio::io::copy_bidirectional(&mut browser, &mut node).await;

@@ -1,4 +1,4 @@
-//! `pollux node check`: whether this host can be a node, before it is one.
+//! `pollux node check`: checks a host's prerequisites before it becomes a node.
 
 use std::path::PathBuf;
 
@@ -7,8 +7,8 @@ use pollux_api::{CheckState, CheckView};
 use pollux_home::DEFAULT_DIR;
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     output::{show, table},
 };
 
@@ -16,27 +16,27 @@ use super::super::{
 pub(crate) const DEFAULT_QEMU: &str = "/usr/bin/qemu-system-x86_64";
 pub(crate) const DEFAULT_FIRMWARE: &str = "/usr/share/OVMF";
 
-pub(crate) const NOTE: &str = "It contacts no other host, and works before `pollux cluster init` and `pollux node join`. The exit code is 4 if a requirement is \
+pub(crate) const AFTER_HELP: &str = "It contacts no other host, and works before `pollux cluster init` and `pollux node join`. The exit code is 4 if a requirement is \
 missing. A node works without the optional parts. --witness checks a machine that only votes (`pollux cluster token --witness`).";
 
 /// Arguments of `node check`.
 #[derive(Debug, Args)]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// Absolute path of the QEMU binary for the guests.
     #[arg(long, env = "POLLUX_QEMU", default_value = DEFAULT_QEMU, value_name = "PATH")]
     qemu: PathBuf,
     /// Directory with the UEFI firmware for the guests.
     #[arg(long, env = "POLLUX_FIRMWARE", default_value = DEFAULT_FIRMWARE, value_name = "DIRECTORY")]
     firmware: PathBuf,
-    /// Check what a witness needs: a disk that keeps what was flushed, and soon.
+    /// Check the requirements of a witness: a disk with fast, durable flushes.
     #[arg(long)]
     witness: bool,
-    /// With --witness: its state directory, whose disk is tried.
+    /// With --witness: its state directory, whose disk is tested.
     #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
 }
 
-pub(crate) async fn run(context: &Context, verb: Check) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: CheckArgs) -> Result<(), CliError> {
     let found = if verb.witness {
         context.daemon.check_witness(&verb.dir)
     } else {
@@ -44,7 +44,7 @@ pub(crate) async fn run(context: &Context, verb: Check) -> Result<(), Failure> {
             .daemon
             .check(&verb.qemu, &verb.firmware)
             .await
-            .map_err(|error| Failure::new(Exit::Internal, format!("cannot check this host: {error}")))?
+            .map_err(|error| CliError::new(CliExit::Internal, format!("cannot check this host: {error}")))?
     };
     show(context.format, &found, |found| text(found))?;
     let missing: Vec<&str> =
@@ -52,8 +52,8 @@ pub(crate) async fn run(context: &Context, verb: Check) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(
-        Exit::Conflict,
+    Err(CliError::new(
+        CliExit::Conflict,
         format!("this host does not meet the requirements of a node; missing: {}", missing.join(", ")),
     ))
 }

@@ -1,4 +1,4 @@
-//! `pollux node drain`: a host is emptied, so that it can be upgraded, rebooted or removed.
+//! `pollux node drain`: evacuates a host for an upgrade, reboot or removal.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use clap::Args;
 use pollux_api::{ApiError, DrainNode, DrainPlan, ErrorCode, OperationResult};
 
 use super::super::{
-    Context,
-    exit::Failure,
-    exposed::Paired,
-    follow::{conclude, follow, success},
-    output::{Format, note, show, table},
+    CliContext,
+    exit::CliError,
+    follow::{follow, report_result, success_text},
+    output::{OutputFormat, note, show, table},
+    protection_loss::ProtectedVms,
     suggest,
 };
 
@@ -20,16 +20,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux node drain n2 --without db             # except for db, which may stay
   pollux node undrain n2                        # it takes VMs again
 
-Running VMs move live, two at a time, and take along the volumes that have no replica in sync at the target. The node stays drained, also
-across reboots, until `pollux node undrain`; VMs that left do not return by themselves. An upgrade of Pollux alone needs no drain:
+Running VMs migrate live, two at a time, along with volumes that have no in-sync replica on the target. The node stays drained, even
+across reboots, until `pollux node undrain`; VMs that left do not return automatically. An upgrade of Pollux alone needs no drain:
 `systemctl restart pollux` only pauses the VMs of that host.";
 
 /// Arguments of `node drain`.
 #[derive(Debug, Args)]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// Name of the node.
     name: String,
-    /// Change nothing: show the target of each VM, and the obstacles.
+    /// Only show each VM's target and any blockers.
     #[arg(long, conflicts_with_all = ["deadline", "reason", "detach"])]
     dry_run: bool,
     /// Time limit; VMs that are still on the node then stay there.
@@ -46,21 +46,21 @@ pub(crate) struct Drain {
     detach: bool,
 }
 
-pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), CliError> {
     let (client, name) = (&context.client, &verb.name);
     if verb.dry_run {
         let plan = match client.drain_plan(name).await {
             Ok(plan) => plan,
             Err(error) => return Err(suggest::for_node(client, name, error).await),
         };
-        show(context.format, &plan, planned)?;
+        show(context.format, &plan, plan_text)?;
         let stays = plan.steps.iter().filter(|step| step.why_not.is_some()).count();
         return if plan.fits {
             Ok(())
         } else {
             let what = format!("{stays} of the {} VMs on {name} cannot leave it now", plan.steps.len());
             let todo = match plan.todo.as_str() {
-                "" => "remove the obstacles above, or stop those VMs; nothing was started",
+                "" => "resolve the blockers above, or stop those VMs; nothing was started",
                 todo => todo,
             };
             Err(ApiError::new(ErrorCode::MigrationBlocked, what).node(&verb.name).todo(todo).into())
@@ -68,10 +68,10 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));
     let request = DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone() };
-    // For somebody who watches: the reasons for a long wait, and those against pulling the plug afterwards.
-    let is_watched = !verb.detach && context.format == Format::Table;
+    // For interactive use: why the wait may be long, and why powering off afterwards may be unsafe.
+    let is_watched = !verb.detach && context.format == OutputFormat::Table;
     let plan = if is_watched { client.drain_plan(name).await.ok() } else { None };
-    let paired = if is_watched { Some(Paired::now(context).await) } else { None };
+    let paired = if is_watched { Some(ProtectedVms::capture(context).await) } else { None };
     let node = match client.drain_node(name, &request).await {
         Ok(node) => node,
         Err(error) => return Err(suggest::for_node(client, name, error).await),
@@ -82,21 +82,21 @@ pub(crate) async fn run(context: &Context, verb: Drain) -> Result<(), Failure> {
     plan.iter().flat_map(|plan| &plan.notes).for_each(|it| note(&format!("note: {it}")));
     let end = follow(client, client.operation(&drain.operation).await?).await?;
     if let Some(paired) = paired {
-        paired.tell_of_losses(context).await;
+        paired.warn_of_losses(context).await;
     }
     if end.result == Some(OperationResult::Succeeded) {
         let node = client.node(name).await?;
-        return show(context.format, &node, |_| success(&end).unwrap_or_default());
+        return show(context.format, &node, |_| success_text(&end).unwrap_or_default());
     }
-    conclude(context.format, &end)
+    report_result(context.format, &end)
 }
 
-fn planned(plan: &DrainPlan) -> String {
+fn plan_text(plan: &DrainPlan) -> String {
     if plan.steps.is_empty() {
         return format!("no VM is on {}\n{}", plan.node, notes(plan));
     }
     let rows = plan.steps.iter().map(|step| {
-        let how = if step.live { "moves while it runs" } else { "is started there" };
+        let how = if step.live { "live migration" } else { "is started there" };
         let (to, how) = match (&step.to, &step.why_not) {
             (Some(to), _) => (to.clone(), how.to_owned()),
             (None, why) => ("-".to_owned(), format!("stays: {}", why.as_deref().unwrap_or_default())),

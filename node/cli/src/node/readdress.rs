@@ -1,16 +1,16 @@
-//! `pollux node readdress`: another address for a node, without its daemon.
+//! `pollux node readdress`: changes a node's address while its daemon is stopped.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 use clap::Args;
 use pollux_home::{
     DEFAULT_DIR,
-    readdress::{MoveError, readdress},
+    readdress::{ReaddressError, readdress},
 };
 
 use super::super::{
-    exit::{Exit, Failure},
-    output::{Format, show},
+    exit::{CliError, CliExit},
+    output::{OutputFormat, show},
 };
 
 pub(crate) const EXAMPLES: &str = "\
@@ -24,7 +24,7 @@ All hosts get new addresses: stop every daemon, run this on each host (with the 
 
 /// Arguments of `node readdress`.
 #[derive(Debug, Args)]
-pub(crate) struct Readdress {
+pub(crate) struct ReaddressArgs {
     /// New address on which this node's daemon listens (UDP); the other nodes must reach it.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: SocketAddr,
@@ -36,24 +36,24 @@ pub(crate) struct Readdress {
     dir: PathBuf,
 }
 
-fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), Failure> {
+fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), CliError> {
     let both = text.split_once('=').and_then(|(was, is)| Some((was.trim().parse().ok()?, is.trim().parse().ok()?)));
-    both.ok_or_else(|| Failure::usage("write it as 10.0.0.2:7700=10.1.0.2:7700"))
+    both.ok_or_else(|| CliError::usage("write it as 10.0.0.2:7700=10.1.0.2:7700"))
 }
 
-pub(crate) fn run(format: Format, verb: Readdress) -> Result<(), Failure> {
+pub(crate) fn run(format: OutputFormat, verb: ReaddressArgs) -> Result<(), CliError> {
     let moved: BTreeMap<_, _> = verb.moved.into_iter().collect();
     let report = readdress(&verb.dir, verb.listen, &moved).map_err(|error| {
         let exit = match error {
-            MoveError::NoNode(_) => Exit::NotFound,
-            MoveError::Address(_) => Exit::Usage,
-            MoveError::Dir(_) => Exit::Conflict,
+            ReaddressError::NoNode(_) => CliExit::NotFound,
+            ReaddressError::Address(_) => CliExit::Usage,
+            ReaddressError::Dir(_) => CliExit::Conflict,
         };
-        Failure::from_error(exit, &error)
+        CliError::from_error(exit, &error)
     })?;
     show(format, &report, |report| {
         format!(
-            "the node in {} listens on {} from its next start on; its address was {}\n",
+            "the node in {} will listen on {} from its next start; its address was {}\n",
             report.dir.display(),
             report.listen,
             report.before

@@ -1,4 +1,4 @@
-//! `pollux node remove`: a host leaves for good.
+//! `pollux node remove`: removes a node permanently.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,28 @@ use clap::Args;
 use pollux_api::{ApiError, ErrorCode, Health, Lost, NodeView, Phase, RemoveNode, RemovedView, VmView, VolumeView};
 
 use super::super::{
-    Context,
+    CliContext,
     confirm::confirm,
-    exit::Failure,
+    exit::CliError,
     output::{list, show},
     suggest,
 };
-use crate::volume::redundancy::{Change, warn_of_each};
+use crate::volume::redundancy::{VolumeChange, warn_of_each};
 
-pub(crate) const STORY: &str = "Remove a node from the cluster permanently.
+pub(crate) const LONG_HELP: &str = "Remove a node from the cluster permanently.
 
 Its identity cannot be used again: every node refuses its certificate and its number from then on. Its daemon logs the removal and
-ends. To use the host again, delete its state directory and let it join as a new node, with a new token.
+exits. To use the host again, delete its state directory and let it join as a new node, with a new token.
 
 A node that runs VMs cannot be removed: migrate them away or stop them first. Stopped VMs with their home on it get a new home on the
 node that runs this command. A node that joined and never started can be removed at any time; so can a dead one that has no VMs.
 
 --lost --operator WHO is for a host that is permanently gone and took VMs with it. Only a person can know that. Every VM that it owned
 is released: it has no owner, counts as stopped, and can be started elsewhere (`pollux vm start NAME --node OTHER`, a fresh boot) or
-deleted. A VM that was just being moved to it continues at its source. The cluster accepts --lost only while it does not hear that
+deleted. A VM that was migrating to it continues at its source. The cluster accepts --lost only while it has no contact with that
 node's daemon.
 
---give-up-data is for a lost host that alone has all of a volume. The volume continues with an older copy if another node has one. Otherwise
+--give-up-data is for a lost host that has the only complete copy of a volume. The volume continues with an older copy if another node has one. Otherwise
 it is deleted, with its snapshots there, and so is a VM that boots from it. That VM's other volumes stay. A VM that had only its firmware's
 variables or its TPM's state there gets an empty volume for them. The command is refused while another copy exists that cannot be used now.
 
@@ -37,7 +37,7 @@ old host is lost.";
 
 /// Arguments of `node remove`.
 #[derive(Debug, Args)]
-pub(crate) struct Remove {
+pub(crate) struct RemoveArgs {
     /// Name of the node.
     name: String,
     /// Its host is permanently off: release the VMs that it owned. Read `pollux node remove --help` first.
@@ -46,7 +46,7 @@ pub(crate) struct Remove {
     /// Your name, as the person who asserts that the host is off; the cluster records it.
     #[arg(long, value_name = "WHO", requires = "lost")]
     operator: Option<String>,
-    /// Its disks are lost, too: continue without the data that only this host has.
+    /// Its disks are lost too: continue without the data that only this host has.
     #[arg(long, requires = "lost")]
     give_up_data: bool,
     /// Skip the confirmation.
@@ -54,7 +54,7 @@ pub(crate) struct Remove {
     yes: bool,
 }
 
-pub(crate) async fn run(context: &Context, verb: Remove) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: RemoveArgs) -> Result<(), CliError> {
     let client = &context.client;
     let node = match client.node(&verb.name).await {
         Ok(node) => node,
@@ -69,29 +69,29 @@ pub(crate) async fn run(context: &Context, verb: Remove) -> Result<(), Failure> 
         }
         None => None,
     };
-    if let Some(refusal) = in_vain(&node, &vms, lost.is_some()) {
+    if let Some(refusal) = precheck(&node, &vms, lost.is_some()) {
         return Err(refusal);
     }
     let is_there = |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == node.name);
-    warn_of_each(client, is_there, Change::Remove(&node.name)).await;
+    warn_of_each(client, is_there, VolumeChange::Remove(&node.name)).await;
     if !verb.yes {
         let once = if lost.is_some() { "once the host is off" } else { "if you are sure" };
         let mut text = warning(&node, &vms, lost.is_some());
         if verb.give_up_data {
-            text.push_str(&without(&node.name, &client.volumes().await?));
+            text.push_str(&data_loss_warning(&node.name, &client.volumes().await?));
         }
         confirm(&text, "node", &node.name, once)?;
     }
     let request = RemoveNode { incarnation: node.incarnation, lost };
     let view = client.remove_node(&verb.name, &request).await?;
-    show(context.format, &view, told)
+    show(context.format, &view, removal_text)
 }
 
 /// Refuses a request that must fail, before the confirmation.
-fn in_vain(node: &NodeView, vms: &[VmView], lost: bool) -> Option<Failure> {
+fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Option<CliError> {
     let name = &node.name;
     if lost && matches!(node.health, Health::Alive | Health::Suspect) {
-        let why = format!("node {name} is not lost: the cluster hears its daemon");
+        let why = format!("node {name} is not lost: its daemon still sends heartbeats");
         let todo = if vms.is_empty() { "remove it without --lost" } else { "migrate its VMs away, or stop them" };
         return Some(ApiError::new(ErrorCode::InvalidNodeState, why).node(&node.name).todo(todo).into());
     }
@@ -104,8 +104,8 @@ fn in_vain(node: &NodeView, vms: &[VmView], lost: bool) -> Option<Failure> {
             "migrate them away (`pollux vm migrate NAME --to NODE`) or stop them first".to_owned()
         }
         Health::Down => format!(
-            "bring {name} back; if its host is lost for good: `pollux node remove {name} --lost --operator YOU` (read its \
-             --help first)"
+            "bring {name} back; if its host is permanently lost: `pollux node remove {name} --lost --operator YOU` \
+             (read its --help first)"
         ),
     };
     Some(ApiError::new(ErrorCode::NodeInUse, why).node(&node.name).todo(todo).into())
@@ -123,8 +123,8 @@ fn warning(node: &NodeView, vms: &[VmView], lost: bool) -> String {
     text
 }
 
-/// Says which data is given up with a node.
-fn without(node: &str, volumes: &[VolumeView]) -> String {
+/// Describes the data that is lost with a node.
+fn data_loss_warning(node: &str, volumes: &[VolumeView]) -> String {
     let only_there = |volume: &&VolumeView| {
         volume.replicas.iter().filter(|replica| replica.in_sync).all(|replica| replica.node == node)
     };
@@ -133,22 +133,22 @@ fn without(node: &str, volumes: &[VolumeView]) -> String {
         return "\nOther nodes have all of its volumes. Snapshots that only it has are DELETED.".to_owned();
     }
     format!(
-        "\nOnly {node} has all of these volumes: {}. They continue with an older copy if there is one; otherwise they are DELETED, with VMs that \
-         boot from them.",
+        "\nOnly {node} has complete copies of these volumes: {}. They continue with an older copy if there is one; \
+         otherwise they are DELETED, along with VMs that boot from them.",
         only.join(", ")
     )
 }
 
 fn names(vms: &[VmView]) -> String {
     let each = vms.iter().map(|vm| match vm.phase {
-        Phase::Arriving => format!("{} (moving there)", vm.name),
+        Phase::Arriving => format!("{} (migrating there)", vm.name),
         Phase::Stopped | Phase::Running | Phase::Moving => vm.name.clone(),
     });
     let all = each.collect::<Vec<_>>().join(", ");
     if vms.len() == 1 { format!("VM {all}") } else { format!("VMs {all}") }
 }
 
-fn told(view: &RemovedView) -> String {
+fn removal_text(view: &RemovedView) -> String {
     let some = |names: &[String]| if names.is_empty() { "nothing".to_owned() } else { names.join(", ") };
     let mut rows = vec![("removed", format!("{} (number {}); its identity cannot be used again", view.node, view.id))];
     if !view.released.is_empty() {
@@ -209,7 +209,7 @@ mod tests {
             poorer: vec!["data".into()],
             ..RemovedView::default()
         };
-        insta::assert_snapshot!(told(&view), @r"
+        insta::assert_snapshot!(removal_text(&view), @r"
         removed             n3 (number 3); its identity cannot be used again
         released            web, db
         continue at source  mail
@@ -219,6 +219,6 @@ mod tests {
         next: start the released VMs on other nodes, such as `pollux vm start web --node n1`
         ");
         let plain = RemovedView { node: "n3".into(), id: 3, ..RemovedView::default() };
-        insta::assert_snapshot!(told(&plain), @"removed  n3 (number 3); its identity cannot be used again");
+        insta::assert_snapshot!(removal_text(&plain), @"removed  n3 (number 3); its identity cannot be used again");
     }
 }

@@ -1,4 +1,4 @@
-//! `pollux node run`: the arguments. The daemon's own code carries it out ([`Daemon`](crate::Daemon)).
+//! Arguments of `pollux node run`, which the daemon's code implements ([`Daemon`](crate::Daemon)).
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
@@ -6,23 +6,23 @@ use clap::Args;
 use pollux_home::DEFAULT_DIR;
 
 use super::{
-    super::{exit::Failure, rate::rate},
+    super::{exit::CliError, rate::rate},
     check::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
 };
 
 /// Format of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum LogFormat {
-    /// Text for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 /// Arguments of `node run`.
 #[derive(Debug, Args)]
-pub struct Run {
+pub struct NodeRunArgs {
     /// The node's state directory: identity, log and keys.
     #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
     pub dir: PathBuf,
@@ -32,17 +32,19 @@ pub struct Run {
     /// Directory with the UEFI firmware for the guests, laid out as in Debian's package ovmf.
     #[arg(long, env = "POLLUX_FIRMWARE", default_value = DEFAULT_FIRMWARE, value_name = "DIRECTORY")]
     pub firmware: PathBuf,
-    /// Bandwidth limit for bulk copies from this node, per second, such as `500MB` or `4Gbit`. Moves of VMs and the resync of replicas
-    /// share it. Without it, the network is the limit. Consensus and the guests' own writes always have priority.
+    /// Bandwidth limit per second for bulk transfers from this node, such as `500MB` or `4Gbit`, shared by VM
+    /// migrations and replica resyncs. Unlimited by default. Consensus and the guests' own writes always have priority.
     #[arg(long, env = "POLLUX_BULK_BANDWIDTH", value_name = "RATE", value_parser = rate)]
     pub bulk_bandwidth: Option<u64>,
     /// TCP address for Prometheus metrics, read-only and without authentication. Without it, only the daemon's socket serves them.
     #[arg(long, value_name = "ADDRESS:PORT", env = "POLLUX_METRICS")]
     pub metrics: Option<SocketAddr>,
-    /// TCP address for users from afar, over TLS; `off`: none. It is open only while the cluster has users (`pollux user add`).
+    /// TCP address of the HTTPS API and web UI, or `off`. The port is only open while the cluster has users (`pollux
+    /// user add`).
     #[arg(long, value_name = "ADDRESS:PORT", env = "POLLUX_WEB", default_value = "[::]:7443", value_parser = web)]
-    pub web: Web,
-    /// PEM file with your own certificate for that port, followed by its chain. It is read again each minute [default: one of the cluster].
+    pub web: WebAddress,
+    /// PEM file with your own certificate for that port, followed by its chain; reloaded every minute [default: issued
+    /// by the cluster].
     #[arg(long, value_name = "FILE", env = "POLLUX_WEB_CERTIFICATE", requires = "web_key")]
     pub web_certificate: Option<PathBuf>,
     /// PEM file with the key of that certificate.
@@ -59,22 +61,24 @@ pub struct Run {
     /// Range of user IDs for the VMs, one each; reserve it for them.
     #[arg(long, env = "POLLUX_GUEST_USERS", value_name = "FIRST-LAST", default_value = "1879048192-1880096767", value_parser = users)]
     pub guest_users: RangeInclusive<u32>,
-    /// Have QEMU's main thread, not the guest's processor, work on requests to disks and network cards: `on` or `off`. With `off` a guest in
-    /// lockstep is paused for a shorter time, and each request keeps its processor for longer [default: on under KVM, otherwise off].
+    /// Handle disk and NIC requests on QEMU's main thread instead of the vCPU: `on` or `off`. `off` shortens the pauses
+    /// of a lockstep guest, but each request blocks its vCPU for longer [default: on under KVM, otherwise off].
     #[arg(long, env = "POLLUX_IOEVENTFD", value_name = "ON|OFF", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub ioeventfd: Option<bool>,
-    /// Grace period for the guests when the daemon is told to stop. VMs protected by restart move to other nodes; the others get a press of
-    /// their power button, and start again with the next daemon. A second signal ends the wait.
+    /// Grace period for guests when the daemon is stopped. VMs with restart protection migrate to other nodes; the
+    /// others get an ACPI shutdown and start again with the next daemon. A second signal ends the wait.
     #[arg(long, env = "POLLUX_STOP_GUESTS", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub stop_guests: Duration,
-    /// Time for which paused guests wait for the next daemon when the daemon is restarted and the host is not. The next daemon resumes them.
-    /// After this time their memory is released, and they boot afresh. After SIGUSR2 they wait in any case, for 10 minutes by default.
+    /// How long paused guests are kept for the next daemon to resume, when the daemon restarts but the host does not.
+    /// After that their memory is released and they reboot. After SIGUSR2 they are always kept, for 10 minutes by
+    /// default.
     #[arg(long, env = "POLLUX_KEEP_GUESTS", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub keep_guests: Duration,
     /// Control group for the VMs; no other daemon may use it [default: named after cluster and node].
     #[arg(long, env = "POLLUX_CGROUP", value_name = "NAME", value_parser = group_name)]
     pub cgroup: Option<String>,
-    /// File by which the kernel resets this host at once, `/proc/sysrq-trigger`. Without it, `pollux chaos inject NODE reset` is refused.
+    /// Kernel file that resets this host immediately: `/proc/sysrq-trigger`. Without it, `pollux chaos inject NODE
+    /// reset` is refused.
     #[arg(long, env = "POLLUX_RESET_BY", value_name = "FILE")]
     pub reset_by: Option<PathBuf>,
     /// Format of the log on standard error. POLLUX_LOG sets its filter, such as `info` or `pollux=debug`.
@@ -82,35 +86,35 @@ pub struct Run {
     pub log_format: LogFormat,
 }
 
-/// The address of the port for users, if there is to be one.
+/// The address of the HTTPS API, if enabled.
 #[derive(Debug, Clone, Copy)]
-pub struct Web(pub Option<SocketAddr>);
+pub struct WebAddress(pub Option<SocketAddr>);
 
-fn web(text: &str) -> Result<Web, Failure> {
+fn web(text: &str) -> Result<WebAddress, CliError> {
     match text {
-        "off" | "no" | "" => Ok(Web(None)),
+        "off" | "no" | "" => Ok(WebAddress(None)),
         _ => text
             .parse()
             .map(Some)
-            .map(Web)
-            .map_err(|_| Failure::usage("give an address such as 192.0.2.11:7443, or off")),
+            .map(WebAddress)
+            .map_err(|_| CliError::usage("give an address such as 192.0.2.11:7443, or off")),
     }
 }
 
 /// Name of one directory in the cgroup hierarchy.
-fn group_name(text: &str) -> Result<String, Failure> {
+fn group_name(text: &str) -> Result<String, CliError> {
     let fine = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     if text.is_empty() || text.len() > 64 || !text.chars().all(fine) {
-        return Err(Failure::usage("up to 64 letters, digits, '-' and '_'"));
+        return Err(CliError::usage("up to 64 letters, digits, '-' and '_'"));
     }
     Ok(text.to_owned())
 }
 
-/// The first and the last user number for VMs.
-fn users(text: &str) -> Result<RangeInclusive<u32>, Failure> {
+/// Parses the range of user IDs for VMs.
+fn users(text: &str) -> Result<RangeInclusive<u32>, CliError> {
     let wanted = || {
-        Failure::usage(format!(
-            "'{text}' is no range of user numbers like 1879048192-1880096767, without 0 and 65534 to 65535"
+        CliError::usage(format!(
+            "'{text}' is not a range of user IDs like 1879048192-1880096767, excluding 0 and 65534 to 65535"
         ))
     };
     let (first, last) = text.split_once('-').ok_or_else(wanted)?;
@@ -128,10 +132,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_of_vms_are_nobody_elses() {
+    fn guest_uid_range_excludes_reserved_ids() {
         assert_eq!(users("1879048192-1880096767"), Ok(1_879_048_192..=1_880_096_767));
         for bad in ["", "5", "9-5", "0-10", "60000-70000", "4000000000-4294967295", "a-b", "1-2-3"] {
-            assert!(users(bad).is_err(), "{bad} was taken");
+            assert!(users(bad).is_err(), "{bad} was accepted");
         }
     }
 }

@@ -9,7 +9,7 @@ const WIDTH_MIN: u16 = 60;
 /// Space between columns.
 const GAP: u16 = 2;
 
-/// A table of rows under a head. `right` names the columns that hold numbers.
+/// Renders rows under a header. `right` lists the right-aligned, numeric columns.
 pub(crate) fn table<const N: usize>(
     head: [&str; N],
     right: &[usize],
@@ -18,7 +18,7 @@ pub(crate) fn table<const N: usize>(
     render(Some(&head.map(str::to_owned)), right, rows.into_iter().map(Vec::from).collect(), width())
 }
 
-/// Names and values, one a line.
+/// Names and values, one pair per line.
 pub(crate) fn list(rows: impl IntoIterator<Item = (&'static str, String)>) -> String {
     render(None, &[], rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect(), width())
 }
@@ -31,35 +31,35 @@ fn width() -> Option<u16> {
         .map(|size| size.ws_col.max(WIDTH_MIN))
 }
 
-/// Breaks cells into lines, so that the rows fit `width` columns. The widest column gives way, then the next. No word is broken: an
-/// address in two halves can be neither copied nor searched, so a table of long words is wider than its terminal.
+/// Wraps cells so that the rows fit `width`, shrinking the widest column first. Words are never split, since a split
+/// address cannot be copied or searched for, so the table may exceed the terminal.
 fn fit(head: Option<&[String]>, rows: &mut [Vec<String>], width: usize) {
     let longest =
-        |text: &str, apart: char| text.split(apart).map(|part| part.chars().count()).max().unwrap_or_default();
+        |text: &str, separator: char| text.split(separator).map(|part| part.chars().count()).max().unwrap_or_default();
     let count = rows.iter().map(Vec::len).max().unwrap_or_default();
     let column = |at: usize| rows.iter().filter_map(move |row| row.get(at));
-    let of_head = |at: usize| head.and_then(|head| head.get(at)).map_or(0, |name| name.chars().count());
+    let head_width = |at: usize| head.and_then(|head| head.get(at)).map_or(0, |name| name.chars().count());
     let least: Vec<usize> =
-        (0..count).map(|at| column(at).map(|cell| longest(cell, ' ')).fold(of_head(at), usize::max)).collect();
+        (0..count).map(|at| column(at).map(|cell| longest(cell, ' ')).fold(head_width(at), usize::max)).collect();
     let mut widths: Vec<usize> =
-        (0..count).map(|at| column(at).map(|cell| longest(cell, '\n')).fold(of_head(at), usize::max)).collect();
+        (0..count).map(|at| column(at).map(|cell| longest(cell, '\n')).fold(head_width(at), usize::max)).collect();
     let gaps = count.saturating_sub(1) * usize::from(GAP);
     while let Some(excess) = (widths.iter().sum::<usize>() + gaps).checked_sub(width).filter(|excess| *excess > 0) {
-        let gives_way = (0..count).filter(|at| widths[*at] > least[*at]).max_by_key(|at| widths[*at]);
-        let Some(at) = gives_way else { break };
+        let widest = (0..count).filter(|at| widths[*at] > least[*at]).max_by_key(|at| widths[*at]);
+        let Some(at) = widest else { break };
         widths[at] = widths[at].saturating_sub(excess).max(least[at]);
     }
     for row in rows {
         for (cell, width) in row.iter_mut().zip(&widths) {
             if longest(cell, '\n') > *width {
-                *cell = broken(cell, *width);
+                *cell = wrap_words(cell, *width);
             }
         }
     }
 }
 
-/// The same words, in lines of at most `width` letters where the words allow it.
-fn broken(text: &str, width: usize) -> String {
+/// Wraps text at word boundaries, to at most `width` characters where possible.
+fn wrap_words(text: &str, width: usize) -> String {
     let (mut lines, mut letters) = (String::new(), 0);
     for word in text.split_whitespace() {
         let length = word.chars().count();
@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn no_word_is_broken_and_the_widest_column_gives_way() {
+    fn widest_column_wraps_without_splitting_words() {
         let long = "fd00:78::a:b:c:d, 10.78.0.10, and 299 more";
         let rows = vec![vec!["addresses".to_owned(), long.to_owned()], vec!["state".to_owned(), "running".to_owned()]];
         assert_eq!(
             render(None, &[], rows.clone(), Some(30)),
             "addresses  fd00:78::a:b:c:d,\n           10.78.0.10, and 299\n           more\nstate      running\n"
         );
-        // A terminal that is narrower than its words breaks the line, and not the table.
+        // If the words do not fit, the terminal wraps the line, not the table.
         let text = render(None, &[], rows, Some(20));
         assert!(text.contains("addresses  fd00:78::a:b:c:d,\n"), "{text}");
     }

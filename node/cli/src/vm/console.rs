@@ -1,22 +1,22 @@
-//! `pollux vm console`: a guest's serial console from any node, also while the VM moves.
+//! `pollux vm console`: a guest's serial console from any node, even during a migration.
 //!
 //! ```text
-//!   keyboard or pipe --> [keys] --> Attachment --> the owner's daemon --> the guest
-//!   screen <------------ what the guest wrote, from the place where this console was
+//!   keyboard or pipe --> [keys] --> attachment --> the owner's daemon --> the guest
+//!   screen <------------ guest output, from this console's last offset
 //! ```
 //!
-//! One attachment after the other: when the VM has left the node, or a daemon was started again, the next one begins at the
-//! place where the one before ended. What was typed and had not reached the guest is typed again after a move; after a
-//! connection that broke it is given up, for the guest at the other end may be another.
+//! When the VM leaves the node or a daemon restarts, the console reattaches at the previous offset. Input that had not
+//! reached the guest is resent after a migration. After a broken connection it is discarded, since the guest may be a
+//! different one.
 
 use std::{collections::VecDeque, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use pollux_api::{
     ErrorKind,
-    console::{Heard, News, Start},
+    console::{ConsoleEvent, ConsoleFrame, ConsoleStart},
 };
-use pollux_http::client::{Attachment, Client};
+use pollux_http::client::{Client, ConsoleConnection};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
@@ -24,315 +24,314 @@ use tokio::{
 };
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
-    output::{Format, note, write},
-    screen::Screen,
+    CliContext,
+    exit::{CliError, CliExit},
+    fullscreen::FullscreenDetector,
+    output::{OutputFormat, note, write},
     suggest,
-    terminal::{Escape, Raw, keys},
+    terminal::{DetachKey, RawModeGuard, read_keys},
 };
 
-pub(crate) const EXAMPLES: &str = "\
-Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm console web
   echo 'uname -r' | pollux vm console web --last 0   # prints the answer
 
-Several users may be attached to one console: all see the same output, all may type, and each is told of the others. The console stays
-attached while the VM moves and while it is off. Input to a paused guest waits; input to a VM that is off is lost. Access to the
+Several users may be attached to one console: all see the same output, all may type, and each is notified of the others. The console stays
+attached while the VM migrates and while it is off. Input to a paused guest waits; input to a VM that is off is lost. Access to the
 daemon's socket gives access to every console.";
 
-/// Between two attempts to attach again, in milliseconds.
+/// Delay between attempts to reattach.
 const RETRY_MS: u64 = 200;
 
 /// Arguments of `vm console`.
 #[derive(Debug, Args)]
-pub(crate) struct Console {
+pub(crate) struct ConsoleArgs {
     /// Name of the VM.
     name: String,
     /// Key that detaches, such as ^] or ctrl-a, or `none`. It works on a terminal only; input from a pipe goes to the guest unchanged.
-    #[arg(long, value_name = "KEY", default_value = "^]", value_parser = Escape::parse)]
-    escape: Escape,
+    #[arg(long, value_name = "KEY", default_value = "^]", value_parser = DetachKey::parse)]
+    escape: DetachKey,
     /// Bytes of earlier output to show first; at most 65536 are kept.
     #[arg(long, value_name = "BYTES", default_value_t = 2048)]
     last: u64,
-    /// Time without output from the guest after which the command ends, once standard input (a pipe) has ended.
+    /// After piped input ends, exit once the guest has printed nothing for this long.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     linger: Duration,
 }
 
-pub(crate) async fn run(context: &Context, verb: &Console) -> Result<(), Failure> {
-    if context.format != Format::Table {
-        return Err(Failure::usage("a console has no JSON or YAML output; use `pollux vm log` for that"));
+pub(crate) async fn run(context: &CliContext, verb: &ConsoleArgs) -> Result<(), CliError> {
+    if context.format != OutputFormat::Table {
+        return Err(CliError::usage("a console has no JSON or YAML output; use `pollux vm log` for that"));
     }
-    let fault = |what: &str, error: std::io::Error| Failure::new(Exit::Internal, format!("cannot {what}: {error}"));
-    let first = match context.client.console(&verb.name, Start::Last(verb.last)).await {
+    let fault = |what: &str, error: std::io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
+    let first = match context.client.console(&verb.name, ConsoleStart::Last(verb.last)).await {
         Ok(attachment) => attachment,
         Err(error) => return Err(suggest::for_vm(&context.client, &verb.name, error).await),
     };
     let watch = |kind| signal(kind).map_err(|error| fault("watch for signals", error));
     let signals = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [terminate, hangup, interrupt] = signals.map(watch);
-    let raw = Raw::enter().map_err(|error| fault("put the terminal into raw mode", error))?;
-    let mut session = Session {
+    let raw = RawModeGuard::enter().map_err(|error| fault("put the terminal into raw mode", error))?;
+    let mut session = ConsoleSession {
         client: &context.client,
         name: &verb.name,
-        escape: if raw.is_some() { verb.escape } else { Escape::NONE },
+        escape: if raw.is_some() { verb.escape } else { DetachKey::NONE },
         linger: verb.linger,
-        keys: keys().map_err(|error| fault("read standard input", error))?,
+        keys: read_keys().map_err(|error| fault("read standard input", error))?,
         signals: [terminate?, hangup?, interrupt?],
-        unsure: VecDeque::new(),
-        place: None,
-        typing: true,
-        quiet_since: Instant::now(),
+        unacked: VecDeque::new(),
+        offset: None,
+        input_open: true,
+        idle_since: Instant::now(),
         terminal: raw.is_some() && std::io::stdout().is_terminal(),
-        screen: Screen::default(),
+        screen: FullscreenDetector::default(),
         held: Vec::new(),
     };
-    let ended = session.sit(first, raw.is_some()).await;
+    let ended = session.run(first, raw.is_some()).await;
     drop(raw);
     if !session.held.is_empty() {
-        session.give_up_title();
-        session.held.iter().for_each(|text| say(text));
+        session.restore_title();
+        session.held.iter().for_each(|text| notify(text));
     }
     match ended {
-        Leave::Detached => note("detached"),
-        Leave::Over(why) => note(&format!("the console of {} has ended: {why}", verb.name)),
-        Leave::Failed(failure) => return Err(failure),
-        Leave::Quiet | Leave::NobodyReads => {}
+        SessionEnd::Detached => note("detached"),
+        SessionEnd::Closed(why) => note(&format!("the console of {} has ended: {why}", verb.name)),
+        SessionEnd::Failed(failure) => return Err(failure),
+        SessionEnd::Idle | SessionEnd::OutputClosed => {}
     }
     Ok(())
 }
 
 /// Reason for the end of a console session.
-enum Leave {
+enum SessionEnd {
     Detached,
-    /// Standard input has ended, and the guest says no more.
-    Quiet,
-    NobodyReads,
-    Over(String),
-    Failed(Failure),
+    /// Standard input has ended, and so has the guest's output.
+    Idle,
+    OutputClosed,
+    Closed(String),
+    Failed(CliError),
 }
 
 /// Longest wait for a guest to read the rest of a finished input.
-const DEAF_MAX: Duration = Duration::from_secs(15);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One event of a console session.
-enum Event {
-    Heard(Option<Heard>),
-    Typed(Option<Vec<u8>>),
+enum SessionEvent {
+    Received(Option<ConsoleFrame>),
+    Input(Option<Vec<u8>>),
     Signal,
-    Quiet,
-    Deaf,
+    Idle,
+    InputTimeout,
 }
 
 /// The user's end of the console.
-struct Session<'a> {
+struct ConsoleSession<'a> {
     client: &'a Client,
     name: &'a str,
-    escape: Escape,
+    escape: DetachKey,
     linger: Duration,
     keys: mpsc::Receiver<Vec<u8>>,
     signals: [Signal; 3],
     /// Input that is not known to have reached the guest.
-    unsure: VecDeque<u8>,
+    unacked: VecDeque<u8>,
     /// Position of the next byte of output.
-    place: Option<u64>,
+    offset: Option<u64>,
     /// Standard input has not ended.
-    typing: bool,
-    quiet_since: Instant,
-    /// Both ends are terminals of people.
+    input_open: bool,
+    idle_since: Instant,
+    /// Both standard input and standard output are terminals.
     terminal: bool,
-    screen: Screen,
-    /// Messages held back while a program uses the whole screen.
+    screen: FullscreenDetector,
+    /// Messages held back while a full-screen program runs.
     held: Vec<String>,
 }
 
-impl Session<'_> {
-    async fn sit(&mut self, first: Attachment, terminal: bool) -> Leave {
+impl ConsoleSession<'_> {
+    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> SessionEnd {
         if terminal {
             let key = self.escape.name().unwrap_or_else(|| "only a signal".to_owned());
-            self.say(&format!("console of {}: {key} detaches", self.name));
+            self.notify(&format!("console of {}: {key} detaches", self.name));
         }
         let mut attachment = first;
         loop {
-            let again = match self.attached(&mut attachment).await {
+            let again = match self.relay(&mut attachment).await {
                 Ok(again) => again,
-                Err(leave) => return leave,
+                Err(end) => return end,
             };
             drop(attachment);
-            if !again && !self.unsure.is_empty() {
-                self.say(&format!("the connection broke; up to {} bytes of input may be lost", self.unsure.len()));
-                self.unsure.clear();
+            if !again && !self.unacked.is_empty() {
+                self.notify(&format!("the connection broke; up to {} bytes of input may be lost", self.unacked.len()));
+                self.unacked.clear();
             }
-            attachment = match self.attach_again().await {
+            attachment = match self.reattach().await {
                 Ok(attachment) => attachment,
-                Err(leave) => return leave,
+                Err(end) => return end,
             };
         }
     }
 
-    /// One attachment, to its end: `true` when it is to be gone on with elsewhere, `false` when it broke.
-    async fn attached(&mut self, attachment: &mut Attachment) -> Result<bool, Leave> {
-        // Of what was typed before a move, this has not reached the guest.
-        let before: Vec<u8> = self.unsure.iter().copied().collect();
-        if attachment.type_in(&before).await.is_err() {
+    /// Relays one attachment until it ends. Returns `true` if it continues elsewhere, `false` if the connection broke.
+    async fn relay(&mut self, attachment: &mut ConsoleConnection) -> Result<bool, SessionEnd> {
+        // Resend input that had not reached the guest before a migration.
+        let before: Vec<u8> = self.unacked.iter().copied().collect();
+        if attachment.send_input(&before).await.is_err() {
             return Ok(false);
         }
         loop {
             match self.next(attachment).await {
-                Event::Heard(Some(Heard::Output { at, bytes })) => self.show(at, &bytes)?,
-                Event::Heard(Some(Heard::News(news))) => {
-                    if let Some(again) = self.news(news)? {
+                SessionEvent::Received(Some(ConsoleFrame::Output { at, bytes })) => self.show(at, &bytes)?,
+                SessionEvent::Received(Some(ConsoleFrame::Event(notice))) => {
+                    if let Some(again) = self.handle_notice(notice)? {
                         return Ok(again);
                     }
                 }
-                Event::Heard(None) => return Ok(false),
-                Event::Typed(typed) => {
-                    let typed = self.typed(typed)?;
-                    self.unsure.extend(&typed);
-                    if attachment.type_in(&typed).await.is_err() {
+                SessionEvent::Received(None) => return Ok(false),
+                SessionEvent::Input(typed) => {
+                    let typed = self.handle_input(typed)?;
+                    self.unacked.extend(&typed);
+                    if attachment.send_input(&typed).await.is_err() {
                         return Ok(false);
                     }
                 }
-                Event::Signal => return Err(Leave::Detached),
-                Event::Quiet => return Err(Leave::Quiet),
-                Event::Deaf => {
+                SessionEvent::Signal => return Err(SessionEnd::Detached),
+                SessionEvent::Idle => return Err(SessionEnd::Idle),
+                SessionEvent::InputTimeout => {
                     let why = format!(
                         "VM {} has not read {} bytes of the input for {} s; its guest may have stopped",
                         self.name,
-                        self.unsure.len(),
-                        DEAF_MAX.as_secs()
+                        self.unacked.len(),
+                        INPUT_TIMEOUT.as_secs()
                     );
-                    return Err(Leave::Failed(Failure::new(Exit::TimedOut, why)));
+                    return Err(SessionEnd::Failed(CliError::new(CliExit::TimedOut, why)));
                 }
             }
         }
     }
 
-    async fn next(&mut self, attachment: &mut Attachment) -> Event {
-        let quiet = self.quiet_since + self.linger;
+    async fn next(&mut self, attachment: &mut ConsoleConnection) -> SessionEvent {
+        let quiet = self.idle_since + self.linger;
         let [terminate, hangup, interrupt] = &mut self.signals;
         tokio::select! {
             biased;
-            _ = terminate.recv() => Event::Signal,
-            _ = hangup.recv() => Event::Signal,
-            _ = interrupt.recv() => Event::Signal,
-            heard = attachment.hear() => Event::Heard(heard),
-            typed = self.keys.recv(), if self.typing => Event::Typed(typed),
-            () = time::sleep_until(quiet), if !self.typing && self.unsure.is_empty() => Event::Quiet,
-            () = time::sleep_until(self.quiet_since + DEAF_MAX), if !self.typing && !self.unsure.is_empty() => Event::Deaf,
+            _ = terminate.recv() => SessionEvent::Signal,
+            _ = hangup.recv() => SessionEvent::Signal,
+            _ = interrupt.recv() => SessionEvent::Signal,
+            received = attachment.recv() => SessionEvent::Received(received),
+            typed = self.keys.recv(), if self.input_open => SessionEvent::Input(typed),
+            () = time::sleep_until(quiet), if !self.input_open && self.unacked.is_empty() => SessionEvent::Idle,
+            () = time::sleep_until(self.idle_since + INPUT_TIMEOUT), if !self.input_open && !self.unacked.is_empty() => SessionEvent::InputTimeout,
         }
     }
 
     /// Shows what the guest wrote.
-    fn show(&mut self, at: u64, bytes: &[u8]) -> Result<(), Leave> {
-        if let Some(place) = self.place.filter(|place| *place < at) {
-            self.say(&format!("{} bytes of output are missing", at - place));
+    fn show(&mut self, at: u64, bytes: &[u8]) -> Result<(), SessionEnd> {
+        if let Some(offset) = self.offset.filter(|offset| *offset < at) {
+            self.notify(&format!("{} bytes of output are missing", at - offset));
         }
-        self.place = Some(at + bytes.len() as u64);
-        self.quiet_since = Instant::now();
-        self.screen.see(bytes);
+        self.offset = Some(at + bytes.len() as u64);
+        self.idle_since = Instant::now();
+        self.screen.feed(bytes);
         match write(bytes) {
             Ok(true) => {
-                self.say_held();
+                self.flush_held();
                 Ok(())
             }
-            Ok(false) => Err(Leave::NobodyReads),
-            Err(failure) => Err(Leave::Failed(failure)),
+            Ok(false) => Err(SessionEnd::OutputClosed),
+            Err(failure) => Err(SessionEnd::Failed(failure)),
         }
     }
 
-    /// `Some`: the attachment is over.
-    fn news(&mut self, news: News) -> Result<Option<bool>, Leave> {
-        match news {
-            News::Attached { node, others } => {
-                let company = if others == 0 { String::new() } else { format!("; {}", company(others)) };
-                self.say(&format!("attached to {} on {node}{company}", self.name));
+    /// Returns `Some` if the attachment has ended.
+    fn handle_notice(&mut self, notice: ConsoleEvent) -> Result<Option<bool>, SessionEnd> {
+        match notice {
+            ConsoleEvent::Attached { node, others } => {
+                let suffix = if others == 0 { String::new() } else { format!("; {}", other_users_text(others)) };
+                self.notify(&format!("attached to {} on {node}{suffix}", self.name));
             }
-            News::Others { others } => self.say(&company(others)),
-            News::Taken { bytes } => {
-                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(self.unsure.len());
-                self.unsure.drain(..bytes);
-                self.quiet_since = Instant::now();
+            ConsoleEvent::Others { others } => self.notify(&other_users_text(others)),
+            ConsoleEvent::Taken { bytes } => {
+                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(self.unacked.len());
+                self.unacked.drain(..bytes);
+                self.idle_since = Instant::now();
             }
-            News::Deaf { why } => self.say(&why),
-            News::Over { again: true, why } => {
-                self.say(&why);
+            ConsoleEvent::Deaf { why } => self.notify(&why),
+            ConsoleEvent::Over { again: true, why } => {
+                self.notify(&why);
                 return Ok(Some(true));
             }
-            News::Over { again: false, why } => return Err(Leave::Over(why)),
-            News::Unknown => {}
+            ConsoleEvent::Over { again: false, why } => return Err(SessionEnd::Closed(why)),
+            ConsoleEvent::Unknown => {}
         }
         Ok(None)
     }
 
     /// The part of the input that is for the guest.
-    fn typed(&mut self, typed: Option<Vec<u8>>) -> Result<Vec<u8>, Leave> {
+    fn handle_input(&mut self, typed: Option<Vec<u8>>) -> Result<Vec<u8>, SessionEnd> {
         let Some(typed) = typed else {
-            self.typing = false;
-            self.quiet_since = Instant::now();
+            self.input_open = false;
+            self.idle_since = Instant::now();
             return Ok(Vec::new());
         };
-        match self.escape.cut(&typed) {
+        match self.escape.split(&typed) {
             (for_guest, false) => Ok(for_guest.to_vec()),
-            // Who presses the key wants to leave now.
-            (_, true) => Err(Leave::Detached),
+            // Detach immediately.
+            (_, true) => Err(SessionEnd::Detached),
         }
     }
 
-    /// Attaches where it was, as soon as that can be done. Keys other than the one that detaches wait.
-    async fn attach_again(&mut self) -> Result<Attachment, Leave> {
-        let mut told = false;
+    /// Reattaches at the last offset as soon as possible. Input other than the detach key is buffered.
+    async fn reattach(&mut self) -> Result<ConsoleConnection, SessionEnd> {
+        let mut warned = false;
         loop {
-            let start = self.place.map_or(Start::Last(0), Start::At);
+            let start = self.offset.map_or(ConsoleStart::Last(0), ConsoleStart::At);
             match self.client.console(self.name, start).await {
                 Ok(attachment) => return Ok(attachment),
                 Err(error) if error.kind == ErrorKind::Unavailable => {
-                    if !std::mem::replace(&mut told, true) {
-                        self.say(&format!("{error}; trying again"));
+                    if !std::mem::replace(&mut warned, true) {
+                        self.notify(&format!("{error}; trying again"));
                     }
                 }
-                Err(error) => return Err(Leave::Failed(error.into())),
+                Err(error) => return Err(SessionEnd::Failed(error.into())),
             }
             let [terminate, hangup, interrupt] = &mut self.signals;
             tokio::select! {
                 biased;
-                _ = terminate.recv() => return Err(Leave::Detached),
-                _ = hangup.recv() => return Err(Leave::Detached),
-                _ = interrupt.recv() => return Err(Leave::Detached),
-                typed = self.keys.recv(), if self.typing => {
-                    let typed = self.typed(typed)?;
-                    self.unsure.extend(&typed);
+                _ = terminate.recv() => return Err(SessionEnd::Detached),
+                _ = hangup.recv() => return Err(SessionEnd::Detached),
+                _ = interrupt.recv() => return Err(SessionEnd::Detached),
+                typed = self.keys.recv(), if self.input_open => {
+                    let typed = self.handle_input(typed)?;
+                    self.unacked.extend(&typed);
                 }
                 () = time::sleep(Duration::from_millis(RETRY_MS)) => {}
             }
         }
     }
 
-    /// Tells the person, but nobody writes across a program that has the whole screen: then the window's title says it, and lines follow later.
-    fn say(&mut self, text: &str) {
-        if self.terminal && self.screen.taken() {
+    /// Shows a message. While a full-screen program runs, it goes to the window title and is printed later.
+    fn notify(&mut self, text: &str) {
+        if self.terminal && self.screen.is_fullscreen() {
             note_in_title(text, self.held.is_empty());
             self.held.push(text.to_owned());
         } else {
-            say(text);
+            notify(text);
         }
     }
 
-    fn say_held(&mut self) {
-        if !self.held.is_empty() && !self.screen.taken() {
-            self.give_up_title();
-            self.held.drain(..).for_each(|text| say(&text));
+    fn flush_held(&mut self) {
+        if !self.held.is_empty() && !self.screen.is_fullscreen() {
+            self.restore_title();
+            self.held.drain(..).for_each(|text| notify(&text));
         }
     }
 
-    fn give_up_title(&self) {
-        // To what it was before.
+    fn restore_title(&self) {
+        // Pop the saved title.
         let _ = write(b"\x1b[23;2t");
     }
 }
 
-fn company(others: u64) -> String {
+fn other_users_text(others: u64) -> String {
     match others {
         0 => "no other user is attached any more".to_owned(),
         1 => "another user is attached, sees the same output and can type".to_owned(),
@@ -340,8 +339,8 @@ fn company(others: u64) -> String {
     }
 }
 
-/// Says something between what the guest writes, also on a terminal in raw mode.
-fn say(text: &str) {
+/// Prints a message amid guest output, even in raw mode.
+fn notify(text: &str) {
     if std::io::stderr().is_terminal() {
         note(&format!("\r\n[pollux: {text}]\r"));
     } else {
@@ -349,10 +348,10 @@ fn say(text: &str) {
     }
 }
 
-/// The same in the title of the terminal's window, whose own is kept before the `first`.
+/// Shows a message in the window title; the `first` one saves the original title.
 fn note_in_title(text: &str, first: bool) {
     let keep = if first { "\x1b[22;2t" } else { "" };
     let plain: String = text.chars().filter(|letter| !letter.is_control()).collect();
-    // What cannot be shown is said later.
+    // The message is printed later anyway.
     let _ = write(format!("{keep}\x1b]2;pollux: {plain}\x07").as_bytes());
 }

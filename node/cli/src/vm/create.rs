@@ -8,21 +8,21 @@ use std::{
 use clap::Args;
 use pollux_api::{
     CreateNic, CreateVm, ErrorCode, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, PlanVm, Priority, Protection,
-    VmView, Watchdog, file::VmFile, size::memory_mib,
+    VmView, Watchdog, size::memory_mib, vm_file::VmFile,
 };
 
 use super::{
     super::{
-        Context, choosing,
-        exit::{Exit, Failure},
+        CliContext,
+        exit::{CliError, CliExit},
         output::{note, show},
-        suggest,
+        pool_selection, suggest,
     },
-    card::{mtu, nic},
-    first::First,
-    installer::Installer,
-    place::Wishes,
-    protect::Kind,
+    affinity::AffinityArgs,
+    from_image::ImageArgs,
+    installer::InstallPlan,
+    nic_arg::{mtu, nic},
+    protect::ProtectionKind,
     spec, view, wait,
 };
 
@@ -68,7 +68,7 @@ variables have a volume of their own, which stays when the VM is deleted without
 
 /// Definition of the new VM. Flags override the file, and the file overrides the defaults.
 #[derive(Debug, Default, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateVmArgs {
     /// Name of the VM: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
     #[arg(required_unless_present = "file")]
     name: Option<String>,
@@ -78,7 +78,7 @@ pub(crate) struct Create {
     /// Guest memory, in MiB or with a unit [default: 256M; with --iso 2G; with --windows 4G].
     #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
     memory: Option<u64>,
-    /// Processors [default: 1; with --windows 2].
+    /// Number of vCPUs [default: 1; with --windows 2].
     #[arg(long, value_name = "COUNT")]
     vcpus: Option<u32>,
     /// Kernel image. Without one, the firmware boots the first volume.
@@ -99,23 +99,23 @@ pub(crate) struct Create {
     /// Volume for the variables of UEFI firmware [default: a new one, NAME-firmware, in the pools of the first volume].
     #[arg(long, value_name = "VOLUME")]
     firmware_vars: Option<String>,
-    /// Let UEFI firmware start only signed loaders. Implies --firmware uefi.
+    /// Only boot signed loaders. Implies --firmware uefi.
     #[arg(long)]
     secure_boot: bool,
-    /// Give it a TPM 2.0. Such a VM cannot be in lockstep.
+    /// Add a TPM 2.0. Such a VM cannot use lockstep.
     #[arg(long)]
     tpm: bool,
     /// Volume for the state of that TPM [default: a new one, NAME-tpm, in the pools of the first volume].
     #[arg(long, value_name = "VOLUME")]
     tpm_state: Option<String>,
-    /// A machine for Windows: UEFI, Secure Boot, a TPM, a screen, a clock in local time, and Hyper-V's interfaces under KVM.
+    /// Windows preset: UEFI, Secure Boot, a TPM, a screen, a clock in local time, and Hyper-V enlightenments under KVM.
     #[arg(long)]
     windows: bool,
-    /// A network card on a bridge; repeatable. Replaces the cards of the file. BRIDGE,vlan=20 puts it into a VLAN; BRIDGE,trunk=10-30,40 lets the guest tag
-    /// frames for these.
+    /// A NIC on a bridge; repeatable. Replaces the NICs of the file. BRIDGE,vlan=20 puts it in a VLAN;
+    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs.
     #[arg(long = "nic", value_name = "BRIDGE[,mac=ADDRESS][,mtu=BYTES]", value_parser = nic)]
     nics: Vec<CreateNic>,
-    /// MTU in bytes of the network cards without one in `--nic`; the bridges of every node must carry it [default: 1500].
+    /// MTU in bytes for NICs that do not set one in `--nic`; every node's bridges must support it [default: 1500].
     #[arg(long, value_name = "BYTES", value_parser = mtu)]
     mtu: Option<u32>,
     /// QEMU machine type with its version [default: the newest that all nodes support].
@@ -126,30 +126,32 @@ pub(crate) struct Create {
     cpu: Option<String>,
     /// Protection against the loss of its host [default: none].
     #[arg(long, value_enum, value_name = "KIND")]
-    protect: Option<Kind>,
+    protect: Option<ProtectionKind>,
     /// Node that runs it [default: this node, or the best other one if it does not fit here].
     #[arg(long)]
     node: Option<String>,
     #[command(flatten)]
-    place: Wishes,
+    place: AffinityArgs,
     #[command(flatten)]
-    first: First,
-    /// Restart it if its guest hangs. The guest must drive its watchdog, such as by systemd's RuntimeWatchdogSec [default: none].
+    first: ImageArgs,
+    /// Restart the VM if its guest hangs. The guest must feed the watchdog, for example with systemd's
+    /// RuntimeWatchdogSec [default: none].
     #[arg(long, value_enum, value_name = "REACTION")]
     watchdog: Option<WatchdogKind>,
-    /// Its rank: VMs of a higher one get a place first when hosts die or are drained, and start first on a node [default: normal].
+    /// VMs with a higher priority are placed first when hosts fail or are drained, and start first on a node [default:
+    /// normal].
     #[arg(long, value_enum, value_name = "RANK")]
     priority: Option<PriorityKind>,
-    /// Give it a screen, a pointer, and two drives for discs.
+    /// Add a screen, a pointing device and two CD-ROM drives.
     #[arg(long)]
     screen: bool,
-    /// Keep its volumes and network cards as they are while it runs.
+    /// Disable hotplug of volumes and NICs.
     #[arg(long)]
     no_hotplug: bool,
-    /// Do not start it again by itself after its node's daemon ended.
+    /// Do not start it again automatically after its node's daemon has stopped.
     #[arg(long)]
     no_autostart: bool,
-    /// Do not start it now. What its node lacks for it is then no error.
+    /// Do not start it now. Missing prerequisites on its node are then not an error.
     #[arg(long)]
     no_start: bool,
     /// Validate the VM and show its settings, but create nothing. Images and ISOs are not checked.
@@ -158,7 +160,7 @@ pub(crate) struct Create {
     /// Wait until the guest runs.
     #[arg(long, conflicts_with = "no_start")]
     wait: bool,
-    /// Longest wait.
+    /// Maximum time to wait.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -184,7 +186,7 @@ impl From<FirmwareKind> for Firmware {
 /// The reaction to a guest that hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum WatchdogKind {
-    /// None by the cluster.
+    /// The cluster takes no action.
     None,
     /// The VM restarts.
     Restart,
@@ -199,7 +201,7 @@ impl From<WatchdogKind> for Watchdog {
     }
 }
 
-/// The rank of a VM.
+/// The priority of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum PriorityKind {
     /// Before all others.
@@ -220,42 +222,43 @@ impl From<PriorityKind> for Priority {
     }
 }
 
-pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), CliError> {
     let (must_run, timeout, dry_run) = (verb.wait, verb.timeout, verb.dry_run);
-    if context.client.is_afar() {
+    if context.client.is_remote() {
         spec::refuse_relative_boot_files([&verb.kernel, &verb.initrd])?;
     }
     let file = verb.file.as_deref().map(spec::load).transpose()?.unwrap_or_default();
     let here = std::env::current_dir()
-        .map_err(|error| Failure::new(Exit::Internal, format!("cannot find the current directory: {error}")))?;
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot find the current directory: {error}")))?;
     let name = verb.name.clone().or(file.name.clone()).unwrap_or_default();
     let disks = verb.first.plan(&name)?;
-    let First { isos, disk_size, pools, .. } = &verb.first;
-    let installer = Installer { discs: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
+    let ImageArgs { isos, disk_size, pools, .. } = &verb.first;
+    let installer = InstallPlan { isos: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
     let mut request = request(verb, file.clone(), &here)?;
     if disks.is_some() {
         // The image replaces the volumes of the file.
         request.volumes.clear();
     }
-    let has_images = disks.is_some() || !installer.discs.is_empty();
-    if dry_run || (has_images && context.client.is_afar()) {
+    let has_images = disks.is_some() || !installer.isos.is_empty();
+    if dry_run || (has_images && context.client.is_remote()) {
         let pools = &installer.pools;
-        let pools = if pools.is_empty() { Vec::new() } else { choosing::places(&context.client, pools).await? };
-        let vm = CreateVm { screen: request.screen || !installer.discs.is_empty(), ..request.clone() };
+        let pools =
+            if pools.is_empty() { Vec::new() } else { pool_selection::select_pools(&context.client, pools).await? };
+        let vm = CreateVm { screen: request.screen || !installer.isos.is_empty(), ..request.clone() };
         let planned = PlanVm { vm, new_disk: has_images && request.volumes.is_empty(), pools };
         match context.client.plan_vm(&planned).await {
             Ok(plan) if dry_run => return show(context.format, &plan, super::plan::describe),
             // An older daemon lacks the route, and validates only after the upload.
             Err(error) if dry_run || error.code != ErrorCode::Unknown => {
-                return Err(super::first::wrong_name(&context.client, &request, &planned.pools, error).await);
+                return Err(super::from_image::suggest_name(&context.client, &request, &planned.pools, error).await);
             }
             Ok(_) | Err(_) => {}
         }
     }
     let created = if let Some(disks) = disks {
-        disks.carry_out(context, request.clone()).await?
-    } else if !installer.discs.is_empty() {
-        installer.carry_out(context, request.clone()).await?
+        disks.execute(context, request.clone()).await?
+    } else if !installer.isos.is_empty() {
+        installer.execute(context, request.clone()).await?
     } else {
         match super::serials::create(&context.client, &file, &request).await {
             Ok(vm) => vm,
@@ -267,52 +270,53 @@ pub(crate) async fn run(context: &Context, verb: Create) -> Result<(), Failure> 
             }
         }
     };
-    for obstacle in created.waits_for.iter().flatten() {
+    for blocker in created.waits_for.iter().flatten() {
         note(&format!(
-            "VM {} waits on {}, and starts by itself once this is mended: {}",
-            created.name, created.home, obstacle.what
+            "VM {} is waiting on {}, and starts automatically once this is fixed: {}",
+            created.name, created.home, blocker.what
         ));
     }
     if must_run && request.start {
         let vm = wait::until_running(&context.client, created, timeout).await?;
-        return show(context.format, &vm, view::runs);
+        return show(context.format, &vm, view::running_text);
     }
     if !request.start {
-        lacks(context, &created).await;
+        warn_of_blockers(context, &created).await;
     }
     show(context.format, &created, |vm| {
-        let will = if request.start { "is to run" } else { "is stopped" };
+        let will = if request.start { "will run" } else { "is stopped" };
         let next =
             if vm.discs.is_empty() { String::new() } else { format!("; watch it with `pollux vm screen {}`", vm.name) };
         format!("VM {} is created and {will} on {}{next}\n", vm.name, vm.home)
     })
 }
 
-/// Says what a VM that is not to start yet would not find on its node now. Without an answer there is nothing to say.
-async fn lacks(context: &Context, vm: &VmView) {
+/// Warns of anything that would keep a stopped VM from starting on its node. Best effort.
+async fn warn_of_blockers(context: &CliContext, vm: &VmView) {
     let Ok(why) = context.client.why_vm(&vm.name).await else { return };
     let there = why.nodes.iter().filter(|node| node.home).flat_map(|node| &node.obstacles);
-    // Its volumes may be in the making.
-    for obstacle in there.filter(|obstacle| obstacle.about != "volume") {
-        note(&format!("VM {} could not start on {} now: {}", vm.name, vm.home, obstacle.what));
+    // Its volumes may not be ready yet.
+    for blocker in there.filter(|blocker| blocker.about != "volume") {
+        note(&format!("VM {} could not start on {} now: {}", vm.name, vm.home, blocker.what));
     }
 }
 
-/// Flags before file before defaults. Relative paths in flags start `here`.
-fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure> {
+/// Builds the request: flags override the file, which overrides the defaults. Paths in flags are relative to `here`.
+fn request(flags: CreateVmArgs, file: VmFile, here: &Path) -> Result<CreateVm, CliError> {
     let path = |flag: Option<PathBuf>, file: Option<String>, what: &str| match flag {
         Some(path) => spec::absolute(&here.join(path), what).map(Some),
         None => Ok(file),
     };
-    // A card of the flags is more particular than their MTU, one of the file is not.
+    // `--mtu` overrides the MTU of a NIC from the file, but not one set in `--nic`.
     let nics: Vec<_> = if flags.nics.is_empty() {
         file.nic.into_iter().map(|nic| CreateNic { mtu: flags.mtu.or(nic.mtu), ..nic }).collect()
     } else {
         flags.nics.into_iter().map(|nic| CreateNic { mtu: nic.mtu.or(flags.mtu), ..nic }).collect()
     };
     if let (Some(mtu), []) = (flags.mtu, &nics[..]) {
-        return Err(Failure::usage(format!("--mtu {mtu} needs a network card, and the VM has none"))
-            .todo("add one with --nic BRIDGE"));
+        return Err(
+            CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none")).todo("add one with --nic BRIDGE")
+        );
     }
     let volumes = if flags.volumes.is_empty() { file.volumes } else { flags.volumes };
     let kernel = path(flags.kernel, file.kernel, "--kernel")?.filter(|kernel| !kernel.is_empty());
@@ -323,7 +327,7 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
     let firmware = firmware(flags.firmware.map(Firmware::from).or(file.firmware), needs_uefi)?;
     Ok(CreateVm {
         name: flags.name.or(file.name).ok_or_else(|| {
-            Failure::usage("the file gives the VM no name")
+            CliError::usage("the file gives the VM no name")
                 .todo("add `name = \"...\"` to it, or put the name after `create`")
         })?,
         memory_mib: flags.memory.or(file.memory).or((installs && !windows).then_some(INSTALL_MEMORY_MIB_DEFAULT)),
@@ -358,11 +362,11 @@ fn request(flags: Create, file: VmFile, here: &Path) -> Result<CreateVm, Failure
 }
 
 /// The firmware that was `given`, or UEFI for the setting that `needs` it.
-fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, Failure> {
+fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, CliError> {
     let Some(needs) = needs else { return Ok(given.unwrap_or_default()) };
     // A request cannot distinguish an explicit BIOS from the default, so the daemon cannot detect this conflict.
     if given == Some(Firmware::Bios) {
-        return Err(Failure::usage(format!("{needs} needs UEFI firmware, but the VM uses a BIOS"))
+        return Err(CliError::usage(format!("{needs} needs UEFI firmware, but the VM uses a BIOS"))
             .todo(format!("remove either --firmware bios or {needs}")));
     }
     Ok(Firmware::Uefi)
@@ -377,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_before_the_file_and_the_file_before_the_defaults() {
+    fn flags_override_file_and_file_overrides_defaults() {
         let file = VmFile {
             name: Some("template".into()),
             memory: Some(1024),
@@ -386,13 +390,13 @@ mod tests {
             autostart: Some(false),
             ..VmFile::default()
         };
-        let flags = Create {
+        let flags = CreateVmArgs {
             name: Some("web".into()),
             initrd: Some("web.cpio".into()),
             vcpus: Some(2),
             mtu: Some(9000),
             no_start: true,
-            ..Create::default()
+            ..CreateVmArgs::default()
         };
 
         let vm = request(flags, file, here()).unwrap();
@@ -400,47 +404,51 @@ mod tests {
         assert_eq!((vm.name.as_str(), vm.vcpus(), vm.start), ("web", 2, false), "from the flags");
         assert_eq!((vm.memory_mib(), vm.kernel.as_str(), vm.autostart), (1024, "/srv/vmlinuz", false), "from the file");
         assert_eq!((vm.machine.as_str(), vm.cpu.as_str()), ("", ""), "the cluster chooses");
-        assert_eq!(vm.initrd, "/home/me/web.cpio", "a relative path starts where the user is");
+        assert_eq!(vm.initrd, "/home/me/web.cpio", "relative to the working directory");
         assert_eq!(
             vm.nics.iter().map(|nic| nic.mtu).collect::<Vec<_>>(),
             [Some(9000)],
-            "a flag for a card of the file"
+            "the flag applies to a NIC from the file"
         );
     }
 
     #[test]
-    fn what_a_vm_is_to_survive_is_said_by_a_flag_or_by_the_file() {
-        let flags =
-            |protect| Create { name: Some("web".into()), kernel: Some("/k".into()), protect, ..Create::default() };
+    fn protection_comes_from_flag_or_file() {
+        let flags = |protect| CreateVmArgs {
+            name: Some("web".into()),
+            kernel: Some("/k".into()),
+            protect,
+            ..CreateVmArgs::default()
+        };
         let file = || VmFile::parse("protect = \"lockstep\"").unwrap();
         let asked = |protect, file| request(flags(protect), file, here()).unwrap().protection;
         assert_eq!(asked(None, VmFile::default()), Protection::None);
         assert_eq!(asked(None, file()), Protection::Lockstep);
-        assert_eq!(asked(Some(Kind::None), file()), Protection::None);
+        assert_eq!(asked(Some(ProtectionKind::None), file()), Protection::None);
     }
 
     #[test]
-    fn wishes_for_its_place_are_those_of_the_command_or_else_of_the_file() {
+    fn affinity_flags_replace_rules_from_file() {
         let file = || VmFile::parse("[place]\nlabels = [\"ssd\"]\napart-from = [\"db1\"]").unwrap();
         let asked = |place: &str| {
             let words = ["create", "web", "--kernel", "/k"].into_iter().chain(place.split_whitespace());
-            let flags = <Create as clap::FromArgMatches>::from_arg_matches(
-                &Create::augment_args(clap::Command::new("create")).get_matches_from(words),
+            let flags = <CreateVmArgs as clap::FromArgMatches>::from_arg_matches(
+                &CreateVmArgs::augment_args(clap::Command::new("create")).get_matches_from(words),
             );
             request(flags.unwrap(), file(), here()).unwrap().placement
         };
-        let of_file = asked("");
-        assert_eq!((of_file.labels, of_file.apart_from), (vec!["ssd".to_owned()], vec!["db1".to_owned()]));
-        let of_flags = asked("--only-on n2");
-        assert_eq!((of_flags.nodes, of_flags.labels.len()), (vec!["n2".to_owned()], 0), "one without the other");
+        let from_file = asked("");
+        assert_eq!((from_file.labels, from_file.apart_from), (vec!["ssd".to_owned()], vec!["db1".to_owned()]));
+        let from_flags = asked("--only-on n2");
+        assert_eq!((from_flags.nodes, from_flags.labels.len()), (vec!["n2".to_owned()], 0), "one without the other");
     }
 
     #[test]
     fn a_vm_with_a_volume_needs_no_kernel() {
-        let flags = |volumes: &[&str]| Create {
+        let flags = |volumes: &[&str]| CreateVmArgs {
             name: Some("web".into()),
             volumes: volumes.iter().map(|name| (*name).to_owned()).collect(),
-            ..Create::default()
+            ..CreateVmArgs::default()
         };
         let file = || VmFile { volumes: vec!["old".into()], ..VmFile::default() };
         let vm = request(flags(&["root", "data"]), file(), here()).unwrap();
@@ -453,22 +461,23 @@ mod tests {
     }
 
     #[test]
-    fn uefi_is_asked_for_by_flags_or_by_the_file_and_needs_a_volume() {
-        let flags = || Create { name: Some("web".into()), volumes: vec!["root".into()], ..Create::default() };
+    fn uefi_from_flag_or_file_needs_a_volume() {
+        let flags =
+            || CreateVmArgs { name: Some("web".into()), volumes: vec!["root".into()], ..CreateVmArgs::default() };
         let plain = request(flags(), VmFile::default(), here()).unwrap();
         assert_eq!((plain.firmware, plain.firmware_vars), (Firmware::Bios, None));
 
-        let uefi = || Create { firmware: Some(FirmwareKind::Uefi), ..flags() };
+        let uefi = || CreateVmArgs { firmware: Some(FirmwareKind::Uefi), ..flags() };
         assert_eq!(request(uefi(), VmFile::default(), here()).unwrap().firmware, Firmware::Uefi);
         let file = VmFile { firmware: Some(Firmware::Uefi), firmware_vars: Some("old".into()), ..VmFile::default() };
         let vm = request(flags(), file.clone(), here()).unwrap();
         assert_eq!((vm.firmware, vm.firmware_vars.as_deref()), (Firmware::Uefi, Some("old")), "from the file");
-        let bios = Create { firmware: Some(FirmwareKind::Bios), secure_boot: true, ..flags() };
-        assert_eq!(request(bios, file, here()).unwrap_err().exit, Exit::Usage);
+        let bios = CreateVmArgs { firmware: Some(FirmwareKind::Bios), secure_boot: true, ..flags() };
+        assert_eq!(request(bios, file, here()).unwrap_err().exit, CliExit::Usage);
     }
 
     #[test]
-    fn a_network_card_is_a_bridge_and_perhaps_an_address() {
+    fn nic_takes_bridge_and_optional_mac() {
         assert_eq!(nic("br0"), Ok(CreateNic { bridge: "br0".into(), ..CreateNic::default() }));
         assert_eq!(nic("br0,mac=52:54:00:00:00:0a").unwrap().mac.as_deref(), Some("52:54:00:00:00:0a"));
         assert!(nic("br0,mac=52:54").unwrap_err().message.contains("52:54 is not an Ethernet address"));
@@ -478,26 +487,26 @@ mod tests {
     }
 
     #[test]
-    fn a_network_card_may_carry_larger_frames() {
-        let card = nic("br0,mtu=9000,mac=52:54:00:00:00:0a").unwrap();
-        assert_eq!((card.mtu, card.mac.as_deref()), (Some(9000), Some("52:54:00:00:00:0a")));
+    fn nic_accepts_a_jumbo_mtu() {
+        let parsed = nic("br0,mtu=9000,mac=52:54:00:00:00:0a").unwrap();
+        assert_eq!((parsed.mtu, parsed.mac.as_deref()), (Some(9000), Some("52:54:00:00:00:0a")));
         for wrong in ["br0,mtu=1279", "br0,mtu=9001", "br0,mtu=", "br0,mtu=9k", "br0,mtu"] {
-            assert!(nic(wrong).is_err(), "{wrong} was taken");
+            assert!(nic(wrong).is_err(), "{wrong} was accepted");
         }
         assert!(nic("br0,mtu=1500,mtu=9000").unwrap_err().message.contains("twice"));
 
-        let flags = |nics| Create {
+        let flags = |nics| CreateVmArgs {
             name: Some("web".into()),
             kernel: Some("/vmlinuz".into()),
             nics,
             mtu: Some(9000),
-            ..Create::default()
+            ..CreateVmArgs::default()
         };
-        let cards = vec![nic("br0").unwrap(), nic("br1,mtu=1400").unwrap()];
-        let vm = request(flags(cards), VmFile::default(), here()).unwrap();
+        let parsed_nics = vec![nic("br0").unwrap(), nic("br1,mtu=1400").unwrap()];
+        let vm = request(flags(parsed_nics), VmFile::default(), here()).unwrap();
         assert_eq!(vm.nics.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [Some(9000), Some(1400)]);
         let failure = request(flags(Vec::new()), VmFile::default(), here()).unwrap_err();
-        assert_eq!(failure.exit, Exit::Usage);
+        assert_eq!(failure.exit, CliExit::Usage);
         assert!(failure.todo.contains("--nic"), "{failure:?}");
     }
 }

@@ -4,14 +4,14 @@ use clap::Args;
 use pollux_api::{ApiError, Desired, ErrorCode, Phase, VmView};
 use pollux_words::vm::volumes;
 
-use super::super::{Context, confirm::confirm, exit::Failure, output::show, suggest};
+use super::super::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
 /// Arguments of `vm delete`.
 #[derive(Debug, Args)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteVmArgs {
     /// Name of the VM.
     name: String,
-    /// Delete its volumes as well, with all their data: its disks and discs, the one for cloud-init, and its firmware's variables.
+    /// Also delete its volumes with all their data: disks, ISOs, the cloud-init disk and the firmware variables.
     #[arg(long)]
     volumes: bool,
     /// Skip the confirmation.
@@ -19,15 +19,15 @@ pub(crate) struct Delete {
     yes: bool,
 }
 
-pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> {
+pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), CliError> {
     let (client, name) = (&context.client, verb.name.as_str());
     if !verb.volumes {
         return match client.delete_vm(name).await {
-            Ok(vm) => show(context.format, &vm, alone),
+            Ok(vm) => show(context.format, &vm, deleted_text),
             Err(error) => Err(suggest::for_vm(client, name, error).await),
         };
     }
-    let vm = suggest::vm_named(client, name).await?;
+    let vm = suggest::find_vm(client, name).await?;
     if (vm.phase, vm.desired) != (Phase::Stopped, Desired::Stopped) {
         // A request that must fail is refused before the confirmation.
         return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not stopped"))
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, verb: Delete) -> Result<(), Failure> 
 }
 
 /// The message about a deleted VM whose volumes stay.
-fn alone(vm: &VmView) -> String {
+fn deleted_text(vm: &VmView) -> String {
     let delete: Vec<String> = volumes(vm).iter().map(|name| format!("  pollux volume delete {name}\n")).collect();
     if delete.is_empty() {
         return format!("VM {} is deleted\n", vm.name);

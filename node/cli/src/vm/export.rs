@@ -2,27 +2,26 @@
 
 use pollux_api::{
     CreateNic, Firmware, Priority, VmView, Watchdog,
-    file::{PlaceInFile, VmFile},
+    vm_file::{VmFile, VmFileAffinity},
 };
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     output::show,
     suggest,
 };
 
-pub(crate) const NOTE: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm export web > web.toml
   pollux vm create web2 --file web.toml --volume web2-root
 
-The file has the definition of the VM at its next start. It does not have the VM's node or the content of its volumes (see `pollux volume export`). \
-Remove the addresses of the network cards before you create a second VM from it.";
+The file has the definition of the VM at its next start. It does not have the VM's node or the content of its volumes (see `pollux volume export`). Remove the MAC addresses before you create a second VM from it.";
 
-pub(crate) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
-    let vm = suggest::vm_named(&context.client, name).await?;
+pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError> {
+    let vm = suggest::find_vm(&context.client, name).await?;
     let file = file(vm);
-    let text = file.to_text().map_err(|error| Failure::new(Exit::Internal, format!("VM {name}: {error}")))?;
+    let text = file.to_text().map_err(|error| CliError::new(CliExit::Internal, format!("VM {name}: {error}")))?;
     show(context.format, &file, |_| text)
 }
 
@@ -39,7 +38,7 @@ fn file(vm: VmView) -> VmFile {
     let pollux_api::PlaceVm { nodes, labels, apart_from, together_with } = vm.placement;
     let windows = next.windows.unwrap_or(vm.windows);
     // With `windows` both are on unless the file says otherwise.
-    let said = |has: bool| (has || windows).then_some(has);
+    let explicit = |has: bool| (has || windows).then_some(has);
     VmFile {
         name: Some(vm.name),
         memory: Some(next.memory_mib.unwrap_or(vm.memory_mib)),
@@ -54,8 +53,8 @@ fn file(vm: VmView) -> VmFile {
         discs: vm.discs.into_iter().map(|disc| disc.volume).collect(),
         firmware: vm.firmware.as_ref().map(|_| Firmware::Uefi),
         firmware_vars: vm.firmware,
-        secure_boot: said(next.secure_boot.unwrap_or(vm.secure_boot)),
-        tpm: said(vm.tpm.is_some()),
+        secure_boot: explicit(next.secure_boot.unwrap_or(vm.secure_boot)),
+        tpm: explicit(vm.tpm.is_some()),
         tpm_state: vm.tpm,
         windows: windows.then_some(true),
         machine: Some(next.machine.unwrap_or(vm.machine)),
@@ -67,7 +66,7 @@ fn file(vm: VmView) -> VmFile {
         start: None,
         protect: Some(vm.protection).filter(|protection| *protection != pollux_api::Protection::None),
         node: None,
-        place: PlaceInFile { nodes, labels, apart_from, together_with },
+        place: VmFileAffinity { nodes, labels, apart_from, together_with },
     }
 }
 

@@ -7,9 +7,9 @@ use pollux_api::{ApiError, ErrorCode, FailOverVm, Protection, VmView};
 
 use super::{
     super::{
-        Context,
+        CliContext,
         confirm::confirm,
-        exit::Failure,
+        exit::CliError,
         output::{note, now_ms, show},
         suggest,
     },
@@ -17,22 +17,22 @@ use super::{
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  pollux vm failover web          # hand it over to its second node
+  pollux vm failover web          # hand it over to its secondary
   pollux vm failover web --hard   # kill its QEMU, as a failure would
 
-In a planned handover the two nodes change places, and the VM stays protected; if that fails, it stays on its node.
-After --hard the second node must take over. Users notice a pause of about half a second, and no connection breaks. Then the VM gets a
-new second node automatically, and the command waits for that, too.";
+In a planned handover the two nodes swap roles, and the VM stays protected; if that fails, it stays on its node.
+After --hard the secondary must take over. Users notice a pause of about half a second, and no connection breaks. Then the VM gets a
+new secondary automatically, and the command waits for that, too.";
 
 /// Arguments of `vm failover`.
 #[derive(Debug, Args)]
-pub(crate) struct Failover {
+pub(crate) struct FailoverArgs {
     /// Name of the VM.
     name: String,
-    /// Hand the VM over in good order; this is the default.
+    /// Perform a planned handover; this is the default.
     #[arg(long, conflicts_with = "hard")]
     test: bool,
-    /// Kill the guest's QEMU. If the second node then fails to take over, the VM boots afresh.
+    /// Kill the guest's QEMU. If the secondary then fails to take over, the VM reboots.
     #[arg(long)]
     hard: bool,
     /// Skip the confirmation.
@@ -41,14 +41,14 @@ pub(crate) struct Failover {
     /// Do not wait until it is protected again.
     #[arg(long)]
     detach: bool,
-    /// Longest wait.
+    /// Maximum time to wait.
     #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
-pub(crate) async fn run(context: &Context, verb: Failover) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: FailoverArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let before = suggest::vm_named(client, &verb.name).await?;
+    let before = suggest::find_vm(client, &verb.name).await?;
     if before.protection == Protection::None {
         let why = format!("VM {} is not protected: no other node can take it over", before.name);
         return Err(ApiError::new(ErrorCode::VmUnprotected, why)
@@ -62,17 +62,17 @@ pub(crate) async fn run(context: &Context, verb: Failover) -> Result<(), Failure
             &format!("The QEMU of VM {} on {from} will be killed.", before.name),
             "VM",
             &before.name,
-            "if you mean it",
+            "if you are sure",
         )?;
     }
     let from = before.node.clone().unwrap_or_default();
-    let told = client.fail_over_vm(&verb.name, &FailOverVm { hard: verb.hard }).await?;
-    let vm = wait::until_taken_over(client, told, &before, verb.hard, verb.timeout).await?;
+    let accepted = client.fail_over_vm(&verb.name, &FailOverVm { hard: verb.hard }).await?;
+    let vm = wait::until_taken_over(client, accepted, &before, verb.hard, verb.timeout).await?;
     let now = vm.node.clone().unwrap_or_default();
     if verb.detach {
         return show(context.format, &vm, |vm| format!("VM {} has failed over from {from} to {now}\n", vm.name));
     }
-    let next = if vm.at_risk { "; waiting for its new second node" } else { "" };
+    let next = if vm.at_risk { "; waiting for its new secondary" } else { "" };
     note(&format!("VM {} has failed over from {from} to {now}{next}", vm.name));
     let vm = wait::until_protected(client, vm, verb.timeout).await?;
     show(context.format, &vm, |vm: &VmView| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))

@@ -3,39 +3,37 @@
 use pollux_api::{CreateVm, InstallVm, VmView};
 
 use super::{
-    super::{Context, afar::for_daemon, choosing, output::note},
-    disc,
-    first::{created, wrong_name},
+    super::{CliContext, output::note, pool_selection, remote::upload_if_remote},
+    cdrom,
+    from_image::{suggest_name, wait_for_creation},
 };
-use crate::exit::Failure;
+use crate::exit::CliError;
 
-/// The discs of a new VM, and its disk.
-pub(super) struct Installer {
-    pub(super) discs: Vec<String>,
+/// The ISOs and the disk of a new VM.
+pub(super) struct InstallPlan {
+    pub(super) isos: Vec<String>,
     pub(super) disk_bytes: Option<u64>,
     pub(super) pools: Vec<String>,
 }
 
-impl Installer {
-    /// Has the daemon make the volumes and the VM, and follows that to its end.
-    pub(super) async fn carry_out(self, context: &Context, vm: CreateVm) -> Result<VmView, Failure> {
+impl InstallPlan {
+    /// Asks the daemon to create the volumes and the VM, and waits for the result.
+    pub(super) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;
-        let pools = if self.pools.is_empty() { Vec::new() } else { choosing::places(client, &self.pools).await? };
+        let pools =
+            if self.pools.is_empty() { Vec::new() } else { pool_selection::select_pools(client, &self.pools).await? };
         let mut discs = Vec::new();
-        for disc in &self.discs {
-            let disc = disc::source(disc)?;
-            discs.push(if disc.starts_with('/') { for_daemon(client, disc).await? } else { disc });
+        for iso in &self.isos {
+            let iso = cdrom::iso_source(iso)?;
+            discs.push(if iso.starts_with('/') { upload_if_remote(client, iso).await? } else { iso });
         }
         let request = InstallVm { vm, discs, disk_bytes: self.disk_bytes, pools };
         let vm = match client.install_vm(&request).await {
-            Ok(begun) => created(client, &request.vm.name, begun).await?,
-            Err(error) => return Err(wrong_name(client, &request.vm, &request.pools, error).await),
+            Ok(transfer) => wait_for_creation(client, &request.vm.name, transfer).await?,
+            Err(error) => return Err(suggest_name(client, &request.vm, &request.pools, error).await),
         };
         if vm.nics.is_empty() {
-            note(&format!(
-                "VM {0} has no network card; if its installer needs one: `pollux vm nic add {0} BRIDGE`",
-                vm.name
-            ));
+            note(&format!("VM {0} has no NIC; if its installer needs one: `pollux vm nic add {0} BRIDGE`", vm.name));
         }
         Ok(vm)
     }

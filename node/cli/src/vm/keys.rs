@@ -1,25 +1,26 @@
-//! Public SSH keys, as people have them in files. They are checked before anything is made: a key that sshd skips locks its owner out of the new VM.
+//! Parses files of public SSH keys. They are validated up front: a key that sshd skips would lock its owner out of the
+//! new VM.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use crate::exit::Failure;
+use crate::exit::CliError;
 
 /// A part of a key that may have any length.
-const ANY: usize = 0;
+const ANY_LENGTH: usize = 0;
 /// The types of keys that OpenSSH accepts, each with the lengths of the parts after the type's name, in bytes (RFC 4253, 5656 and 8709; OpenSSH's
 /// `PROTOCOL.u2f`).
 const TYPES: [(&str, &[usize]); 7] = [
     ("ssh-ed25519", &[32]),
-    ("ssh-rsa", &[ANY, ANY]),
+    ("ssh-rsa", &[ANY_LENGTH, ANY_LENGTH]),
     ("ecdsa-sha2-nistp256", &[8, 65]),
     ("ecdsa-sha2-nistp384", &[8, 97]),
     ("ecdsa-sha2-nistp521", &[8, 133]),
-    ("sk-ssh-ed25519@openssh.com", &[32, ANY]),
-    ("sk-ecdsa-sha2-nistp256@openssh.com", &[8, 65, ANY]),
+    ("sk-ssh-ed25519@openssh.com", &[32, ANY_LENGTH]),
+    ("sk-ecdsa-sha2-nistp256@openssh.com", &[8, 65, ANY_LENGTH]),
 ];
-/// The end of the name of a certificate's type.
-const CERTIFICATE: &str = "-cert-v01@openssh.com";
-/// Options without a value that may stand before a key (sshd(8)), in small letters. Most may begin with `no-`.
+/// Suffix of certificate key types.
+const CERT_SUFFIX: &str = "-cert-v01@openssh.com";
+/// Key options without a value (sshd(8)), in lowercase. Most may begin with `no-`.
 const FLAGS: [&str; 9] = [
     "agent-forwarding",
     "cert-authority",
@@ -34,100 +35,96 @@ const FLAGS: [&str; 9] = [
 /// Options with a value in double quotes.
 const SETTINGS: [&str; 8] =
     ["command", "environment", "expiry-time", "from", "permitlisten", "permitopen", "principals", "tunnel"];
-/// Letters of a faulty line that a message shows.
-const SHOWN_MAX: usize = 40;
+/// Characters of a bad line to quote in a message.
+const EXCERPT_MAX: usize = 40;
 
 /// The keys among the lines of a file, and the other lines.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct SshKeys {
     /// Public keys, as `authorized_keys` has them.
     pub(crate) usable: Vec<String>,
-    /// Numbers of the lines with which nobody could log in, each with the reason.
-    pub(crate) left_out: Vec<(usize, Failure)>,
+    /// Numbers of the unusable lines, each with the reason.
+    pub(crate) skipped: Vec<(usize, CliError)>,
 }
 
-/// Public keys of a file, one a line. Takes off what surrounds them in a list of YAML or JSON.
+/// Parses public keys, one per line, ignoring YAML or JSON list syntax.
 ///
 /// # Errors
-/// The mistake in it, if it has no key that can be used.
-pub(crate) fn keys(text: &str) -> Result<Keys, Failure> {
+/// The text has no usable key.
+pub(crate) fn parse_keys(text: &str) -> Result<SshKeys, CliError> {
     if text.contains("PRIVATE KEY") || text.contains("PuTTY-User-Key-File") {
-        return Err(Failure::usage("it is a private key; give the one that ends in .pub"));
+        return Err(CliError::usage("it is a private key; give the one that ends in .pub"));
     }
     if text.contains("BEGIN SSH2 PUBLIC KEY") {
-        return Err(Failure::usage(
-            "it is in the format of PuTTY; `ssh-keygen -i -f FILE` prints the key as OpenSSH has it",
-        ));
+        return Err(CliError::usage("it is in PuTTY format; `ssh-keygen -i -f FILE` converts it for OpenSSH"));
     }
-    let mut keys = Keys::default();
+    let mut keys = SshKeys::default();
     for (number, line) in (1_usize..).zip(text.lines().map(str::trim)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let key = bare(line);
+        let key = strip_list_syntax(line);
         match check(key) {
             Ok(()) => keys.usable.push(key.to_owned()),
-            Err(why) => keys.left_out.push((number, why)),
+            Err(why) => keys.skipped.push((number, why)),
         }
     }
     if !keys.usable.is_empty() {
         return Ok(keys);
     }
-    match &keys.left_out[..] {
-        [] => Err(Failure::usage("it contains no key")),
-        [(number, why)] => Err(Failure::usage(format!("line {number}: {why}"))),
+    match &keys.skipped[..] {
+        [] => Err(CliError::usage("it contains no key")),
+        [(number, why)] => Err(CliError::usage(format!("line {number}: {why}"))),
         [(number, why), others @ ..] => {
-            Err(Failure::usage(format!("line {number}: {why}; other lines that cannot be used: {}", others.len())))
+            Err(CliError::usage(format!("line {number}: {why}; other lines that cannot be used: {}", others.len())))
         }
     }
 }
 
 /// The line without the dash, quotes and comma of a list.
-fn bare(line: &str) -> &str {
+fn strip_list_syntax(line: &str) -> &str {
     let line = line.strip_prefix("- ").unwrap_or(line).trim();
     let inside = |quote: char| line.strip_prefix(quote)?.trim_end_matches(',').strip_suffix(quote);
     inside('"').or_else(|| inside('\'')).unwrap_or(line).trim()
 }
 
-fn check(line: &str) -> Result<(), Failure> {
+fn check(line: &str) -> Result<(), CliError> {
     let (first, rest) = split(line, |letter| letter == ' ' || letter == '\t');
     let lengths = |name: &str| TYPES.iter().find(|(known, _)| *known == name).map(|(_, lengths)| *lengths);
     let (options, key) = if lengths(first).is_some() { ("", line) } else { (first, rest) };
     let mut words = key.split_whitespace();
     let (name, blob) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let Some(lengths) = lengths(name) else {
-        if [first, name].iter().any(|word| word.ends_with(CERTIFICATE)) {
-            return Err(Failure::usage(
-                "it is a certificate, and only a key lets its owner in; give the file without `-cert` in its name",
-            ));
+        if [first, name].iter().any(|word| word.ends_with(CERT_SUFFIX)) {
+            return Err(CliError::usage("it is a certificate, not a key; give the file without `-cert` in its name"));
         }
         if [first, name].contains(&"ssh-dss") {
-            return Err(Failure::usage(
-                "OpenSSH refuses keys of type ssh-dss; make another with `ssh-keygen -t ed25519`",
+            return Err(CliError::usage(
+                "OpenSSH refuses keys of type ssh-dss; create another with `ssh-keygen -t ed25519`",
             ));
         }
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "{:?} is not a public key; one begins with its type, such as ssh-ed25519",
-            shown(line)
+            excerpt(line)
         )));
     };
     if let Some(unknown) = unknown_option(options) {
-        return Err(Failure::usage(format!(
-            "{:?} before the key is no option of it; lines of known_hosts hold keys of hosts, with which nobody logs in",
-            shown(unknown)
+        return Err(CliError::usage(format!(
+            "{:?} before the key is not a key option; known_hosts holds host keys, which cannot be used to log in",
+            excerpt(unknown)
         )));
     }
-    if !is_whole(name, lengths, blob) {
-        return Err(Failure::usage(format!("the key after {name} is cut off or damaged; copy the whole line")));
+    if !is_complete(name, lengths, blob) {
+        return Err(CliError::usage(format!("the key after {name} is cut off or damaged; copy the whole line")));
     }
     Ok(())
 }
 
-fn shown(text: &str) -> String {
-    text.chars().take(SHOWN_MAX).collect()
+fn excerpt(text: &str) -> String {
+    text.chars().take(EXCERPT_MAX).collect()
 }
 
-/// The text before the first letter that `ends` it outside of double quotes, and the text from there on.
+/// Splits at the first character outside double quotes that matches `ends`.
 fn split(text: &str, ends: fn(char) -> bool) -> (&str, &str) {
     let (mut quoted, mut escaped) = (false, false);
     let end = text.find(|letter: char| {
@@ -160,13 +157,13 @@ fn is_option(option: &str) -> bool {
     }
 }
 
-/// True if `blob` is a key of this type from its beginning to its end.
-fn is_whole(name: &str, lengths: &[usize], blob: &str) -> bool {
+/// True if `blob` is exactly one complete key of this type.
+fn is_complete(name: &str, lengths: &[usize], blob: &str) -> bool {
     let Ok(bytes) = STANDARD.decode(blob) else { return false };
-    let Some((inner, mut rest)) = part(&bytes) else { return false };
+    let Some((inner, mut rest)) = next_field(&bytes) else { return false };
     for length in lengths {
-        let Some((found, after)) = part(rest) else { return false };
-        if found.is_empty() || (*length != ANY && *length != found.len()) {
+        let Some((found, after)) = next_field(rest) else { return false };
+        if found.is_empty() || (*length != ANY_LENGTH && *length != found.len()) {
             return false;
         }
         rest = after;
@@ -174,8 +171,8 @@ fn is_whole(name: &str, lengths: &[usize], blob: &str) -> bool {
     inner == name.as_bytes() && rest.is_empty()
 }
 
-/// The first part of a key and the bytes after it. Its length comes before it.
-fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Splits off the first length-prefixed field of a key.
+fn next_field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*length) as usize)
 }
@@ -192,13 +189,13 @@ mod tests {
 
     /// The keys of a text in which each line has one.
     fn usable(text: &str) -> Vec<String> {
-        let Keys { usable, left_out } = keys(text).unwrap();
-        assert!(left_out.is_empty(), "{left_out:?}");
+        let SshKeys { usable, skipped } = parse_keys(text).unwrap();
+        assert!(skipped.is_empty(), "{skipped:?}");
         usable
     }
 
     #[test]
-    fn every_type_is_taken_with_and_without_options() {
+    fn all_key_types_parse_with_and_without_options() {
         let lines: Vec<&str> = EACH.lines().skip(2).collect();
         assert_eq!(lines.len(), TYPES.len() + 1, "and one with options");
         assert_eq!(usable(EACH), lines);
@@ -210,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_clearly_meant_is_taken() {
+    fn list_syntax_around_keys_is_stripped() {
         let key = ed25519();
         for written in [format!("  - {key}"), format!("- \"{key}\""), format!("'{key}'"), format!("\"{key}\",")] {
             assert_eq!(usable(&written), [key], "{written}");
@@ -218,10 +215,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_with_which_nobody_could_log_in_is_refused() {
+    fn unusable_keys_are_rejected() {
         let key = ed25519();
         let blob = key.split(' ').nth(1).unwrap();
-        for (line, told) in [
+        for (line, reported) in [
             (key[..60].to_owned(), "cut off"),
             (format!("ssh-ed25519 {}", &blob[..64]), "cut off"),
             ("ssh-ed25519".to_owned(), "cut off"),
@@ -236,37 +233,37 @@ mod tests {
             ("ssh_authorized_keys:".to_owned(), "is not a public key"),
             ("hello".to_owned(), "is not a public key"),
         ] {
-            let why = keys(&format!("# mine\n{line}\n")).unwrap_err().message;
-            assert!(why.starts_with("line 2: ") && why.contains(told), "{line}: {why}");
+            let why = parse_keys(&format!("# mine\n{line}\n")).unwrap_err().message;
+            assert!(why.starts_with("line 2: ") && why.contains(reported), "{line}: {why}");
         }
-        assert!(keys("\n# none\n").unwrap_err().message.contains("no key"));
+        assert!(parse_keys("\n# none\n").unwrap_err().message.contains("no key"));
     }
 
     #[test]
-    fn a_line_that_is_of_no_use_costs_nobody_the_other_keys() {
+    fn bad_lines_do_not_affect_other_keys() {
         let key = ed25519();
         let blob = key.split(' ').nth(1).unwrap();
         let text = format!(
             "ssh-dss {blob}\n{key}\n# at work\nweb.example.com {key}\n{}",
             include_str!("keys/certificate.pub")
         );
-        let Keys { usable, left_out } = keys(&text).unwrap();
+        let SshKeys { usable, skipped } = parse_keys(&text).unwrap();
         assert_eq!(usable, [key]);
-        let told: Vec<(usize, bool)> = left_out
+        let reported: Vec<(usize, bool)> = skipped
             .iter()
             .zip(["ssh-dss", "known_hosts", "certificate"])
-            .map(|((number, why), told)| (*number, why.message.contains(told)))
+            .map(|((number, why), reported)| (*number, why.message.contains(reported)))
             .collect();
-        assert_eq!(told, [(1, true), (4, true), (5, true)], "{left_out:?}");
+        assert_eq!(reported, [(1, true), (4, true), (5, true)], "{skipped:?}");
 
-        let none = keys(&text.replace(&format!("\n{key}\n"), "\n")).unwrap_err().message;
+        let none = parse_keys(&text.replace(&format!("\n{key}\n"), "\n")).unwrap_err().message;
         assert!(none.starts_with("line 1: ") && none.ends_with("cannot be used: 2"), "{none}");
     }
 
     #[test]
-    fn a_private_key_stays_at_home() {
-        assert!(keys("-----BEGIN OPENSSH PRIVATE KEY-----\nb3Bl\n").unwrap_err().message.contains(".pub"));
-        assert!(keys("PuTTY-User-Key-File-3: ssh-ed25519\n").unwrap_err().message.contains(".pub"));
-        assert!(keys("---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n").unwrap_err().message.contains("ssh-keygen -i"));
+    fn private_and_putty_keys_are_rejected() {
+        assert!(parse_keys("-----BEGIN OPENSSH PRIVATE KEY-----\nb3Bl\n").unwrap_err().message.contains(".pub"));
+        assert!(parse_keys("PuTTY-User-Key-File-3: ssh-ed25519\n").unwrap_err().message.contains(".pub"));
+        assert!(parse_keys("---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n").unwrap_err().message.contains("ssh-keygen -i"));
     }
 }

@@ -5,26 +5,26 @@ use std::time::Duration;
 use pollux_api::ErrorKind;
 
 use super::super::{
-    Context,
-    exit::Failure,
-    output::{Format, note, show, until_interrupted, write},
+    CliContext,
+    exit::CliError,
+    output::{OutputFormat, note, show, until_interrupted, write},
     suggest,
 };
 
-/// One wait for news, in milliseconds.
+/// Duration of one long poll.
 const WAIT_MS: u64 = 10_000;
-/// Between two questions that nobody could answer, in milliseconds.
+/// Delay before retrying while the cluster is unavailable.
 const RETRY_MS: u64 = 500;
 
-pub(crate) async fn run(context: &Context, name: &str, follow: bool) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, name: &str, follow: bool) -> Result<(), CliError> {
     let client = &context.client;
     let first = match client.vm_log(name, 0, Duration::ZERO).await {
         Ok(log) => log,
         Err(error) => return Err(suggest::for_vm(client, name, error).await),
     };
-    if context.format != Format::Table {
+    if context.format != OutputFormat::Table {
         if follow {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "--follow works with -o table only: its output has no end, and a JSON or YAML value needs one",
             ));
         }
@@ -35,23 +35,23 @@ pub(crate) async fn run(context: &Context, name: &str, follow: bool) -> Result<(
     if !write(&first.bytes)? || !follow {
         return Ok(());
     }
-    until_interrupted(go_on(context, name, first.next)).await
+    until_interrupted(follow_log(context, name, first.next)).await
 }
 
-/// Prints what is written from position `next` on, until nobody reads it any more.
-async fn go_on(context: &Context, name: &str, mut next: u64) -> Result<(), Failure> {
-    let mut unseen = false;
+/// Prints output from offset `next`, until standard output is closed.
+async fn follow_log(context: &CliContext, name: &str, mut next: u64) -> Result<(), CliError> {
+    let mut warned = false;
     loop {
         match context.client.vm_log(name, next, Duration::from_millis(WAIT_MS)).await {
             Ok(log) => {
-                unseen = false;
+                warned = false;
                 next = log.next;
                 if !write(&log.bytes)? {
                     return Ok(());
                 }
             }
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                if !std::mem::replace(&mut unseen, true) {
+                if !std::mem::replace(&mut warned, true) {
                     note(&format!("pollux: {error}; trying again until Ctrl-C"));
                 }
                 tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;

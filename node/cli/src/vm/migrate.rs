@@ -1,4 +1,4 @@
-//! `pollux vm migrate`: say what a live migration would take, or begin one and follow it.
+//! `pollux vm migrate`: starts and follows a live migration, or estimates its cost.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use pollux_api::{
 use pollux_state::frozen::is_not_converging;
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
-    follow::{conclude, follow, short, summary},
-    output::{bytes, list, show, span, table},
+    CliContext,
+    exit::{CliError, CliExit},
+    follow::{follow, report_result, short, summary},
+    output::{bytes, format_ms, list, show, table},
     rate::{rate, rate_text},
 };
 
@@ -26,19 +26,19 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm migrate web --to n2 --warm          # pause it for the whole copy
   pollux vm migrate web --to n2 --detach && pollux op list
 
-Its volumes move with it. Volumes that are not in sync at the target are copied there first, while the VM runs, and the new replica
-replaces the one on the source. The VM itself moves once all volumes are copied and compared. If the move fails, the volumes stay
-where they were. A stopped VM moves the same way, and stays stopped.
+Its volumes migrate with it. Volumes that are not in sync at the target are copied there first, while the VM runs, and the new replica
+replaces the one on the source. The VM itself migrates once all volumes are copied and compared. If the migration fails, the volumes stay
+where they were. A stopped VM migrates the same way, and stays stopped.
 
-If the guest writes memory faster than the network carries it, the move fails with the measured rates, and the VM keeps running on its
-node. With --allow-throttle the guest is slowed down in steps until the copy converges; it regains full speed when the move ends,
+If the guest writes memory faster than the network carries it, the migration fails with the measured rates, and the VM keeps running on its
+node. With --allow-throttle the guest is slowed down in steps until the copy converges; it regains full speed when the migration ends,
 successful or not.
 
-A node copies two VMs at once; further moves queue in the order of their requests.";
+A node copies two VMs at once; further migrations are queued in order.";
 
 /// Arguments of `vm migrate`.
 #[derive(Debug, Args)]
-pub(crate) struct Migrate {
+pub(crate) struct MigrateArgs {
     /// Name of the VM.
     name: String,
     /// Target node.
@@ -50,10 +50,10 @@ pub(crate) struct Migrate {
     /// Bandwidth limit for the copy, such as `100MB` or `1Gbit` per second. It does not apply to the last pages of the paused guest.
     #[arg(long, value_name = "RATE", value_parser = rate)]
     bandwidth: Option<u64>,
-    /// Slow the guest down in steps if it writes memory faster than the copy can follow.
+    /// Throttle the guest in steps if it dirties memory faster than it can be copied.
     #[arg(long)]
     allow_throttle: bool,
-    /// Pause the guest for the whole copy. The pause is longer than in a live move, but the move always converges.
+    /// Pause the guest for the whole copy. Downtime is longer than with live migration, but it always converges.
     #[arg(long, conflicts_with_all = ["max_blackout", "allow_throttle"])]
     warm: bool,
     /// Leave no replica of its volumes on the source; refused if one would stay.
@@ -68,15 +68,15 @@ pub(crate) struct Migrate {
     /// Pool at the target for the copied volumes [default: the pool with the same name as on the source, or the only one].
     #[arg(long, value_name = "POOL", conflicts_with_all = ["compute_only", "from_afar"])]
     pool: Option<String>,
-    /// Start nothing: show the obstacles and the expected cost.
+    /// Only show the blockers and the expected cost.
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
-    /// Do not wait for the end of the move.
+    /// Do not wait for the migration to finish.
     #[arg(long)]
     detach: bool,
 }
 
-impl Migrate {
+impl MigrateArgs {
     fn storage(&self) -> Storage {
         match (self.with_storage, self.compute_only, self.from_afar) {
             (true, ..) => Storage::With,
@@ -87,121 +87,125 @@ impl Migrate {
     }
 }
 
-pub(crate) async fn run(context: &Context, verb: Migrate) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: MigrateArgs) -> Result<(), CliError> {
     if verb.dry_run {
-        return rehearse(context, verb).await;
+        return preflight(context, verb).await;
     }
     let storage = verb.storage();
-    let Migrate { name, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
-    let to = to.ok_or_else(|| Failure::usage("the target is missing: give --to NODE"))?;
+    let MigrateArgs { name, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
+    let to = to.ok_or_else(|| CliError::usage("the target is missing: give --to NODE"))?;
     crate::volume::redundancy::warn_of_migration(&context.client, &name, &to).await;
-    let help = easier(bandwidth.is_some(), allow_throttle);
+    let help = convergence_hint(bandwidth.is_some(), allow_throttle);
     let request =
         MigrateVm { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };
-    let begun = match context.client.migrate_vm(&name, &request).await {
+    let started = match context.client.migrate_vm(&name, &request).await {
         Ok(operation) => operation,
-        Err(error) => return Err(super::wrong_name(context, &name, Some(&to), error).await),
+        Err(error) => return Err(super::suggest_name(context, &name, Some(&to), error).await),
     };
     if detach {
-        return show(context.format, &summary(&begun), |_| {
-            let id = short(&begun.id);
-            format!("moving {} from {} to {}; follow it with `pollux op watch {id}`\n", begun.vm, begun.from, begun.to)
+        return show(context.format, &summary(&started), |_| {
+            let id = short(&started.id);
+            format!(
+                "migrating {} from {} to {}; follow it with `pollux op watch {id}`\n",
+                started.vm, started.from, started.to
+            )
         });
     }
-    let end = follow(&context.client, begun).await?;
+    let end = follow(&context.client, started).await?;
     let stalled = end.reason.as_deref().is_some_and(is_not_converging);
-    conclude(context.format, &end).map_err(|failure| if stalled { failure.todo(help) } else { failure })
+    report_result(context.format, &end).map_err(|failure| if stalled { failure.todo(help) } else { failure })
 }
 
-/// Ways to move a guest that writes faster than its memory is copied.
-fn easier(limited: bool, throttled: bool) -> String {
+/// Advice for a guest that dirties memory faster than it is copied.
+fn convergence_hint(limited: bool, throttled: bool) -> String {
     let raise = limited.then_some("raise --bandwidth, or leave it out");
     let slow = (!throttled).then_some("add --allow-throttle, which slows the guest down");
     let pause = Some("add --warm, which pauses the guest for the whole copy");
-    let ways: Vec<&str> = [raise, slow, pause].into_iter().flatten().collect();
-    format!("wait until the guest writes less, or {}", ways.join("; or "))
+    let options: Vec<&str> = [raise, slow, pause].into_iter().flatten().collect();
+    format!("wait until the guest writes less, or {}", options.join("; or "))
 }
 
-/// Shows the obstacles and the cost of a move. The exit code is the one with which the move itself would be refused, or would fail.
-async fn rehearse(context: &Context, verb: Migrate) -> Result<(), Failure> {
+/// Shows a migration's blockers and cost. Exits with the code that the migration itself would return.
+async fn preflight(context: &CliContext, verb: MigrateArgs) -> Result<(), CliError> {
     let storage = verb.storage();
-    let Migrate { name, to, max_blackout, bandwidth, allow_throttle, warm, pool, .. } = verb;
+    let MigrateArgs { name, to, max_blackout, bandwidth, allow_throttle, warm, pool, .. } = verb;
     let request =
         Preflight { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };
     let view = match context.client.preflight_vm(&name, &request).await {
         Ok(view) => view,
-        Err(error) => return Err(super::wrong_name(context, &name, to.as_deref(), error).await),
+        Err(error) => return Err(super::suggest_name(context, &name, to.as_deref(), error).await),
     };
     show(context.format, &view, |view| match (&to, view.targets.as_slice()) {
-        (Some(_), [target]) => one(view, target, (!warm).then_some(max_blackout)),
-        _ => all(view),
+        (Some(_), [target]) => target_details(view, target, (!warm).then_some(max_blackout)),
+        _ => target_table(view),
     })?;
-    let stays = "nothing was started";
+    let hint = "nothing was started";
     if !view.targets.iter().any(|target| target.fits) {
         let what = match &to {
-            Some(to) => format!("VM {name} cannot move to {to}"),
-            None => format!("VM {name} cannot move to any node"),
+            Some(to) => format!("VM {name} cannot migrate to {to}"),
+            None => format!("VM {name} cannot migrate to any node"),
         };
-        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo(stays).into());
+        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo(hint).into());
     }
     match view.targets.iter().find_map(|target| target.forecast.as_ref()?.why_not.as_ref()) {
         Some(why) => {
-            let help = easier(bandwidth.is_some(), allow_throttle);
-            Err(Failure::new(Exit::Failed, format!("the move of VM {name} would not converge: {why}")).todo(help))
+            let help = convergence_hint(bandwidth.is_some(), allow_throttle);
+            Err(CliError::new(CliExit::Failed, format!("the migration of VM {name} would not converge: {why}"))
+                .todo(help))
         }
         None => Ok(()),
     }
 }
 
-/// Table of all nodes with their obstacles.
-fn all(view: &PreflightView) -> String {
+/// Table of all nodes with their blockers.
+fn target_table(view: &PreflightView) -> String {
     let rows = view.targets.iter().flat_map(|target| {
         let fits = if target.fits { "yes" } else { "no" };
-        let first = target.obstacles.first().map(|obstacle| obstacle.what.clone()).unwrap_or_default();
-        let rest = target.obstacles.iter().skip(1).map(|obstacle| {
+        let first = target.obstacles.first().map(|blocker| blocker.what.clone()).unwrap_or_default();
+        let rest = target.obstacles.iter().skip(1).map(|blocker| {
             // The same column, without the node again.
-            [" ".to_owned(), " ".to_owned(), obstacle.what.clone()]
+            [" ".to_owned(), " ".to_owned(), blocker.what.clone()]
         });
         std::iter::once([target.node.clone(), fits.to_owned(), first]).chain(rest).collect::<Vec<_>>()
     });
-    let place = view.from.as_deref().map_or_else(String::new, |from| format!("VM {} runs on {from}\n\n", view.vm));
-    place + &table(["NODE", "FITS", "WHY NOT"], &[], rows)
+    let heading = view.from.as_deref().map_or_else(String::new, |from| format!("VM {} runs on {from}\n\n", view.vm));
+    heading + &table(["NODE", "FITS", "WHY NOT"], &[], rows)
 }
 
-fn one(view: &PreflightView, target: &TargetView, budget_ms: Option<u32>) -> String {
+fn target_details(view: &PreflightView, target: &TargetView, budget_ms: Option<u32>) -> String {
     let from = view.from.as_deref().unwrap_or("nowhere");
     let mut text = format!("VM {} from {from} to {}: dry run, nothing is started\n\n", view.vm, target.node);
     if !target.obstacles.is_empty() {
         text.push_str("obstacles:\n");
-        for obstacle in &target.obstacles {
-            text.push_str(&format!("  {}: {}\n", obstacle.about, obstacle.what));
+        for blocker in &target.obstacles {
+            text.push_str(&format!("  {}: {}\n", blocker.about, blocker.what));
         }
     }
     for note in &target.notes {
         text.push_str(&format!("{}: {}\n", note.about, note.what));
     }
     if let Some(why) = &target.no_forecast {
-        text.push_str(&format!("the move is possible; there is no forecast of its cost: {why}\n"));
+        text.push_str(&format!("the migration is possible, but there is no forecast of its cost: {why}\n"));
     }
     if let Some(forecast) = &target.forecast {
         let volumes = target.disks.iter().filter_map(|disk| disk.copy_bytes).fold(0, u64::saturating_add);
-        text.push_str(&expected(forecast, budget_ms, volumes));
+        text.push_str(&forecast_text(forecast, budget_ms, volumes));
     }
     if !target.disks.is_empty() {
-        text.push_str(&format!("\n{}", disks(&target.disks)));
+        text.push_str(&format!("\n{}", volume_table(&target.disks)));
     }
     text
 }
 
-/// Table of its volumes, with the copies that the move needs.
-fn disks(disks: &[DiskMoveView]) -> String {
+/// Table of the VM's volumes, with the copies that the migration needs.
+fn volume_table(disks: &[DiskMoveView]) -> String {
     let rows = disks.iter().map(|disk| {
         let what = match (&disk.from, &disk.to) {
             (None, Some(_)) => "none: in sync there".to_owned(),
             (None, None) => "none: used over the network".to_owned(),
             (Some(from), _) => {
-                let much = disk.copy_bytes.map(|much| format!("{} ", bytes(much))).unwrap_or_default();
-                format!("{much}first, then removed from {from}")
+                let size = disk.copy_bytes.map(|size| format!("{} ", bytes(size))).unwrap_or_default();
+                format!("{size}first, then removed from {from}")
             }
         };
         [disk.volume.clone(), disk.to.clone().unwrap_or_default(), what]
@@ -209,7 +213,7 @@ fn disks(disks: &[DiskMoveView]) -> String {
     table(["VOLUME", "AT TARGET", "COPY"], &[], rows)
 }
 
-fn expected(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) -> String {
+fn forecast_text(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) -> String {
     let mut rows = vec![
         ("memory in use", bytes(forecast.memory_bytes)),
         (
@@ -223,19 +227,19 @@ fn expected(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) 
         ("converges", if forecast.converges { "yes".to_owned() } else { "no".to_owned() }),
         ("rounds", forecast.rounds.to_string()),
         ("on the wire", bytes(forecast.wire_bytes)),
-        ("takes", span(forecast.total_ms)),
+        ("takes", format_ms(forecast.total_ms)),
         (
             "blackout",
             match budget_ms {
                 Some(budget_ms) => format!("about {} ms, {budget_ms} ms allowed", forecast.blackout_ms),
-                None => format!("about {}, for the whole copy", span(forecast.blackout_ms)),
+                None => format!("about {}, for the whole copy", format_ms(forecast.blackout_ms)),
             },
         ),
     ];
     if volume_bytes > 0 {
         // Volumes travel no faster than memory, and leave room for the guest's own writes.
         let least = volume_bytes.saturating_mul(1000) / forecast.copy_bytes_per_s.max(1);
-        let first = format!("{} are copied before that, in {} at least", bytes(volume_bytes), span(least));
+        let first = format!("{} are copied before that, in {} at least", bytes(volume_bytes), format_ms(least));
         rows.push(("volumes", first));
     }
     if forecast.throttle_percent > 0 {
@@ -245,13 +249,13 @@ fn expected(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) 
 }
 
 /// A time in whole milliseconds, at least one.
-pub(super) fn milliseconds(text: &str) -> Result<u32, Failure> {
-    let time: Duration =
-        humantime::parse_duration(text).map_err(|error| Failure::usage(format!("{error}; write it as 300ms or 1s")))?;
+pub(super) fn milliseconds(text: &str) -> Result<u32, CliError> {
+    let time: Duration = humantime::parse_duration(text)
+        .map_err(|error| CliError::usage(format!("{error}; write it as 300ms or 1s")))?;
     match u32::try_from(time.as_millis()) {
-        Ok(0) => Err(Failure::usage("give at least 1ms")),
+        Ok(0) => Err(CliError::usage("give at least 1ms")),
         Ok(ms) => Ok(ms),
-        Err(_) => Err(Failure::usage("give less than 49 days")),
+        Err(_) => Err(CliError::usage("give less than 49 days")),
     }
 }
 
@@ -274,7 +278,7 @@ mod tests {
             working_set_bytes: 200 << 20,
             copy_bytes_per_s: 310 << 20,
         };
-        insta::assert_snapshot!(expected(&forecast, Some(300), 31 << 30), @r"
+        insta::assert_snapshot!(forecast_text(&forecast, Some(300), 31 << 30), @r"
         memory in use  300 MiB
         guest writes   12.0 MiB/s or more, within 200 MiB
         copied at      310 MiB/s
@@ -301,7 +305,7 @@ mod tests {
             disk("data", Some("n1:fast"), Some("n2:fast"), Some(3 << 30)),
             disk("archive", None, None, None),
         ];
-        insta::assert_snapshot!(disks(&all), @r"
+        insta::assert_snapshot!(volume_table(&all), @r"
         VOLUME   AT TARGET  COPY
         root     n2:fast    none: in sync there
         data     n2:fast    3.0 GiB first, then removed from n1:fast
@@ -322,7 +326,7 @@ mod tests {
         };
         let targets = vec![target("n2", &[]), target("n3", &["it has no bridge br0", "it is down"])];
         let view = PreflightView { vm: "web".into(), from: Some("n1".into()), targets };
-        insta::assert_snapshot!(all(&view), @r"
+        insta::assert_snapshot!(target_table(&view), @r"
         VM web runs on n1
 
         NODE  FITS  WHY NOT

@@ -1,20 +1,20 @@
 //! `pollux vm`: virtual machines.
 
-mod card;
+pub(crate) mod affinity;
+mod cdrom;
 mod console;
 mod create;
 mod delete;
-mod disc;
 mod export;
 mod failover;
-mod first;
+mod from_image;
 mod installer;
 mod keys;
 mod log;
-mod login;
+mod login_check;
 mod migrate;
 mod nic;
-pub(crate) mod place;
+mod nic_arg;
 mod plan;
 mod protect;
 mod release;
@@ -36,36 +36,36 @@ use clap::{Args, Subcommand};
 use pollux_api::{ApiError, ErrorKind, Runtime, StartVm, StopVm};
 
 use super::{
-    Context,
-    exit::Failure,
+    CliContext,
+    exit::CliError,
     output::{now_ms, show},
     suggest,
 };
 
-/// Verbs about VMs.
+/// VM commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Vm {
+pub(crate) enum VmCommand {
     /// Create a VM from flags or a TOML file, and start it.
     #[command(after_help = create::EXAMPLES)]
-    Create(Box<create::Create>),
+    Create(Box<create::CreateVmArgs>),
     /// Start a VM.
-    Start(Start),
+    Start(StartArgs),
     /// Stop a VM, and wait until it is off.
-    #[command(after_help = "Without --force the guest gets a press of its power button, and shuts itself down.")]
-    Stop(Stop),
+    #[command(after_help = "Without --force the guest is asked to shut down via the ACPI power button.")]
+    Stop(StopArgs),
     /// Restart a VM, and apply the pending changes of `pollux vm set`.
-    #[command(after_help = set::RESTARTED)]
-    Restart(set::Restart),
-    /// Change a VM: its memory, processors, network cards, volumes, kernel or firmware.
+    #[command(after_help = set::RESTART_HELP)]
+    Restart(set::RestartArgs),
+    /// Change a VM's memory, vCPUs, NICs, volumes, kernel or firmware.
     #[command(after_help = set::EXAMPLES)]
-    Set(Box<set::Set>),
-    /// Add or remove network cards.
+    Set(Box<set::SetVmArgs>),
+    /// Add or remove NICs.
     #[command(subcommand, arg_required_else_help = true)]
-    Nic(nic::Nic),
+    Nic(nic::NicCommand),
     /// Rename a VM, running or stopped.
-    Rename(set::Rename),
+    Rename(set::RenameArgs),
     /// Print the definition of a VM as a file for `vm create --file`.
-    #[command(after_help = export::NOTE)]
+    #[command(after_help = export::EXAMPLES)]
     Export {
         /// Name of the VM.
         name: String,
@@ -85,52 +85,53 @@ pub(crate) enum Vm {
         #[arg(long, short)]
         follow: bool,
     },
-    /// Open a VM's serial console from any node. It stays open while the VM moves.
+    /// Open a VM's serial console from any node. It stays open across migrations.
     #[command(after_help = console::EXAMPLES)]
-    Console(console::Console),
-    /// Show a VM's screen in a VNC viewer, save a picture of it, or press keys.
+    Console(console::ConsoleArgs),
+    /// Show a VM's screen in a VNC viewer, take a screenshot, or send keys.
     #[command(after_help = screen::EXAMPLES)]
-    Screen(screen::Screen),
-    /// Put an ISO image into a drive of a VM, also while it runs.
-    #[command(after_help = disc::EXAMPLES)]
-    Insert(disc::Insert),
-    /// Take discs out of a VM, also while it runs.
-    #[command(after_help = disc::EXAMPLES)]
-    Eject(disc::Eject),
+    Screen(screen::ScreenArgs),
+    /// Insert an ISO image into a VM's CD-ROM drive, even while it runs.
+    #[command(after_help = cdrom::EXAMPLES)]
+    Insert(cdrom::InsertArgs),
+    /// Eject ISO images from a VM, even while it runs.
+    #[command(after_help = cdrom::EXAMPLES)]
+    Eject(cdrom::EjectArgs),
     /// Explain why a VM is on its node, and for each other node whether it could run there.
-    #[command(after_help = why::NOTE)]
+    #[command(after_help = why::AFTER_HELP)]
     Why {
         /// Name of the VM.
         name: String,
     },
-    /// Move a running VM to another node without stopping it, and follow the move.
+    /// Live-migrate a VM to another node, and show the progress.
     #[command(after_help = migrate::EXAMPLES)]
-    Migrate(migrate::Migrate),
-    /// Set the placement rules of a VM: allowed nodes, and VMs to keep apart or together.
-    #[command(after_help = place::EXAMPLES)]
-    Place(place::Place),
+    Migrate(migrate::MigrateArgs),
+    /// Set a VM's affinity rules: allowed nodes, and VMs to keep apart or together.
+    #[command(after_help = affinity::EXAMPLES)]
+    Place(affinity::PlaceArgs),
     /// Protect a VM against the loss of its host, or end its protection.
     #[command(after_help = protect::EXAMPLES)]
-    Protect(protect::Protect),
-    /// Test the failover of a VM in lockstep: its second node takes over.
+    Protect(protect::ProtectArgs),
+    /// Test the failover of a lockstep VM: its secondary takes over.
     #[command(after_help = failover::EXAMPLES)]
-    Failover(failover::Failover),
-    /// Compare a VM in lockstep with the copy on its second node.
-    #[command(after_help = verify::NOTE)]
-    Verify(verify::Verify),
+    Failover(failover::FailoverArgs),
+    /// Compare a lockstep VM with the copy on its secondary.
+    #[command(after_help = verify::AFTER_HELP)]
+    Verify(verify::VerifyVmArgs),
     /// Delete a stopped VM. Its volumes stay, unless you add --volumes.
-    Delete(delete::Delete),
-    /// Override: return a VM to the source of its move when the target took it over and then died. Read the full help first.
-    #[command(long_about = takeback::DANGER)]
-    Takeback(takeback::Takeback),
+    Delete(delete::DeleteVmArgs),
+    /// Override: return a VM to its migration source when the target died after the switchover. Read the full help
+    /// first.
+    #[command(long_about = takeback::LONG_HELP)]
+    Takeback(takeback::TakebackArgs),
     /// Override: release a VM whose host is permanently lost, so that it can start elsewhere. Read the full help first.
-    #[command(long_about = release::DANGER)]
-    Release(release::Release),
+    #[command(long_about = release::LONG_HELP)]
+    Release(release::ReleaseArgs),
 }
 
 /// Arguments of `vm start`.
 #[derive(Debug, Args)]
-pub(crate) struct Start {
+pub(crate) struct StartArgs {
     /// Name of the VM.
     name: String,
     /// Node that runs it from now on [default: the node that ran it last].
@@ -139,79 +140,79 @@ pub(crate) struct Start {
     /// Wait until the guest runs.
     #[arg(long)]
     wait: bool,
-    /// Longest wait.
+    /// Maximum time to wait.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
 /// Arguments of `vm stop`.
 #[derive(Debug, Args)]
-pub(crate) struct Stop {
+pub(crate) struct StopArgs {
     /// Name of the VM.
     name: String,
     /// Cut its power: the guest cannot shut down, and unwritten data is lost.
     #[arg(long)]
     force: bool,
-    /// Longest wait for the guest to shut down. The request to stop stays in force after that.
+    /// Maximum time to wait for the guest to shut down. The stop request remains in effect afterwards.
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
-pub(crate) async fn run(context: &Context, verb: Vm) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: VmCommand) -> Result<(), CliError> {
     match verb {
-        Vm::Create(create) => Box::pin(create::run(context, *create)).await,
-        Vm::Start(verb) => Box::pin(start(context, verb)).await,
-        Vm::Stop(verb) => Box::pin(stop(context, verb)).await,
-        Vm::Restart(verb) => Box::pin(set::restart(context, verb)).await,
-        Vm::Set(verb) => Box::pin(set::set(context, *verb)).await,
-        Vm::Nic(verb) => nic::run(context, verb).await,
-        Vm::Rename(verb) => set::rename(context, verb).await,
-        Vm::Export { name } => export::run(context, &name).await,
-        Vm::List => context.show_read(&context.client.vms().await?, |vms| view::many(vms, now_ms())),
-        Vm::Show { name } => match context.client.vm(&name).await {
-            Ok(vm) => context.show_read(&vm, |vm| view::single(vm, now_ms())),
+        VmCommand::Create(create) => Box::pin(create::run(context, *create)).await,
+        VmCommand::Start(verb) => Box::pin(start(context, verb)).await,
+        VmCommand::Stop(verb) => Box::pin(stop(context, verb)).await,
+        VmCommand::Restart(verb) => Box::pin(set::restart(context, verb)).await,
+        VmCommand::Set(verb) => Box::pin(set::set(context, *verb)).await,
+        VmCommand::Nic(verb) => nic::run(context, verb).await,
+        VmCommand::Rename(verb) => set::rename(context, verb).await,
+        VmCommand::Export { name } => export::run(context, &name).await,
+        VmCommand::List => context.show_read(&context.client.vms().await?, |vms| view::vm_table(vms, now_ms())),
+        VmCommand::Show { name } => match context.client.vm(&name).await {
+            Ok(vm) => context.show_read(&vm, |vm| view::vm_details(vm, now_ms())),
             Err(error) => Err(suggest::for_vm(&context.client, &name, error).await),
         },
-        Vm::Log { name, follow } => log::run(context, &name, follow).await,
-        Vm::Why { name } => why::run(context, &name).await,
-        Vm::Console(verb) => console::run(context, &verb).await,
-        Vm::Screen(verb) => Box::pin(screen::run(context, verb)).await,
-        Vm::Insert(verb) => Box::pin(disc::insert(context, verb)).await,
-        Vm::Eject(verb) => Box::pin(disc::eject(context, verb)).await,
-        Vm::Migrate(verb) => migrate::run(context, verb).await,
-        Vm::Delete(verb) => Box::pin(delete::run(context, verb)).await,
-        Vm::Place(verb) => place::run(context, verb).await,
-        Vm::Protect(verb) => Box::pin(protect::run(context, verb)).await,
-        Vm::Failover(verb) => Box::pin(failover::run(context, verb)).await,
-        Vm::Verify(verb) => Box::pin(verify::run(context, verb)).await,
-        Vm::Takeback(verb) => takeback::run(context, verb).await,
-        Vm::Release(verb) => release::run(context, verb).await,
+        VmCommand::Log { name, follow } => log::run(context, &name, follow).await,
+        VmCommand::Why { name } => why::run(context, &name).await,
+        VmCommand::Console(verb) => console::run(context, &verb).await,
+        VmCommand::Screen(verb) => Box::pin(screen::run(context, verb)).await,
+        VmCommand::Insert(verb) => Box::pin(cdrom::insert(context, verb)).await,
+        VmCommand::Eject(verb) => Box::pin(cdrom::eject(context, verb)).await,
+        VmCommand::Migrate(verb) => migrate::run(context, verb).await,
+        VmCommand::Delete(verb) => Box::pin(delete::run(context, verb)).await,
+        VmCommand::Place(verb) => affinity::run(context, verb).await,
+        VmCommand::Protect(verb) => Box::pin(protect::run(context, verb)).await,
+        VmCommand::Failover(verb) => Box::pin(failover::run(context, verb)).await,
+        VmCommand::Verify(verb) => Box::pin(verify::run(context, verb)).await,
+        VmCommand::Takeback(verb) => takeback::run(context, verb).await,
+        VmCommand::Release(verb) => release::run(context, verb).await,
     }
 }
 
-async fn start(context: &Context, verb: Start) -> Result<(), Failure> {
+async fn start(context: &CliContext, verb: StartArgs) -> Result<(), CliError> {
     let client = &context.client;
     let request = StartVm { node: verb.node.clone() };
     let accepted = match client.start_vm(&verb.name, &request).await {
         Ok(vm) => vm,
-        Err(error) => return Err(wrong_name(context, &verb.name, verb.node.as_deref(), error).await),
+        Err(error) => return Err(suggest_name(context, &verb.name, verb.node.as_deref(), error).await),
     };
     if verb.wait {
         let vm = wait::until_running(client, accepted, verb.timeout).await?;
-        return show(context.format, &vm, view::runs);
+        return show(context.format, &vm, view::running_text);
     }
     show(context.format, &accepted, |vm| match (&vm.node, vm.runtime) {
         (Some(node), Runtime::Unknown) => {
             format!(
-                "VM {0} is to run on {node}, which does not respond; for the remedy see `pollux vm why {0}`\n",
+                "VM {0} should run on {node}, which does not respond; for the remedy see `pollux vm why {0}`\n",
                 vm.name
             )
         }
-        _ => format!("VM {} is to run on {}\n", vm.name, vm.home),
+        _ => format!("VM {} will run on {}\n", vm.name, vm.home),
     })
 }
 
-async fn stop(context: &Context, verb: Stop) -> Result<(), Failure> {
+async fn stop(context: &CliContext, verb: StopArgs) -> Result<(), CliError> {
     let client = &context.client;
     let accepted = match client.stop_vm(&verb.name, &StopVm { force: verb.force }).await {
         Ok(vm) => vm,
@@ -222,7 +223,7 @@ async fn stop(context: &Context, verb: Stop) -> Result<(), Failure> {
 }
 
 /// Suggests a name for the VM or the node that does not exist. The lists of names tell which of the two it is; the error's text may not.
-async fn wrong_name(context: &Context, vm: &str, node: Option<&str>, error: ApiError) -> Failure {
+async fn suggest_name(context: &CliContext, vm: &str, node: Option<&str>, error: ApiError) -> CliError {
     let client = &context.client;
     match node {
         Some(node) if error.kind == ErrorKind::NotFound && client.vm(vm).await.is_ok() => {

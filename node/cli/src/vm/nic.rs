@@ -1,59 +1,56 @@
-//! `pollux vm nic`: network cards that come and go.
+//! `pollux vm nic`: NIC hotplug.
 
 use clap::{Args, Subcommand};
 use pollux_api::{ApiError, CreateNic, ErrorCode, VmView};
 use pollux_words::vm::bridge_and_vlans;
 
 use super::{
-    super::{Context, exit::Failure, output::show, suggest},
-    card::nic,
+    super::{CliContext, exit::CliError, output::show, suggest},
+    nic_arg::nic,
 };
 
-/// Verbs about network cards.
+/// NIC commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Nic {
-    /// Add a network card. A running VM gets it at once.
-    Add(Add),
-    /// Remove a network card. A running VM loses it at once.
-    Remove(Remove),
+pub(crate) enum NicCommand {
+    /// Add a NIC. It is hotplugged if the VM is running.
+    Add(AddNicArgs),
+    /// Remove a NIC. It is unplugged immediately if the VM is running.
+    Remove(RemoveNicArgs),
 }
 
 /// Arguments of `vm nic add`.
 #[derive(Debug, Args)]
-pub(crate) struct Add {
+pub(crate) struct AddNicArgs {
     /// Name of the VM.
     vm: String,
-    /// Bridge of the card, with its options such as vlan=20, as for `pollux vm create --nic`.
+    /// Bridge of the NIC, with options such as vlan=20, as for `pollux vm create --nic`.
     #[arg(value_name = "BRIDGE", value_parser = nic)]
     card: CreateNic,
 }
 
 /// Arguments of `vm nic remove`.
 #[derive(Debug, Args)]
-pub(crate) struct Remove {
+pub(crate) struct RemoveNicArgs {
     /// Name of the VM.
     vm: String,
-    /// Ethernet address of the card, or its bridge.
+    /// MAC address or bridge of the NIC.
     #[arg(value_name = "MAC|BRIDGE")]
     card: String,
 }
 
-pub(crate) async fn run(context: &Context, verb: Nic) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: NicCommand) -> Result<(), CliError> {
     let client = &context.client;
     let (name, changed, what) = match verb {
-        Nic::Add(Add { vm, card }) => {
-            let what = format!(
-                "has a network card on {} now",
-                bridge_and_vlans(&card.bridge, card.vlan, card.trunk.as_deref())
-            );
+        NicCommand::Add(AddNicArgs { vm, card }) => {
+            let what = format!("now has a NIC on {}", bridge_and_vlans(&card.bridge, card.vlan, card.trunk.as_deref()));
             let changed = client.add_nic(&vm, &card).await;
             (vm, changed, what)
         }
-        Nic::Remove(Remove { vm, card }) => {
-            let now = suggest::vm_named(client, &vm).await?;
-            let mac = address(&now, &card)?;
+        NicCommand::Remove(RemoveNicArgs { vm, card }) => {
+            let now = suggest::find_vm(client, &vm).await?;
+            let mac = resolve_mac(&now, &card)?;
             let changed = client.remove_nic(&vm, &mac).await;
-            (vm, changed, format!("has network card {mac} no more"))
+            (vm, changed, format!("no longer has NIC {mac}"))
         }
     };
     match changed {
@@ -62,22 +59,21 @@ pub(crate) async fn run(context: &Context, verb: Nic) -> Result<(), Failure> {
     }
 }
 
-/// The address of the card that a user means.
-fn address(vm: &VmView, card: &str) -> Result<String, Failure> {
-    let is_it = |nic: &&pollux_api::NicView| nic.mac.eq_ignore_ascii_case(card) || nic.bridge == card;
-    let meant: Vec<&str> = vm.nics.iter().filter(is_it).map(|nic| nic.mac.as_str()).collect();
-    match meant[..] {
+/// The MAC address of the NIC given by address or bridge.
+fn resolve_mac(vm: &VmView, card: &str) -> Result<String, CliError> {
+    let is_match = |nic: &&pollux_api::NicView| nic.mac.eq_ignore_ascii_case(card) || nic.bridge == card;
+    let matching: Vec<&str> = vm.nics.iter().filter(is_match).map(|nic| nic.mac.as_str()).collect();
+    match matching[..] {
         [mac] => Ok(mac.to_owned()),
         [] => {
-            let cards: Vec<String> = vm.nics.iter().map(|nic| format!("{} on {}", nic.mac, nic.bridge)).collect();
-            let has = if cards.is_empty() { "none".to_owned() } else { cards.join(", ") };
-            let why = format!("VM {} has no network card {card}; its cards are: {has}", vm.name);
+            let nics: Vec<String> = vm.nics.iter().map(|nic| format!("{} on {}", nic.mac, nic.bridge)).collect();
+            let has = if nics.is_empty() { "none".to_owned() } else { nics.join(", ") };
+            let why = format!("VM {} has no NIC {card}; its NICs are: {has}", vm.name);
             Err(ApiError::new(ErrorCode::DeviceNotFound, why).vm(&vm.name).into())
         }
         _ => {
-            let why =
-                format!("VM {} has several network cards on {card}; give an address: {}", vm.name, meant.join(", "));
-            Err(Failure::usage(why))
+            let why = format!("VM {} has several NICs on {card}; give a MAC address: {}", vm.name, matching.join(", "));
+            Err(CliError::usage(why))
         }
     }
 }
@@ -87,7 +83,7 @@ mod tests {
     use super::{super::view::tests::web, *};
 
     #[test]
-    fn a_card_is_meant_by_its_address_or_its_bridge() {
+    fn nic_is_selected_by_mac_or_bridge() {
         let mut vm = web();
         let card = |mac: &str, bridge: &str| pollux_api::NicView {
             mac: mac.into(),
@@ -98,9 +94,9 @@ mod tests {
         };
         vm.nics =
             vec![card("52:54:00:00:00:0a", "br0"), card("52:54:00:00:00:0b", "br1"), card("52:54:00:00:00:0c", "br1")];
-        assert_eq!(address(&vm, "br0").ok().as_deref(), Some("52:54:00:00:00:0a"));
-        assert_eq!(address(&vm, "52:54:00:00:00:0B").ok().as_deref(), Some("52:54:00:00:00:0b"));
-        assert!(address(&vm, "br1").unwrap_err().to_string().contains("several network cards on br1"));
-        assert!(address(&vm, "br9").unwrap_err().to_string().contains("52:54:00:00:00:0a on br0"));
+        assert_eq!(resolve_mac(&vm, "br0").ok().as_deref(), Some("52:54:00:00:00:0a"));
+        assert_eq!(resolve_mac(&vm, "52:54:00:00:00:0B").ok().as_deref(), Some("52:54:00:00:00:0b"));
+        assert!(resolve_mac(&vm, "br1").unwrap_err().to_string().contains("several NICs on br1"));
+        assert!(resolve_mac(&vm, "br9").unwrap_err().to_string().contains("52:54:00:00:00:0a on br0"));
     }
 }

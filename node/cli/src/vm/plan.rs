@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use pollux_api::{ApplyVm, SetVm, VmPlan, VmView};
 
-use crate::{Context, exit::Failure, output::show, suggest};
+use crate::{CliContext, exit::CliError, output::show, suggest};
 
 /// How a change is applied.
 #[derive(Debug, Default, Args)]
@@ -23,11 +23,11 @@ impl ApplyOptions {
     /// that older daemons understand, too.
     pub(super) async fn apply(
         self,
-        context: &Context,
+        context: &CliContext,
         name: &str,
         settings: &SetVm,
         unconditional: impl Future<Output = Result<VmView, pollux_api::ApiError>>,
-    ) -> Result<Option<VmView>, Failure> {
+    ) -> Result<Option<VmView>, CliError> {
         let (client, Self { dry_run, if_revision: revision }) = (&context.client, self);
         let changed = if dry_run || revision.is_some() {
             match client.apply_vm(name, &ApplyVm { spec: None, set: Some(settings.clone()), revision, dry_run }).await {

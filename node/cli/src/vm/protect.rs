@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use pollux_api::{LockstepPreflight, Phase, ProtectVm, Protection};
-use pollux_state::limits::HELD_BACK_PERCENT;
+use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
     super::{
-        Context,
-        exit::{Exit, Failure},
-        output::{list, now_ms, show, span, table},
+        CliContext,
+        exit::{CliError, CliExit},
+        output::{format_ms, list, now_ms, show, table},
         rate::rate_text,
         suggest,
     },
@@ -19,62 +19,64 @@ use super::{
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  pollux vm protect web lockstep                      # a second node takes over
+  pollux vm protect web lockstep                      # a secondary takes over
   pollux vm protect web lockstep --dry-run            # where, and at what cost
-  pollux vm protect web lockstep --max-latency 20ms   # output waits no longer
+  pollux vm protect web lockstep --max-latency 20ms   # limit the output delay
   pollux vm protect web lockstep --second-node n3     # move the copy to n3
   pollux vm protect web restart                       # it boots on another node
   pollux vm protect web restart --add-replicas        # adds a second replica
-  pollux vm protect web none                          # it waits for you
+  pollux vm protect web none                          # manual recovery only
 
-In lockstep a second node has a live copy of the VM, and takes over when the first one dies. The VM's output leaves only after the second
-node has the state of the guest that produced it. This delays each answer by some milliseconds, and slows the guest down. It needs three
+In lockstep a secondary has a live copy of the VM, and takes over when the primary dies. The VM's output leaves only after the secondary
+has the state of the guest that produced it. This delays each response by a few milliseconds, and slows the guest down. It needs three
 nodes, two of them with a replica of each of the VM's volumes.
-With restart the VM boots afresh on another node, within seconds, and there is no cost until then. It needs three nodes, and a replica of
+With restart the VM reboots on another node, within seconds, and there is no cost until then. It needs three nodes, and a replica of
 each volume on two. While its node has no contact with a majority of the cluster, the VM is paused.
 One of the three nodes may be a witness (`pollux cluster token --witness`).";
 
 /// The kinds of protection a VM can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum ProtectionKind {
     /// No protection.
     None,
-    /// A second node with a live copy takes over.
+    /// A secondary with a live copy takes over.
     Lockstep,
     /// Another node boots it.
     Restart,
 }
 
-impl From<Kind> for Protection {
-    fn from(kind: Kind) -> Self {
+impl From<ProtectionKind> for Protection {
+    fn from(kind: ProtectionKind) -> Self {
         match kind {
-            Kind::None => Self::None,
-            Kind::Lockstep => Self::Lockstep,
-            Kind::Restart => Self::Restart,
+            ProtectionKind::None => Self::None,
+            ProtectionKind::Lockstep => Self::Lockstep,
+            ProtectionKind::Restart => Self::Restart,
         }
     }
 }
 
 /// Arguments of `vm protect`.
 #[derive(Debug, Args)]
-pub(crate) struct Protect {
+pub(crate) struct ProtectArgs {
     /// Name of the VM.
     name: String,
     /// Kind of protection.
     #[arg(value_enum)]
-    kind: Kind,
-    /// Longest delay of the VM's output, which waits for the second node. A short delay costs the guest up to half of its speed, a longer one
-    /// less. Without this option the guest keeps four fifths of its speed. Can be changed at any time.
+    kind: ProtectionKind,
+    /// Maximum time that the VM's output waits for the secondary. A low limit costs the guest up to half its speed, a
+    /// higher one less. By default the guest keeps 80% of its speed. Can be changed at any time.
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     max_latency: Option<u32>,
-    /// Suspend the protection if the VM is paused for more than this share of the time because it writes or sends more than the link to its
-    /// second node carries. Protection resumes later. Without this option the VM stays in lockstep, however slow it gets.
+    /// Suspend protection if the VM is paused for more than this share of the time because it writes or sends more than
+    /// the link to its secondary can carry. Protection resumes later. By default the VM stays in lockstep, however slow
+    /// it gets.
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     max_held_back: Option<u8>,
-    /// Preferred second node. If the VM has another one now, it is unprotected during the change.
+    /// Preferred secondary. If the VM currently has another, it is unprotected during the change.
     #[arg(long, value_name = "NODE")]
     second_node: Option<String>,
-    /// Start nothing: show the possible second nodes and the expected cost. The measurement pauses the guest once, for some milliseconds.
+    /// Only show the possible secondaries and the expected cost. The measurement pauses the guest once, for a few
+    /// milliseconds.
     #[arg(long, conflicts_with_all = ["detach", "max_latency", "max_held_back", "second_node"])]
     dry_run: bool,
     /// First add a replica to each volume that is on one node only, in the pool with the most free space on another node.
@@ -83,29 +85,31 @@ pub(crate) struct Protect {
     /// Do not wait until it is protected.
     #[arg(long)]
     detach: bool,
-    /// Longest wait.
+    /// Maximum time to wait.
     #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
-pub(crate) async fn run(context: &Context, verb: Protect) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), CliError> {
     let client = &context.client;
     if verb.dry_run {
-        return rehearse(context, &verb).await;
+        return preflight(context, &verb).await;
     }
-    let Protect { max_latency: max_latency_ms, max_held_back: max_held_back_percent, second_node, .. } = verb;
-    let wish = ProtectVm { protection: verb.kind.into(), max_latency_ms, max_held_back_percent, second_node };
-    if verb.kind != Kind::Lockstep && wish != (ProtectVm { protection: wish.protection, ..ProtectVm::default() }) {
-        return Err(Failure::usage("--max-latency, --max-held-back and --second-node only apply to lockstep"));
+    let ProtectArgs { max_latency: max_latency_ms, max_held_back: max_held_back_percent, second_node, .. } = verb;
+    let request = ProtectVm { protection: verb.kind.into(), max_latency_ms, max_held_back_percent, second_node };
+    if verb.kind != ProtectionKind::Lockstep
+        && request != (ProtectVm { protection: request.protection, ..ProtectVm::default() })
+    {
+        return Err(CliError::usage("--max-latency, --max-held-back and --second-node only apply to lockstep"));
     }
-    if verb.add_replicas && verb.kind != Kind::None {
-        replicas::add_where_alone(client, &verb.name).await?;
+    if verb.add_replicas && verb.kind != ProtectionKind::None {
+        replicas::add_missing(client, &verb.name).await?;
     }
-    let accepted = match client.protect_vm(&verb.name, &wish).await {
+    let accepted = match client.protect_vm(&verb.name, &request).await {
         Ok(vm) => vm,
         Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
     };
-    if verb.kind == Kind::None {
+    if verb.kind == ProtectionKind::None {
         return show(context.format, &accepted, |vm| format!("VM {} is not protected\n", vm.name));
     }
     let waits = !verb.detach && accepted.phase != Phase::Stopped;
@@ -113,51 +117,51 @@ pub(crate) async fn run(context: &Context, verb: Protect) -> Result<(), Failure>
     show(context.format, &vm, |vm| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
 }
 
-/// A part of a whole, as `50` or `50%`.
-fn percent(text: &str) -> Result<u8, Failure> {
+/// Parses a percentage, as `50` or `50%`.
+fn percent(text: &str) -> Result<u8, CliError> {
     let number = text.trim().trim_end_matches('%').trim_end();
-    let part = number.parse().ok().filter(|part| HELD_BACK_PERCENT.contains(part));
-    let (least, most) = (HELD_BACK_PERCENT.start(), HELD_BACK_PERCENT.end());
-    part.ok_or_else(|| Failure::usage(format!("write it as 50%, from {least}% to {most}%")))
+    let part = number.parse().ok().filter(|part| THROTTLE_PERCENT.contains(part));
+    let (least, most) = (THROTTLE_PERCENT.start(), THROTTLE_PERCENT.end());
+    part.ok_or_else(|| CliError::usage(format!("write it as 50%, from {least}% to {most}%")))
 }
 
-/// Shows the obstacles and the cost of lockstep. The exit code is the one with which the protection itself would fail.
-async fn rehearse(context: &Context, Protect { name, kind, .. }: &Protect) -> Result<(), Failure> {
+/// Shows the blockers and the cost of lockstep. Exits with the code that enabling it would return.
+async fn preflight(context: &CliContext, ProtectArgs { name, kind, .. }: &ProtectArgs) -> Result<(), CliError> {
     match kind {
-        Kind::None => {
-            return Err(Failure::usage("--dry-run needs a kind of protection to try: `lockstep`"));
+        ProtectionKind::None => {
+            return Err(CliError::usage("--dry-run needs a kind of protection to try: `lockstep`"));
         }
-        Kind::Restart => {
+        ProtectionKind::Restart => {
             let todo = format!("`pollux vm why {name}` lists the nodes that could start it");
-            return Err(Failure::usage("--dry-run only applies to lockstep").todo(todo));
+            return Err(CliError::usage("--dry-run only applies to lockstep").todo(todo));
         }
-        Kind::Lockstep => {}
+        ProtectionKind::Lockstep => {}
     }
     let view = match context.client.protection(name).await {
         Ok(view) => view,
         Err(error) => return Err(suggest::for_vm(&context.client, name, error).await),
     };
-    show(context.format, &view, expected)?;
-    let stays = "nothing was started";
+    show(context.format, &view, preflight_text)?;
+    let hint = "nothing was started";
     if !view.fits {
-        return Err(Failure::new(Exit::Conflict, format!("VM {name} cannot be in lockstep now")).todo(stays));
+        return Err(CliError::new(CliExit::Conflict, format!("VM {name} cannot be in lockstep now")).todo(hint));
     }
     match view.forecast.and_then(|forecast| forecast.why_not) {
-        Some(why) => Err(Failure::new(Exit::Failed, format!("lockstep of VM {name} would fail: {why}"))
+        Some(why) => Err(CliError::new(CliExit::Failed, format!("lockstep of VM {name} would fail: {why}"))
             .todo("wait until the guest writes less, or use a faster link")),
         None => Ok(()),
     }
 }
 
-fn expected(view: &LockstepPreflight) -> String {
-    let place = view.node.as_deref().map_or_else(|| "is stopped".to_owned(), |node| format!("runs on {node}"));
-    let mut text = format!("VM {} {place}; dry run, nothing is started\n\n", view.vm);
-    for obstacle in &view.obstacles {
-        text.push_str(&format!("{}\n\n", obstacle.what));
+fn preflight_text(view: &LockstepPreflight) -> String {
+    let location = view.node.as_deref().map_or_else(|| "is stopped".to_owned(), |node| format!("runs on {node}"));
+    let mut text = format!("VM {} {location}; dry run, nothing is started\n\n", view.vm);
+    for blocker in &view.obstacles {
+        text.push_str(&format!("{}\n\n", blocker.what));
     }
     let rows = view.nodes.iter().flat_map(|node| {
         let fits = if node.fits { "yes" } else { "no" };
-        let mut reasons = node.obstacles.iter().map(|obstacle| obstacle.what.clone());
+        let mut reasons = node.obstacles.iter().map(|blocker| blocker.what.clone());
         let first = [node.node.clone(), fits.to_owned(), reasons.next().unwrap_or_default()];
         // The same columns, without the node again.
         std::iter::once(first).chain(reasons.map(|why| [" ".to_owned(), " ".to_owned(), why])).collect::<Vec<_>>()
@@ -172,7 +176,7 @@ fn expected(view: &LockstepPreflight) -> String {
             "\nWith {} and the guest's current load:\n{}",
             forecast.node,
             list([
-                ("first copy", format!("takes {}", span(forecast.copy_ms))),
+                ("first copy", format!("takes {}", format_ms(forecast.copy_ms))),
                 ("output", format!("delayed by up to {}", ms(forecast.delay_us))),
                 (
                     "speed",
@@ -192,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_a_number_with_or_without_its_sign() {
+    fn percentage_parses_with_or_without_sign() {
         for (text, part) in [("50", 50), ("50%", 50), (" 7 % ", 7)] {
             assert_eq!(percent(text), Ok(part), "{text}");
         }
@@ -203,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_dry_run_names_every_node_and_what_it_would_cost() {
-        let beside = |node: &str, why: &[&str]| BesideView {
+        let candidate = |node: &str, why: &[&str]| BesideView {
             node: node.into(),
             fits: why.is_empty(),
             obstacles: why.iter().map(|why| Obstacle::new("memory", *why)).collect(),
@@ -213,7 +217,7 @@ mod tests {
             node: Some("n1".into()),
             fits: true,
             obstacles: Vec::new(),
-            nodes: vec![beside("n2", &["too little memory", "another QEMU"]), beside("n3", &[])],
+            nodes: vec![candidate("n2", &["too little memory", "another QEMU"]), candidate("n3", &[])],
             forecast: Some(LockstepForecast {
                 node: "n3".into(),
                 pause_us: 10_900,
@@ -225,6 +229,6 @@ mod tests {
             }),
             no_forecast: None,
         };
-        insta::assert_snapshot!(expected(&view));
+        insta::assert_snapshot!(preflight_text(&view));
     }
 }

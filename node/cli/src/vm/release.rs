@@ -3,14 +3,14 @@
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, Phase, ReleaseVm, VmView};
 
-use super::super::{Context, confirm::confirm, exit::Failure, output::show, suggest};
+use super::super::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
-pub(crate) const DANGER: &str = "Override: release a VM whose host is permanently lost.
+pub(crate) const LONG_HELP: &str = "Override: release a VM whose host is permanently lost.
 
-A VM without protection is bound to the node that runs it. When that node is silent, the cluster cannot tell whether the guest still runs
+A VM without protection is bound to the node that runs it. When that node is unresponsive, the cluster cannot tell whether the guest still runs
 there and serves its users, so it does not start the VM elsewhere. A person who knows that the host is off can decide otherwise: the VM
 then has no owner, counts as stopped, and can be started elsewhere (`pollux vm start NAME --node OTHER`, a fresh boot) or deleted.
-The cluster accepts this only while it does not hear that node's daemon. If the daemon comes back later, it learns that it does not own
+The cluster accepts this only while it has no contact with that node's daemon. If the daemon comes back later, it learns that it does not own
 the VM any more, and does not run it.
 
 DANGER: with this command you assert that the host is OFF. If it still runs, cut off from the cluster but not from the users, the VM
@@ -20,7 +20,7 @@ To remove the whole host: `pollux node remove NODE --lost --operator WHO`";
 
 /// Arguments of `vm release`.
 #[derive(Debug, Args)]
-pub(crate) struct Release {
+pub(crate) struct ReleaseArgs {
     /// Name of the VM.
     name: String,
     /// Your name, as the person who asserts that the host is off; the cluster records it.
@@ -31,9 +31,9 @@ pub(crate) struct Release {
     yes: bool,
 }
 
-pub(crate) async fn run(context: &Context, verb: Release) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: ReleaseArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let vm = suggest::vm_named(client, &verb.name).await?;
+    let vm = suggest::find_vm(client, &verb.name).await?;
     let Some(host) = vm.node.clone() else {
         let why = format!("VM {} is stopped: no node owns it", vm.name);
         return Err(ApiError::new(ErrorCode::InvalidVmState, why)

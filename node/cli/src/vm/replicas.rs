@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use pollux_api::{AddReplica, ApiError, ErrorCode, VolumeView};
 use pollux_http::client::Client;
 
-use super::super::{choosing::roomiest, exit::Failure, output::note};
+use super::super::{exit::CliError, output::note, pool_selection::most_free_pool};
 
-/// Gives each volume of a VM that is on one node only a replica on another.
-pub(super) async fn add_where_alone(client: &Client, vm: &str) -> Result<(), Failure> {
+/// Adds a replica on another node to each single-node volume of a VM.
+pub(super) async fn add_missing(client: &Client, vm: &str) -> Result<(), CliError> {
     let (volumes, mut pools) = (client.volumes().await?, client.pools().await?);
-    // All of them first: half of the way helps nobody.
+    // Plan all of them first, since a partial result is useless.
     let mut plan = Vec::new();
     for volume in volumes.iter().filter(|volume| volume.vm.as_deref() == Some(vm)) {
-        if let Some(nodes) = lonely(volume) {
-            let pool = roomiest(&mut pools, &nodes, volume.size_bytes).ok_or_else(|| nowhere(volume))?;
-            // The next one finds that much less.
+        if let Some(nodes) = single_node(volume) {
+            let pool = most_free_pool(&mut pools, &nodes, volume.size_bytes).ok_or_else(|| no_space_error(volume))?;
+            // Account for this replica when placing the next.
             pool.free_bytes = pool.free_bytes.map(|free| free - volume.size_bytes);
             plan.push((volume.name.clone(), pool.place.clone()));
         }
@@ -30,12 +30,12 @@ pub(super) async fn add_where_alone(client: &Client, vm: &str) -> Result<(), Fai
 }
 
 /// The node of a volume that has all its replicas on one.
-fn lonely(volume: &VolumeView) -> Option<BTreeSet<String>> {
+fn single_node(volume: &VolumeView) -> Option<BTreeSet<String>> {
     let nodes: BTreeSet<String> = volume.replicas.iter().map(|replica| replica.node.clone()).collect();
     (nodes.len() < 2).then_some(nodes)
 }
 
-fn nowhere(volume: &VolumeView) -> Failure {
+fn no_space_error(volume: &VolumeView) -> CliError {
     let what = format!("volume {} is on one node only, and no pool on another node has enough free space", volume.name);
     ApiError::new(ErrorCode::InsufficientSpace, what).volume(&volume.name)
         .todo("nothing was changed; see the free space with `pollux pool list`, or add a pool with `pollux pool add NODE:NAME DIRECTORY`").into()

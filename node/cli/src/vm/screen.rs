@@ -1,16 +1,16 @@
-//! `pollux vm screen`: a guest's screen in a VNC viewer or in a file, and keys for it.
+//! `pollux vm screen`: VNC access to a guest's screen, screenshots and key input.
 
-mod door;
+mod listener;
 
 use std::{io, path::PathBuf, time::Duration};
 
 use clap::Args;
 use pollux_api::{ApiError, Desired, ErrorCode, Phase};
-use pollux_screen::{Chord, Password, Viewer};
+use pollux_screen::{HeadlessViewer, KeyChord, VncPassword};
 
 use super::super::{
-    Context,
-    exit::{Exit, Failure},
+    CliContext,
+    exit::{CliError, CliExit},
     output::note,
     suggest,
 };
@@ -21,19 +21,18 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm screen win --keys ctrl-alt-del
   pollux vm screen web --type root --keys enter
 
-The viewer stays connected while the VM moves, fails over or restarts, and may connect before it starts. It is TigerVNC's `vncviewer`, or the \
-program in POLLUX_VIEWER, which gets the path of a Unix socket. Text is typed as on a US keyboard.";
+The viewer stays connected while the VM migrates, fails over or restarts, and may connect before it starts. It is TigerVNC's `vncviewer`, or the program in POLLUX_VIEWER, which gets the path of a Unix socket. Text is typed as on a US keyboard.";
 
-/// Longest time for a picture, or for the guest to take the keys that are left, and the time that each key may add.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
-const KEY_MAX: Duration = Duration::from_millis(200);
+/// Timeout for a screenshot or for the remaining keys, and the extra time per key.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT_PER_KEY: Duration = Duration::from_millis(200);
 
 /// Arguments of `vm screen`.
 #[derive(Debug, Args)]
-pub(crate) struct Screen {
+pub(crate) struct ScreenArgs {
     /// Name of the VM.
     name: String,
-    /// Save the screen as a PNG file, before any keys.
+    /// Save a PNG screenshot, before sending any keys.
     #[arg(long, value_name = "FILE")]
     picture: Option<PathBuf>,
     /// Type this text.
@@ -41,7 +40,7 @@ pub(crate) struct Screen {
     text: Option<String>,
     /// Press these keys after that, such as `enter` or `down,down,ctrl-x`.
     #[arg(long, value_name = "KEYS", value_delimiter = ',')]
-    keys: Vec<Chord>,
+    keys: Vec<KeyChord>,
     /// Time between two keys. A guest that reads them more slowly loses some, without any error.
     #[arg(long, value_name = "TIME", default_value = "60ms", value_parser = humantime::parse_duration)]
     key_delay: Duration,
@@ -54,26 +53,26 @@ pub(crate) struct Screen {
 }
 
 pub(super) async fn run(
-    context: &Context,
-    Screen { name, picture, text, keys, key_delay, password, port }: Screen,
-) -> Result<(), Failure> {
+    context: &CliContext,
+    ScreenArgs { name, picture, text, keys, key_delay, password, port }: ScreenArgs,
+) -> Result<(), CliError> {
     let client = &context.client;
-    let typed = Chord::of_text(text.as_deref().unwrap_or_default()).map_err(Failure::invalid)?;
+    let typed = KeyChord::from_text(text.as_deref().unwrap_or_default()).map_err(CliError::invalid)?;
     let stream = match client.screen(&name).await {
         Ok(stream) => stream,
         Err(error) => return Err(suggest::for_vm(client, &name, error).await),
     };
     if picture.is_none() && text.is_none() && keys.is_empty() {
         drop(stream);
-        return door::open(client, &name, port, password.then(Password::random)).await;
+        return listener::open(client, &name, port, password.then(VncPassword::random)).await;
     }
     // The screen of a VM that is off is black, and takes no keys.
-    runs(context, &name).await?;
-    let keys: Vec<Chord> = typed.into_iter().chain(keys).collect();
+    ensure_screen_active(context, &name).await?;
+    let keys: Vec<KeyChord> = typed.into_iter().chain(keys).collect();
     let work = async {
-        let mut viewer = Viewer::new(stream).await?;
+        let mut viewer = HeadlessViewer::new(stream).await?;
         let png = match picture {
-            Some(_) => Some(viewer.picture().await?.png()?),
+            Some(_) => Some(viewer.screenshot().await?.png()?),
             None => None,
         };
         for chord in &keys {
@@ -82,30 +81,30 @@ pub(super) async fn run(
         }
         viewer.finish().await.map(|()| png)
     };
-    let most = KEY_MAX
+    let limit = TIMEOUT_PER_KEY
         .saturating_add(key_delay)
         .saturating_mul(u32::try_from(keys.len()).unwrap_or(u32::MAX))
-        .saturating_add(ANSWER_MAX);
-    let png = tokio::time::timeout(most, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        .saturating_add(RESPONSE_TIMEOUT);
+    let png = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let png = png.map_err(|error| {
-        Failure::new(Exit::Unavailable, format!("the screen of VM {name} does not answer: {error}"))
+        CliError::new(CliExit::Unavailable, format!("the screen of VM {name} does not respond: {error}"))
             .todo(format!("see `pollux vm show {name}`; a VM takes at most 16 viewers"))
     })?;
-    runs(context, &name).await?;
+    ensure_screen_active(context, &name).await?;
     if let Some((path, png)) = picture.zip(png) {
         std::fs::write(&path, png)
-            .map_err(|error| Failure::new(Exit::Failed, format!("cannot write {}: {error}", path.display())))?;
+            .map_err(|error| CliError::new(CliExit::Failed, format!("cannot write {}: {error}", path.display())))?;
         note(&format!("the screen of VM {name} is in {}", path.display()));
     }
     Ok(())
 }
 
-/// Refuses a VM that does not show its screen now.
-async fn runs(context: &Context, name: &str) -> Result<(), Failure> {
+/// Fails unless the VM's screen is currently available.
+async fn ensure_screen_active(context: &CliContext, name: &str) -> Result<(), CliError> {
     let vm = context.client.vm(name).await?;
     let (why, todo) = match (vm.phase, vm.desired) {
         (Phase::Stopped, Desired::Stopped) => ("is stopped", "start"),
-        (Phase::Stopped, Desired::Running) => ("does not run yet", "why"),
+        (Phase::Stopped, Desired::Running) => ("is not running yet", "why"),
         _ if !vm.screen => ("gets its screen at its next start", "restart"),
         _ if vm.runtime == pollux_api::Runtime::Unknown => ("is on a node that does not respond", "why"),
         _ => return Ok(()),

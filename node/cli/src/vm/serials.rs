@@ -1,16 +1,16 @@
 //! Gives restored volumes the serial numbers from their VM's file, so that the guest finds its disks under the same names.
 
-use pollux_api::{ApiError, CreateVm, SetVolume, VmView, file::VmFile};
+use pollux_api::{ApiError, CreateVm, SetVolume, VmView, vm_file::VmFile};
 use pollux_http::client::Client;
 
 use crate::output::note;
 
-/// The serial number that each of `volumes` is to have. Volumes with other names take the places of those in the file, if there
-/// are as many.
-fn wanted<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
-    volumes.iter().enumerate().filter_map(|(place, name)| {
+/// The serial number for each of `volumes`. Volumes not named in the file are matched by position, if the counts are
+/// equal.
+fn assign_serials<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
+    volumes.iter().enumerate().filter_map(|(index, name)| {
         let replaced =
-            file.volumes.get(place).filter(|old| file.volumes.len() == volumes.len() && !volumes.contains(old));
+            file.volumes.get(index).filter(|old| file.volumes.len() == volumes.len() && !volumes.contains(old));
         Some((name, file.serials.get(name).or_else(|| file.serials.get(replaced?))?))
     })
 }
@@ -19,7 +19,7 @@ fn wanted<'a>(file: &'a VmFile, volumes: &'a [String]) -> impl Iterator<Item = (
 pub(super) async fn create(client: &Client, file: &VmFile, request: &CreateVm) -> Result<VmView, ApiError> {
     let mut changed = Vec::new();
     let created = async {
-        for (name, serial) in wanted(file, &request.volumes) {
+        for (name, serial) in assign_serials(file, &request.volumes) {
             let volume = client.volume(name).await?;
             // The daemon refuses a volume of another VM.
             if volume.vm.is_none() && crate::volume::serial(&volume) != *serial {
@@ -50,11 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_gets_its_serial_number_by_its_name_or_else_by_its_place() {
+    fn serials_match_by_name_then_position() {
         let file = VmFile::parse("volumes = ['root', 'data']\nserials = { root = 'a', data = 'b' }").unwrap();
         let serials = |volumes: &str| {
             let volumes: Vec<String> = volumes.split(' ').map(str::to_owned).collect();
-            wanted(&file, &volumes).map(|(name, serial)| format!("{name}={serial}")).collect::<Vec<_>>().join(" ")
+            assign_serials(&file, &volumes)
+                .map(|(name, serial)| format!("{name}={serial}"))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         assert_eq!(serials("data root"), "data=b root=a");
         assert_eq!(serials("root2 data2"), "root2=a data2=b");

@@ -7,69 +7,69 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_api::file::{FILE_BYTES_MAX, VmFile};
+use pollux_api::vm_file::{FILE_BYTES_MAX, VmFile};
 
-use super::super::{exit::Failure, text};
+use super::super::{encoding, exit::CliError};
 
-/// Read a file. Relative paths in it start beside it.
-pub(crate) fn load(path: &Path) -> Result<VmFile, Failure> {
-    let cannot = |error: &dyn fmt::Display| Failure::usage(format!("cannot read {}: {error}", path.display()));
+/// Reads a VM file. Paths in it are relative to its directory.
+pub(crate) fn load(path: &Path) -> Result<VmFile, CliError> {
+    let cannot = |error: &dyn fmt::Display| CliError::usage(format!("cannot read {}: {error}", path.display()));
     let file = File::open(path).map_err(|error| cannot(&error))?;
-    // What says nothing of its size, such as a pipe or a device, is not read further either.
+    // The limit also covers files of unknown size, such as pipes and devices.
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| cannot(&error))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(cannot(&format_args!("it has more bytes than a VM needs ({FILE_BYTES_MAX})")));
+        return Err(cannot(&format_args!("it is too large for a VM definition (over {FILE_BYTES_MAX} bytes)")));
     }
-    let text = text::decode(&bytes).map_err(|why| cannot(&why))?;
-    let beside = std::path::absolute(path).map_err(|error| cannot(&error))?;
-    parse(&text, path, beside.parent().unwrap_or(Path::new("/")))
+    let text = encoding::decode(&bytes).map_err(|why| cannot(&why))?;
+    let base = std::path::absolute(path).map_err(|error| cannot(&error))?;
+    parse(&text, path, base.parent().unwrap_or(Path::new("/")))
 }
 
-fn parse(text: &str, path: &Path, beside: &Path) -> Result<VmFile, Failure> {
+fn parse(text: &str, path: &Path, base: &Path) -> Result<VmFile, CliError> {
     let mut file = VmFile::parse(text).map_err(|error| {
-        Failure::usage(format!("{} does not describe a VM: {error}", path.display()))
+        CliError::usage(format!("{} does not describe a VM: {error}", path.display()))
             .todo("`pollux vm create --help` shows an example")
     })?;
     for (what, value) in [("kernel", &mut file.kernel), ("initrd", &mut file.initrd)] {
         if let Some(relative) = value.as_mut().filter(|value| !value.is_empty()) {
-            *relative = absolute(&beside.join(&*relative), what)?;
+            *relative = absolute(&base.join(&*relative), what)?;
         }
     }
     Ok(file)
 }
 
 /// With `--cluster` a kernel is a file on the hosts, so a path relative to this machine's directory means nothing.
-pub(crate) fn refuse_relative_boot_files(paths: [&Option<impl AsRef<Path>>; 2]) -> Result<(), Failure> {
+pub(crate) fn refuse_relative_boot_files(paths: [&Option<impl AsRef<Path>>; 2]) -> Result<(), CliError> {
     let mut paths = paths.into_iter().flatten().map(AsRef::as_ref);
     let Some(path) = paths.find(|path| path.is_relative() && *path != Path::new("")) else { return Ok(()) };
-    Err(Failure::usage(format!("{} is a relative path, but --kernel and --initrd are not uploaded", path.display()))
+    Err(CliError::usage(format!("{} is a relative path, but --kernel and --initrd are not uploaded", path.display()))
         .todo("copy the file to the hosts, and give its absolute path there"))
 }
 
-/// A path without `.` and, as far as text can tell, as it is written: links are the nodes' business, each has its own.
-pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, Failure> {
+/// Makes a path absolute and drops `.`, without resolving symlinks, which may differ between nodes.
+pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, CliError> {
     let path: PathBuf = std::path::absolute(path)
-        .map_err(|error| Failure::usage(format!("{what}: {} is not a path: {error}", path.display())))?;
+        .map_err(|error| CliError::usage(format!("{what}: {} is not a path: {error}", path.display())))?;
     path.into_os_string()
         .into_string()
-        .map_err(|path| Failure::usage(format!("{what}: {} is not UTF-8; choose another path", path.display())))
+        .map_err(|path| CliError::usage(format!("{what}: {} is not UTF-8; choose another path", path.display())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<VmFile, Failure> {
+    fn parse(text: &str) -> Result<VmFile, CliError> {
         super::parse(text, Path::new("vm.toml"), Path::new("/srv/vms"))
     }
 
     #[test]
-    fn a_relative_path_starts_beside_the_file() {
+    fn paths_are_relative_to_the_file() {
         let file = parse("kernel = \"/boot/vmlinuz\"\ninitrd = \"web.cpio.gz\"").unwrap();
         assert_eq!(file.kernel.as_deref(), Some("/boot/vmlinuz"));
         assert_eq!(file.initrd.as_deref(), Some("/srv/vms/web.cpio.gz"));
-        assert_eq!(parse("initrd = \"\"").unwrap().initrd.as_deref(), Some(""), "none is none");
+        assert_eq!(parse("initrd = \"\"").unwrap().initrd.as_deref(), Some(""), "an empty path stays empty");
     }
 
     #[test]
@@ -97,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_end_is_not_read_to_it() {
+    fn endless_file_hits_the_size_limit() {
         let failure = load(Path::new("/dev/zero")).unwrap_err();
-        assert!(failure.message.contains("more bytes than a VM needs"), "{failure}");
+        assert!(failure.message.contains("too large for a VM definition"), "{failure}");
     }
 
     #[test]
-    fn a_file_that_is_not_there_is_named() {
+    fn error_names_the_missing_file() {
         let failure = load(Path::new("/nonexistent/vm.toml")).unwrap_err();
         assert!(failure.message.contains("/nonexistent/vm.toml"), "{failure}");
     }

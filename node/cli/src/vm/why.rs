@@ -4,20 +4,19 @@ use pollux_api::{EventView, OperationResult, OperationView, PlaceView, WhyView};
 
 use super::{
     super::{
-        Context,
-        exit::Failure,
+        CliContext,
+        exit::CliError,
         follow::short,
-        output::{age, list, moment, now_ms, table},
+        output::{age, format_time, list, now_ms, table},
         suggest,
     },
     view,
 };
 
-pub(crate) const NOTE: &str = "\
-The table lists every node, and for each node all obstacles to running the VM there now. Nothing is started. \
-`pollux vm migrate VM --to NODE --dry-run` shows the cost of a move.";
+pub(crate) const AFTER_HELP: &str = "The table lists every node, with everything that currently blocks the VM from running \
+    there. Nothing is started. `pollux vm migrate VM --to NODE --dry-run` shows the cost of a migration.";
 
-pub(crate) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError> {
     match context.client.why_vm(name).await {
         Ok(why) => context.show_read(&why, |why| text(why, now_ms())),
         Err(error) => Err(suggest::for_vm(&context.client, name, error).await),
@@ -27,9 +26,9 @@ pub(crate) async fn run(context: &Context, name: &str) -> Result<(), Failure> {
 fn text(why: &WhyView, now: u64) -> String {
     let vm = &why.vm;
     let mut rows = vec![("vm", view::state_and_age(vm, now))];
-    rows.push(("node", view::place(vm)));
+    rows.push(("node", view::location(vm)));
     rows.push(("home", format!("{}, where it starts", vm.home)));
-    rows.extend(view::rank(vm).map(|rank| ("priority", rank.to_owned())));
+    rows.extend(view::priority_text(vm).map(|rank| ("priority", rank.to_owned())));
     rows.push((
         "because",
         why.because.as_ref().map_or_else(
@@ -47,42 +46,42 @@ fn text(why: &WhyView, now: u64) -> String {
         rows.push(("starts", format!("{} failed in a row; the next attempt follows automatically", vm.failed_starts)));
     }
     if let Some(last) = &why.last_move {
-        rows.push(("last move", moved(last, now)));
+        rows.push(("last migration", migration_text(last, now)));
     }
     if let Some(held) = &why.held {
-        rows.push(("not movable", held.clone()));
+        rows.push(("not migratable", held.clone()));
     }
     let mut text = list(rows);
     text.push('\n');
-    text.push_str(&table(["NODE", "HERE", "FITS", "WHY NOT"], &[], why.nodes.iter().flat_map(lines)));
+    text.push_str(&table(["NODE", "HERE", "FITS", "WHY NOT"], &[], why.nodes.iter().flat_map(node_rows)));
     for trouble in &why.troubles {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", trouble.what, trouble.todo));
     }
     if !why.lately.is_empty() {
         text.push_str("\nrecent events\n");
         for event in &why.lately {
-            text.push_str(&format!("  {}\n", told(event)));
+            text.push_str(&format!("  {}\n", event_line(event)));
         }
     }
     text
 }
 
-/// A node, and every reason on a line of its own.
-fn lines(place: &PlaceView) -> Vec<[String; 4]> {
-    let here = match (place.here, place.home) {
+/// The rows of a node, one per blocker.
+fn node_rows(candidate: &PlaceView) -> Vec<[String; 4]> {
+    let here = match (candidate.here, candidate.home) {
         (true, _) => "here",
         (false, true) => "home",
         (false, false) => "",
     };
-    let fits = if place.fits { "yes" } else { "no" };
-    let reason = |at: usize| place.obstacles.get(at).map(|obstacle| obstacle.what.clone()).unwrap_or_default();
-    let first = [place.node.clone(), here.to_owned(), fits.to_owned(), reason(0)];
+    let fits = if candidate.fits { "yes" } else { "no" };
+    let reason = |at: usize| candidate.obstacles.get(at).map(|blocker| blocker.what.clone()).unwrap_or_default();
+    let first = [candidate.node.clone(), here.to_owned(), fits.to_owned(), reason(0)];
     let blank = || " ".to_owned();
-    let rest = (1..place.obstacles.len()).map(|at| [blank(), blank(), blank(), reason(at)]);
+    let rest = (1..candidate.obstacles.len()).map(|at| [blank(), blank(), blank(), reason(at)]);
     std::iter::once(first).chain(rest).collect()
 }
 
-fn moved(operation: &OperationView, now: u64) -> String {
+fn migration_text(operation: &OperationView, now: u64) -> String {
     let ended = operation.ended.map(|ended| format!(", {} ago", age(now, ended))).unwrap_or_default();
     let result = match operation.result {
         Some(OperationResult::Succeeded) => "succeeded".to_owned(),
@@ -95,8 +94,8 @@ fn moved(operation: &OperationView, now: u64) -> String {
     format!("{} -> {} {result}{ended} (operation {})", operation.from, operation.to, short(&operation.id))
 }
 
-fn told(event: &EventView) -> String {
-    format!("{:>6}  {}  {}", event.number, moment(event.at), event.text)
+fn event_line(event: &EventView) -> String {
+    format!("{:>6}  {}  {}", event.number, format_time(event.at), event.text)
 }
 
 #[cfg(test)]

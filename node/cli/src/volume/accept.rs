@@ -1,42 +1,40 @@
-//! `pollux volume accept`: an older replica becomes all there is of a volume, on a person's word (safety rule 17).
+//! `pollux volume accept`: an operator promotes a stale replica to the volume's only copy (safety rule 17).
 
 use clap::Args;
 use pollux_api::{AcceptReplica, ApiError, ErrorCode, ReplicaView, VolumeView};
 
 use super::super::{
-    Context,
+    CliContext,
     confirm::confirm,
-    exit::Failure,
-    output::{age, moment, now_ms, show},
+    exit::CliError,
+    output::{age, format_time, now_ms, show},
     suggest,
 };
 
-pub(crate) const DANGER: &str = "Override: go on with an older copy of a volume whose newest is lost for good.
+pub(crate) const LONG_HELP: &str = "Override: continue with a stale replica of a volume whose current replicas are permanently lost.
 
-A replica that was away lacks what was written meanwhile. When the others die before it has caught up, nobody but a person can know that they will not come back, so the cluster waits for them. With \
-this the older copy is all there is of the volume; a VM can be started with it, or it can be exported.
-The cluster takes your word only while it does not hear the nodes that have everything, or while they cannot use what they have.
+A replica that was offline lacks the writes made meanwhile. When the others die before it has caught up, only a person can know that they will not come back, so the cluster waits for them. This command makes the stale replica the volume's only copy; a VM can be started with it, or it can be exported.
+The cluster accepts this only while the nodes with in-sync replicas are unreachable or cannot use them.
 
-DANGER: what was written since the older copy left is gone, also if a lost host comes back after all: it deletes what it has of the volume. If there is any hope for that host, mend it instead, or \
-copy its disk first.";
+DANGER: all writes since the stale replica fell out of sync are lost, even if a lost host comes back: that host deletes its replica. If there is any hope for that host, repair it instead, or copy its disk first.";
 
 /// Arguments of `volume accept`.
 #[derive(Debug, Args)]
-pub(crate) struct Accept {
+pub(crate) struct AcceptArgs {
     /// The volume's name.
     name: String,
-    /// The copy to go on with.
+    /// The replica to continue with.
     #[arg(long, value_name = "NODE:POOL")]
     from: String,
-    /// Your name, as the one who says that the others are lost; recorded in the cluster's log.
+    /// Your name, as the person who asserts that the other replicas are lost; the cluster records it.
     #[arg(long, value_name = "WHO")]
     operator: String,
-    /// Do not ask for the volume's name to be typed.
+    /// Skip the confirmation.
     #[arg(long)]
     yes: bool,
 }
 
-pub(crate) async fn run(context: &Context, verb: Accept) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: AcceptArgs) -> Result<(), CliError> {
     let client = &context.client;
     let volume = match client.volume(&verb.name).await {
         Ok(volume) => volume,
@@ -49,19 +47,19 @@ pub(crate) async fn run(context: &Context, verb: Accept) -> Result<(), Failure> 
         )
         .volume(&volume.name)
         .pool(&verb.from)
-        .todo(format!("`pollux volume show {}` shows where it has some", volume.name))
+        .todo(format!("`pollux volume show {}` lists its replicas", volume.name))
         .into());
     };
     let later = volume.replicas.iter().filter(|other| !other.in_sync && other.lacks_since > copy.lacks_since);
     if let Some(later) = later.max_by_key(|other| other.lacks_since) {
         let why = format!("{} was in sync for longer than {}, and would be deleted", later.place, copy.place);
         return Err(ApiError::new(ErrorCode::DataLossRisk, why).volume(&volume.name).todo(format!(
-            "go on with that: `--from {}`. If it cannot be used, remove it first: `pollux volume replica remove {} {0}`",
+            "use that one: `--from {}`. If it cannot be used, remove it first: `pollux volume replica remove {} {0}`",
             later.place, volume.name
         )).into());
     }
     if !verb.yes {
-        confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are lost for good")?;
+        confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are permanently lost")?;
     }
     let request = AcceptReplica {
         from: verb.from,
@@ -72,7 +70,8 @@ pub(crate) async fn run(context: &Context, verb: Accept) -> Result<(), Failure> 
     let volume = client.accept_replica(&verb.name, &request).await?;
     show(context.format, &volume, |volume| {
         format!(
-            "what is in {} is volume {} from here on; give it a second replica: `pollux volume replica add {1} NODE:POOL`\n",
+            "the replica in {} is now the only copy of volume {}; give it a second replica: `pollux volume replica \
+             add {1} NODE:POOL`\n",
             request.from, volume.name
         )
     })
@@ -80,15 +79,15 @@ pub(crate) async fn run(context: &Context, verb: Accept) -> Result<(), Failure> 
 
 fn warning(volume: &VolumeView, copy: &ReplicaView, now: u64) -> String {
     let since = copy.lacks_since.map_or_else(
-        || "since it was in sync last".to_owned(),
-        |at| format!("since {} ({} ago)", moment(at), age(now, at)),
+        || "since it was last in sync".to_owned(),
+        |at| format!("since {} ({} ago)", format_time(at), age(now, at)),
     );
     let others = volume.replicas.iter().filter(|replica| replica.place != copy.place);
     let others: Vec<&str> = others.map(|replica| replica.place.as_str()).collect();
     format!(
-        "What was written to volume {} {since} is not in {}. You assert that {} is lost for good.\n\
-         If that comes back after all, it is deleted there. A copy that was catching up when the others were lost has new and old parts: \
-         check its file systems.",
+        "Writes to volume {} {since} are not in {}. You assert that {} is permanently lost.\nIf it does come back, \
+         its data is deleted. A replica that was resyncing when the others were lost mixes new and old data: check \
+         its file systems.",
         volume.name,
         copy.place,
         others.join(" and ")

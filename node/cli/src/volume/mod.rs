@@ -1,10 +1,10 @@
 //! `pollux volume`: virtual disks that belong to the cluster.
 
 mod accept;
-mod following;
-mod moving;
+mod migrate;
+mod progress;
 pub(crate) mod redundancy;
-mod second_node;
+mod replace_secondary;
 mod transfer;
 mod verify;
 mod view;
@@ -17,17 +17,18 @@ use pollux_api::{
     AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, RenameVolume,
     SetVolume, VolumeHealth, VolumeView, size::size,
 };
-use pollux_state::limits::REPLICAS_AT_FIRST_MAX;
+use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
 pub(crate) use transfer::{absolute, follow, image_format};
 pub(crate) use view::serial;
 
 use super::{
-    Context, choosing,
+    CliContext,
     confirm::confirm,
-    exit::Failure,
-    exposed::Paired,
+    exit::CliError,
     output::{bytes, note, now_ms, show},
+    pool_selection,
+    protection_loss::ProtectedVms,
     suggest,
 };
 
@@ -38,26 +39,26 @@ const EXAMPLES: &str = "Examples:
 Each named pool gets one replica. Volumes are sparse: they take space as the guest writes. `pollux pool list` shows the free space, and
 the space that all volumes would need when full (PROMISED).";
 
-const GROWN: &str = "The guest sees the new size at once, also while it runs. It has to enlarge its partition and file system itself: `growpart /dev/vda 1`, \
-then `resize2fs /dev/vda1` (ext4) or `xfs_growfs /` (XFS).";
+const GROW_HELP: &str = "The guest sees the new size immediately, even while it runs. It has to enlarge its partition and \
+    file system itself: `growpart /dev/vda 1`, then `resize2fs /dev/vda1` (ext4) or `xfs_growfs /` (XFS).";
 
-const ATTACHED: &str = "A running guest sees the disk at once. With --boot, which needs a stopped VM, the volume becomes its first disk, from which \
-the firmware boots if the VM has no kernel.";
+const ATTACH_HELP: &str = "A running guest sees the disk immediately. With --boot, which needs a stopped VM, the volume \
+    becomes its first disk, from which the firmware boots if the VM has no kernel.";
 
-const DETACHED: &str = "Unmount its file systems first if the VM is running: the guest loses the disk at once.";
+const DETACH_HELP: &str = "Unmount its file systems first if the VM is running: the guest loses the disk immediately.";
 
-/// Verbs about volumes.
+/// Volume commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Volume {
+pub(crate) enum VolumeCommand {
     /// Create a volume with one to three replicas, and wait until they exist.
     #[command(after_help = EXAMPLES)]
     Create(Create),
     /// Import a disk image on this node as a new volume: raw, qcow2, VMDK, VHD or OVA.
     #[command(after_help = transfer::EXAMPLES)]
-    Import(transfer::Import),
+    Import(transfer::ImportArgs),
     /// Export a volume or a snapshot to an image on this node. No VM may be running with it.
     #[command(after_help = transfer::EXPORT_EXAMPLES)]
-    Export(transfer::Export),
+    Export(transfer::ExportArgs),
     /// List all volumes.
     List,
     /// Show one volume: its VM, and the state of each replica.
@@ -65,9 +66,9 @@ pub(crate) enum Volume {
         /// Name of the volume.
         name: String,
     },
-    /// Continue with an older copy of a volume whose newest copies are lost for good.
-    #[command(long_about = accept::DANGER)]
-    Accept(accept::Accept),
+    /// Continue with a stale replica of a volume whose current replicas are permanently lost.
+    #[command(long_about = accept::LONG_HELP)]
+    Accept(accept::AcceptArgs),
     /// Rename a volume. Its VM may be running.
     Rename {
         /// Current name.
@@ -84,7 +85,7 @@ pub(crate) enum Volume {
         serial: String,
     },
     /// Enlarge a volume. Its VM may be running.
-    #[command(after_help = GROWN)]
+    #[command(after_help = GROW_HELP)]
     Grow(Grow),
     /// Delete a volume and its data. It must not be attached to a VM.
     Delete {
@@ -95,20 +96,20 @@ pub(crate) enum Volume {
         yes: bool,
     },
     /// Attach a volume to a VM. The VM may be running.
-    #[command(after_help = ATTACHED)]
+    #[command(after_help = ATTACH_HELP)]
     Attach(Attach),
     /// Detach a volume from its VM. The VM may be running.
-    #[command(after_help = DETACHED)]
+    #[command(after_help = DETACH_HELP)]
     Detach {
         /// Name of the volume.
         name: String,
     },
-    /// Move a replica to another pool or node. The VM may be running.
-    #[command(after_help = moving::EXAMPLES)]
-    Move(moving::Move),
+    /// Migrate a replica to another pool or node (storage migration). The VM may be running.
+    #[command(after_help = migrate::EXAMPLES)]
+    Move(migrate::MoveVolumeArgs),
     /// Compare the replicas of a volume. The VM may be running.
     #[command(after_help = verify::EXAMPLES)]
-    Verify(verify::Verify),
+    Verify(verify::VerifyVolumeArgs),
     /// Add or remove replicas of a volume.
     #[command(subcommand, arg_required_else_help = true)]
     Replica(Replica),
@@ -128,7 +129,7 @@ pub(crate) struct Create {
     /// Do not wait until the replicas exist.
     #[arg(long)]
     detach: bool,
-    /// Longest wait.
+    /// Maximum time to wait.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -156,18 +157,18 @@ pub(crate) struct Attach {
     boot: bool,
 }
 
-/// Verbs about replicas.
+/// Replica commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Replica {
     /// Add a replica in another pool. It is filled in the background, and protects the data once it is in sync.
-    Add(Place),
-    /// Delete a replica and its data. The last replica in sync cannot be removed.
-    Remove(Place),
+    Add(ReplicaArgs),
+    /// Delete a replica and its data. The last in-sync replica cannot be removed.
+    Remove(ReplicaArgs),
 }
 
 /// A volume and a pool.
 #[derive(Debug, Args)]
-pub(crate) struct Place {
+pub(crate) struct ReplicaArgs {
     /// Name of the volume.
     name: String,
     /// Pool of the replica.
@@ -175,37 +176,41 @@ pub(crate) struct Place {
     pool: String,
 }
 
-pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> {
+pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(), CliError> {
     let client = &context.client;
     match verb {
-        Volume::Create(verb) => create(context, verb).await,
-        Volume::Import(verb) => transfer::import(context, verb).await,
-        Volume::Export(verb) => transfer::export(context, verb).await,
-        Volume::List => context.show_read(&client.volumes().await?, |volumes| view::many(volumes)),
-        Volume::Show { name } => match client.volume(&name).await {
-            Ok(volume) => context.show_read(&volume, |volume| view::single(volume, now_ms())),
+        VolumeCommand::Create(verb) => create(context, verb).await,
+        VolumeCommand::Import(verb) => transfer::import(context, verb).await,
+        VolumeCommand::Export(verb) => transfer::export(context, verb).await,
+        VolumeCommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
+        VolumeCommand::Show { name } => match client.volume(&name).await {
+            Ok(volume) => context.show_read(&volume, |volume| view::volume_details(volume, now_ms())),
             Err(error) => Err(suggest::for_volume(client, &name, error).await),
         },
-        Volume::Grow(Grow { name, size }) => {
+        VolumeCommand::Grow(Grow { name, size }) => {
             let grown = client.grow_volume(&name, &GrowVolume { size_bytes: size }).await;
             grown.iter().flat_map(|volume| &volume.trouble).for_each(|why| note(&format!("warning: {why}")));
-            told(context, &name, grown, |volume| {
+            show_volume(context, &name, grown, |volume| {
                 format!("volume {} has grown to {}\n", volume.name, bytes(volume.size_bytes))
             })
             .await
         }
-        Volume::Accept(verb) => accept::run(context, verb).await,
-        Volume::Rename { name, new } => {
+        VolumeCommand::Accept(verb) => accept::run(context, verb).await,
+        VolumeCommand::Rename { name, new } => {
             let renamed = client.rename_volume(&name, &RenameVolume { name: new }).await;
-            told(context, &name, renamed, |volume| format!("volume {name} is renamed to {}\n", volume.name)).await
+            show_volume(context, &name, renamed, |volume| format!("volume {name} is renamed to {}\n", volume.name))
+                .await
         }
-        Volume::Set { name, serial } => {
+        VolumeCommand::Set { name, serial } => {
             let set = client.set_volume(&name, &SetVolume { serial }).await;
-            told(context, &name, set, |volume| format!("volume {name} has the serial number {}\n", volume.serial)).await
+            show_volume(context, &name, set, |volume| {
+                format!("volume {name} has the serial number {}\n", volume.serial)
+            })
+            .await
         }
-        Volume::Delete { name, yes } => delete(context, &name, yes).await,
-        Volume::Attach(Attach { name, vm, boot }) => {
-            redundancy::warn(client, &name, redundancy::Change::Attach(&vm)).await;
+        VolumeCommand::Delete { name, yes } => delete(context, &name, yes).await,
+        VolumeCommand::Attach(Attach { name, vm, boot }) => {
+            redundancy::warn(client, &name, redundancy::VolumeChange::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
             match client.attach_volume(&name, &request).await {
                 // Either name may be the one that does not exist.
@@ -213,7 +218,7 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
                     Err(suggest::for_vm(client, &request.vm, error).await)
                 }
                 attached => {
-                    told(context, &name, attached, |volume| {
+                    show_volume(context, &name, attached, |volume| {
                         format!(
                             "volume {} is attached to VM {}; in the guest it is /dev/disk/by-id/virtio-{}\n",
                             volume.name,
@@ -225,15 +230,15 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
                 }
             }
         }
-        Volume::Detach { name } => {
+        VolumeCommand::Detach { name } => {
             let detached = client.detach_volume(&name).await;
-            told(context, &name, detached, |volume| format!("volume {} is detached\n", volume.name)).await
+            show_volume(context, &name, detached, |volume| format!("volume {} is detached\n", volume.name)).await
         }
-        Volume::Move(verb) => moving::run(context, verb).await,
-        Volume::Verify(verb) => verify::run(context, verb).await,
-        Volume::Replica(Replica::Add(Place { name, pool })) => {
+        VolumeCommand::Move(verb) => migrate::run(context, verb).await,
+        VolumeCommand::Verify(verb) => verify::run(context, verb).await,
+        VolumeCommand::Replica(Replica::Add(ReplicaArgs { name, pool })) => {
             let added = client.add_replica(&name, &AddReplica { pool: pool.clone() }).await;
-            told_of_place(context, &name, &pool, added, |volume| {
+            show_volume_with_pool(context, &name, &pool, added, |volume| {
                 format!(
                     "volume {0} gets a replica in {pool}; see the progress of the copy with `pollux volume \
                      show {0}`\n",
@@ -242,13 +247,13 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
             })
             .await
         }
-        Volume::Replica(Replica::Remove(Place { name, pool })) => {
-            redundancy::warn(client, &name, redundancy::Change::Remove(&pool)).await;
-            let paired = Paired::now(context).await;
-            second_node::relieve(client, &name, &pool).await?;
+        VolumeCommand::Replica(Replica::Remove(ReplicaArgs { name, pool })) => {
+            redundancy::warn(client, &name, redundancy::VolumeChange::Remove(&pool)).await;
+            let paired = ProtectedVms::capture(context).await;
+            replace_secondary::before_replica_removal(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;
-            paired.tell_of_losses(context).await;
-            told_of_place(context, &name, &pool, removed, |volume| {
+            paired.warn_of_losses(context).await;
+            show_volume_with_pool(context, &name, &pool, removed, |volume| {
                 format!("the replica of volume {} in {pool} is removed; {} left\n", volume.name, volume.replicas.len())
             })
             .await
@@ -256,23 +261,23 @@ pub(crate) async fn run(context: &Context, verb: Volume) -> Result<(), Failure> 
     }
 }
 
-async fn create(context: &Context, verb: Create) -> Result<(), Failure> {
+async fn create(context: &CliContext, verb: Create) -> Result<(), CliError> {
     let client = &context.client;
-    if verb.pools.len() > REPLICAS_AT_FIRST_MAX {
+    if verb.pools.len() > INITIAL_REPLICAS_MAX {
         let why = format!(
-            "{} pools are given, and a new volume can have at most {REPLICAS_AT_FIRST_MAX} replicas",
+            "{} pools are given, and a new volume can have at most {INITIAL_REPLICAS_MAX} replicas",
             verb.pools.len()
         );
-        return Err(Failure::usage(why));
+        return Err(CliError::usage(why));
     }
-    let pools = choosing::places(client, &verb.pools).await?;
+    let pools = pool_selection::select_pools(client, &verb.pools).await?;
     let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools };
     let mut volume = match client.create_volume(&request).await {
         Ok(volume) => volume,
         Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),
     };
     if !verb.detach {
-        volume = wait::until_made(client, volume, verb.timeout).await?;
+        volume = wait::until_created(client, volume, verb.timeout).await?;
     }
     show(context.format, &volume, |volume| {
         let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
@@ -281,7 +286,7 @@ async fn create(context: &Context, verb: Create) -> Result<(), Failure> {
     })
 }
 
-async fn delete(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
+async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliError> {
     let client = &context.client;
     let volume = match client.volume(name).await {
         Ok(volume) => volume,
@@ -305,7 +310,7 @@ async fn delete(context: &Context, name: &str, yes: bool) -> Result<(), Failure>
     let mut generation = volume.generation;
     let deleted = loop {
         let deleted = client.delete_volume(name, &DeleteVolume { generation }).await;
-        // A replica that comes or goes changes the generation, too. Whoever said --yes has not looked at that.
+        // Adding or removing a replica also changes the generation. With --yes the user never saw it, so retry.
         let changed = async {
             let now = client.volume(name).await.ok()?;
             (now.id == volume.id && now.vm.is_none() && now.generation > generation).then_some(now.generation)
@@ -318,35 +323,35 @@ async fn delete(context: &Context, name: &str, yes: bool) -> Result<(), Failure>
             Ok(_) | Err(_) => break deleted,
         }
     };
-    told(context, name, deleted, |volume| format!("volume {} is deleted\n", volume.name)).await
+    show_volume(context, name, deleted, |volume| format!("volume {} is deleted\n", volume.name)).await
 }
 
-/// Prints the answer to a request about volume `name`.
-async fn told(
-    context: &Context,
+/// Prints the response to a request about volume `name`.
+async fn show_volume(
+    context: &CliContext,
     name: &str,
-    answer: Result<VolumeView, ApiError>,
+    response: Result<VolumeView, ApiError>,
     text: impl FnOnce(&VolumeView) -> String,
-) -> Result<(), Failure> {
-    match answer {
+) -> Result<(), CliError> {
+    match response {
         Ok(volume) => show(context.format, &volume, text),
         Err(error) => Err(suggest::for_volume(&context.client, name, error).await),
     }
 }
 
 /// The same for a request with a pool. The lists of names tell which of the two does not exist; the error's text may not.
-async fn told_of_place(
-    context: &Context,
+async fn show_volume_with_pool(
+    context: &CliContext,
     name: &str,
     pool: &str,
-    answer: Result<VolumeView, ApiError>,
+    response: Result<VolumeView, ApiError>,
     text: impl FnOnce(&VolumeView) -> String,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let client = &context.client;
-    match answer {
+    match response {
         Err(error) if error.kind == ErrorKind::NotFound && client.volume(name).await.is_ok() => {
             Err(suggest::for_pool(client, pool, error).await)
         }
-        answer => told(context, name, answer, text).await,
+        response => show_volume(context, name, response, text).await,
     }
 }

@@ -11,7 +11,7 @@ type Nodes<'a> = BTreeSet<&'a str>;
 
 /// A change of one volume.
 #[derive(Clone, Copy)]
-pub(crate) enum Change<'a> {
+pub(crate) enum VolumeChange<'a> {
     /// The replica in this pool moves to that one.
     Move(&'a str, &'a str),
     /// The replicas in this pool, or on this node, are removed.
@@ -21,12 +21,12 @@ pub(crate) enum Change<'a> {
 }
 
 /// Prints the warning, if there is one. Errors are left to the command itself.
-pub(crate) async fn warn(client: &Client, name: &str, change: Change<'_>) {
+pub(crate) async fn warn(client: &Client, name: &str, change: VolumeChange<'_>) {
     warn_of_each(client, |volume| volume.name == name, change).await;
 }
 
 /// The same for all volumes that `is_changed` selects.
-pub(crate) async fn warn_of_each(client: &Client, is_changed: impl Fn(&VolumeView) -> bool, change: Change<'_>) {
+pub(crate) async fn warn_of_each(client: &Client, is_changed: impl Fn(&VolumeView) -> bool, change: VolumeChange<'_>) {
     let volumes = client.volumes().await.unwrap_or_default();
     for volume in volumes.iter().filter(|volume| is_changed(volume)) {
         if let Some(text) = warning(client, &volumes, volume, change).await {
@@ -50,12 +50,19 @@ pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
     }
 }
 
-async fn warning(client: &Client, volumes: &[VolumeView], volume: &VolumeView, change: Change<'_>) -> Option<String> {
+async fn warning(
+    client: &Client,
+    volumes: &[VolumeView],
+    volume: &VolumeView,
+    change: VolumeChange<'_>,
+) -> Option<String> {
     let name = volume.name.as_str();
     let (vm, after) = match change {
-        Change::Move(from, to) => (volume.vm.as_deref(), &nodes(volume, Some(from)) | &[to.split_once(':')?.0].into()),
-        Change::Remove(from) => (volume.vm.as_deref(), nodes(volume, Some(from))),
-        Change::Attach(vm) => (Some(vm), nodes(volume, None)),
+        VolumeChange::Move(from, to) => {
+            (volume.vm.as_deref(), &nodes(volume, Some(from)) | &[to.split_once(':')?.0].into())
+        }
+        VolumeChange::Remove(from) => (volume.vm.as_deref(), nodes(volume, Some(from))),
+        VolumeChange::Attach(vm) => (Some(vm), nodes(volume, None)),
     };
     let only = after.first()?;
     let remedy = format!("`pollux volume replica add {name} NODE:POOL` adds a replica");

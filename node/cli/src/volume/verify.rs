@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use clap::Args;
 use pollux_api::{ApiError, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
-use pollux_http::client::{Client, Tagged};
+use pollux_http::client::{Client, ETagged};
 
 use super::{
     super::{
-        Context,
-        exit::{Exit, Failure},
-        looking::unless_interrupted,
+        CliContext,
+        exit::{CliError, CliExit},
         output::{bytes, show, table},
+        polling::unless_interrupted,
         suggest,
     },
-    following::{Work, until_over},
+    progress::{VolumeJob, wait_for_job},
 };
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -29,47 +29,47 @@ remove`), and add another one.
 
 The exit code is 0 if all replicas are equal, 10 if they differ, and 7 if some data could not be compared.";
 
-/// Places of a replica that are shown in the table.
-const PLACES_SHOWN: usize = 3;
+/// Number of differing ranges shown per replica.
+const RANGES_SHOWN: usize = 3;
 
 /// Arguments of `volume verify`.
 #[derive(Debug, Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyVolumeArgs {
     /// Name of the volume.
     name: String,
     /// Copy data that differs from the authority, and compare again.
     #[arg(long)]
     repair: bool,
-    /// Do not wait for the end. `pollux volume show` has the result.
+    /// Do not wait for it to finish. `pollux volume show` has the result.
     #[arg(long)]
     detach: bool,
 }
 
-pub(super) async fn run(context: &Context, verb: Verify) -> Result<(), Failure> {
+pub(super) async fn run(context: &CliContext, verb: VerifyVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let begun = match client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await {
-        Ok(begun) => begun,
+    let started = match client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await {
+        Ok(started) => started,
         Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
     };
     if verb.detach {
-        return show(context.format, &begun, |begun| {
-            let VerificationView { node, volume, .. } = begun;
+        return show(context.format, &started, |started| {
+            let VerificationView { node, volume, .. } = started;
             format!(
                 "{node} compares the replicas of volume {volume}; see the result with `pollux volume show {volume}`\n"
             )
         });
     }
-    let end = follow(client, begun).await?;
+    let end = follow(client, started).await?;
     if let Some(error) = end.error.clone() {
         let what = format!("the replicas of volume {} were not compared", end.volume);
-        return Err(Failure::wrap(Exit::Failed, what, error));
+        return Err(CliError::wrap(CliExit::Failed, what, error));
     }
-    show(context.format, &end, told)?;
-    judge(&end)
+    show(context.format, &end, result_text)?;
+    check_result(&end)
 }
 
 /// The exit code for the result.
-fn judge(end: &VerificationView) -> Result<(), Failure> {
+fn check_result(end: &VerificationView) -> Result<(), CliError> {
     let volume = &end.volume;
     match end.result {
         Some(VerificationResult::Equal) => Ok(()),
@@ -94,7 +94,7 @@ fn judge(end: &VerificationView) -> Result<(), Failure> {
                      {authority} is broken, remove that replica instead: {remove}"
                 )
             };
-            Err(Failure::new(Exit::Differs, why).todo(todo))
+            Err(CliError::new(CliExit::Differs, why).todo(todo))
         }
         Some(VerificationResult::Incomplete) => {
             let why = format!(
@@ -103,16 +103,16 @@ fn judge(end: &VerificationView) -> Result<(), Failure> {
                 bytes(end.left_out_bytes)
             );
             let todo = "check the disks and network links of the replicas' hosts, or try again under less load";
-            Err(Failure::new(Exit::Failed, why).todo(todo))
+            Err(CliError::new(CliExit::Failed, why).todo(todo))
         }
         Some(VerificationResult::Unknown) | None => {
             let why = format!("the daemon reports no result for the comparison of volume {volume}");
-            Err(Failure::new(Exit::Internal, why).todo("use the `pollux` of the same version as the daemon"))
+            Err(CliError::new(CliExit::Internal, why).todo("use the `pollux` of the same version as the daemon"))
         }
     }
 }
 
-fn told(end: &VerificationView) -> String {
+fn result_text(end: &VerificationView) -> String {
     let compared = end.replicas.iter().filter(|it| it.compared).count();
     let repaired = end.replicas.iter().any(|it| it.repaired_bytes > 0);
     let how = match end.result {
@@ -132,10 +132,10 @@ fn told(end: &VerificationView) -> String {
 
 fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
     let some = |count: u64| if count == 0 { String::new() } else { bytes(count) };
-    let mut places: Vec<String> =
-        it.places.iter().take(PLACES_SHOWN).map(|place| format!("{}-{}", place.start, place.end)).collect();
-    if it.places.len() > PLACES_SHOWN {
-        places.push("...".to_owned());
+    let mut ranges: Vec<String> =
+        it.places.iter().take(RANGES_SHOWN).map(|range| format!("{}-{}", range.start, range.end)).collect();
+    if it.places.len() > RANGES_SHOWN {
+        ranges.push("...".to_owned());
     }
     [
         it.place.clone(),
@@ -147,22 +147,22 @@ fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
         some(it.differs_bytes),
         some(it.repaired_bytes),
         if it.authority { "yes" } else { "" }.to_owned(),
-        places.join(" "),
+        ranges.join(" "),
     ]
 }
 
-/// Follows one to its end. Ctrl-C leaves it alone.
-async fn follow(client: &Client, first: VerificationView) -> Result<VerificationView, Failure> {
+/// Follows a comparison to its end. Ctrl-C detaches.
+async fn follow(client: &Client, first: VerificationView) -> Result<VerificationView, CliError> {
     let (volume, node) = (first.volume.clone(), first.node.clone());
     let interrupted = || {
         let why = format!("no longer following the comparison of volume {volume}, which continues on {node}");
-        Failure::new(Exit::Interrupted, why).todo(format!("see the result with `pollux volume show {volume}`"))
+        CliError::new(CliExit::Interrupted, why).todo(format!("see the result with `pollux volume show {volume}`"))
     };
-    unless_interrupted(until_over(client, first), interrupted).await
+    unless_interrupted(wait_for_job(client, first), interrupted).await
 }
 
-impl Work for VerificationView {
-    fn is_over(&self) -> bool {
+impl VolumeJob for VerificationView {
+    fn is_finished(&self) -> bool {
         self.ended.is_some()
     }
 
@@ -170,11 +170,11 @@ impl Work for VerificationView {
         &self.phase
     }
 
-    fn done(&self) -> (u64, u64) {
+    fn progress(&self) -> (u64, u64) {
         (self.compared_bytes, self.total_bytes)
     }
 
-    fn line(&self) -> String {
+    fn status_line(&self) -> String {
         let differs: u64 = self.replicas.iter().map(|it| it.differs_bytes).sum();
         let found = if differs > 0 { format!(", {} differ so far", bytes(differs)) } else { String::new() };
         let done = match self.compared_bytes {
@@ -188,19 +188,19 @@ impl Work for VerificationView {
         format!("{} on {}: {phase}{done}", self.volume, self.node)
     }
 
-    async fn look(
+    async fn poll_status(
         &self,
         client: &Client,
-        seen: Option<&Tagged<Self>>,
+        seen: Option<&ETagged<Self>>,
         wait: Duration,
-    ) -> Result<Tagged<Self>, ApiError> {
+    ) -> Result<ETagged<Self>, ApiError> {
         client.verification_after(&self.node, &self.id, seen, wait).await
     }
 
-    /// A daemon that was started again knows nothing of it, and has ended it. Comparing changes nothing that counts.
-    fn lost(&self, error: ApiError) -> Failure {
+    /// A daemon restart aborts and forgets the comparison, which is safe to repeat.
+    fn lost_error(&self, error: ApiError) -> CliError {
         let why = format!("the comparison of volume {1} on {0} was lost", self.node, self.volume);
-        Failure::wrap(Exit::Failed, why, error).todo("start the comparison again")
+        CliError::wrap(CliExit::Failed, why, error).todo("start the comparison again")
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn who_differs_and_where_is_told_with_what_to_do() {
         let view = different(false);
-        insta::assert_snapshot!(told(&view), @r"
+        insta::assert_snapshot!(result_text(&view), @r"
         volume data: 2 replicas of 10.0 GiB differ
 
         REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
@@ -232,8 +232,8 @@ mod tests {
         n2:fast     10.0 GiB  320 KiB         -  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -
         ");
-        let failure = judge(&view).unwrap_err();
-        assert_eq!(failure.exit, Exit::Differs);
+        let failure = check_result(&view).unwrap_err();
+        assert_eq!(failure.exit, CliExit::Differs);
         insta::assert_snapshot!(failure.message, @"volume data: n2:fast differs from n1:fast");
         assert!(failure.todo.contains("--repair` copies the data from n1:fast"), "{}", failure.todo);
     }
@@ -241,11 +241,11 @@ mod tests {
     #[test]
     fn what_was_repaired_is_no_failure_and_what_was_not_is() {
         let mut view = different(true);
-        assert_eq!(judge(&view).unwrap_err().exit, Exit::Differs);
+        assert_eq!(check_result(&view).unwrap_err().exit, CliExit::Differs);
         let other = &mut view.replicas[1];
         (other.repaired_bytes, other.differs_bytes) = (other.differs_bytes, 0);
         view.result = Some(VerificationResult::Equal);
-        insta::assert_snapshot!(told(&view), @r"
+        insta::assert_snapshot!(result_text(&view), @r"
         volume data: 2 replicas of 10.0 GiB are equal after a repair
 
         REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
@@ -253,15 +253,15 @@ mod tests {
         n2:fast     10.0 GiB        -   320 KiB  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -
         ");
-        assert!(judge(&view).is_ok());
+        assert!(check_result(&view).is_ok());
     }
 
     #[test]
-    fn what_could_not_be_compared_is_said() {
+    fn incomplete_comparison_reports_skipped_bytes() {
         let mut view = verification(&volume("data", &["n1:fast", "n2:fast"]), false);
         (view.left_out_bytes, view.result) = (65_536, Some(VerificationResult::Incomplete));
-        let failure = judge(&view).unwrap_err();
-        assert_eq!(failure.exit, Exit::Failed);
+        let failure = check_result(&view).unwrap_err();
+        assert_eq!(failure.exit, CliExit::Failed);
         assert!(failure.message.contains("64 KiB") || failure.message.contains("64.0 KiB"), "{}", failure.message);
     }
 }

@@ -4,7 +4,7 @@ use pollux_api::{ComparedView, ReplicaState, ReplicaView, VolumeHealth, VolumeVi
 
 use super::super::{
     follow::short,
-    output::{age, bytes, list, moment, table},
+    output::{age, bytes, format_time, list, table},
 };
 
 pub(super) fn health(health: VolumeHealth) -> &'static str {
@@ -21,22 +21,22 @@ fn in_sync(volume: &VolumeView) -> usize {
     volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Insync).count()
 }
 
-/// The VM that has it, with a remark if it is no disk.
-fn user(volume: &VolumeView) -> String {
+/// The VM that uses the volume, and its purpose unless it is a disk.
+fn attached_vm(volume: &VolumeView) -> String {
     let vm = volume.vm.as_deref().unwrap_or_default();
     if volume.firmware {
         format!("{vm} (firmware)")
     } else if volume.tpm {
         format!("{vm} (TPM)")
     } else if volume.disc {
-        format!("{vm} (disc)")
+        format!("{vm} (ISO)")
     } else {
         vm.to_owned()
     }
 }
 
-/// All volumes, one a line.
-pub(super) fn many(volumes: &[VolumeView]) -> String {
+/// All volumes, one per line.
+pub(super) fn volume_table(volumes: &[VolumeView]) -> String {
     table(
         ["NAME", "STATE", "SIZE", "VM", "WRITER", "IN SYNC", "REPLICAS", "MOVE"],
         &[2],
@@ -46,7 +46,7 @@ pub(super) fn many(volumes: &[VolumeView]) -> String {
                 volume.name.clone(),
                 health(volume.health).to_owned(),
                 bytes(volume.size_bytes),
-                user(volume),
+                attached_vm(volume),
                 volume.writer.as_ref().map(|writer| writer.node.clone()).unwrap_or_default(),
                 format!("{} of {}", in_sync(volume), volume.replicas.len()),
                 places.join(" "),
@@ -57,7 +57,7 @@ pub(super) fn many(volumes: &[VolumeView]) -> String {
 }
 
 /// One volume in full.
-pub(super) fn single(volume: &VolumeView, now: u64) -> String {
+pub(super) fn volume_details(volume: &VolumeView, now: u64) -> String {
     let set: Vec<&str> = volume.replicas.iter().filter(|it| it.in_sync).map(|it| it.place.as_str()).collect();
     let mut rows = vec![
         ("name", volume.name.clone()),
@@ -65,7 +65,7 @@ pub(super) fn single(volume: &VolumeView, now: u64) -> String {
         ("state", health(volume.health).to_owned()),
         ("size", bytes(volume.size_bytes)),
         ("serial", serial(volume)),
-        ("vm", user(volume)),
+        ("vm", attached_vm(volume)),
         (
             "writer",
             volume.writer.as_ref().map(|writer| format!("{}, {}", writer.node, writer.doing)).unwrap_or_default(),
@@ -87,12 +87,12 @@ pub(super) fn single(volume: &VolumeView, now: u64) -> String {
     }
     if let Some(moving) = &volume.moving {
         let (id, moving) = (short(&moving.operation), moving);
-        rows.push(("move", format!("{} -> {}, {} (operation {id})", moving.from, moving.to, moving.phase)));
+        rows.push(("migration", format!("{} -> {}, {} (operation {id})", moving.from, moving.to, moving.phase)));
     }
     if let Some(compared) = &volume.compared {
-        rows.push(("compared", told(compared, now)));
+        rows.push(("compared", comparison_text(compared, now)));
     }
-    rows.push(("created", format!("{} ({} ago)", moment(volume.created), age(now, volume.created))));
+    rows.push(("created", format!("{} ({} ago)", format_time(volume.created), age(now, volume.created))));
     let mut text = list(rows);
     text.push('\n');
     text.push_str(&table(
@@ -112,7 +112,7 @@ pub(super) fn single(volume: &VolumeView, now: u64) -> String {
 }
 
 /// Result of the last comparison.
-fn told(compared: &ComparedView, now: u64) -> String {
+fn comparison_text(compared: &ComparedView, now: u64) -> String {
     let differs: Vec<String> = compared
         .differs
         .iter()
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_list_of_volumes_tells_which_are_not_whole() {
-        insta::assert_snapshot!(many(&[busy(), volume("root", &["n1:fast", "n2:fast"])]), @r"
+        insta::assert_snapshot!(volume_table(&[busy(), volume("root", &["n1:fast", "n2:fast"])]), @r"
         NAME  STATE         SIZE  VM   WRITER  IN SYNC  REPLICAS         MOVE
         data  degraded  10.0 GiB  web  n1      1 of 2   n1:fast n2:fast  copying
         root  ready     10.0 GiB  -    -       2 of 2   n1:fast n2:fast  -
@@ -190,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn the_last_comparison_is_told_with_what_differs() {
+    fn last_comparison_lists_the_differences() {
         let at = NOW - 60_000;
         let equal = ComparedView { at, by: "verify".into(), whole: true, left_out_bytes: 0, differs: Vec::new() };
-        assert_eq!(told(&equal, NOW), "equal (by verify, 1m00s ago)");
+        assert_eq!(comparison_text(&equal, NOW), "equal (by verify, 1m00s ago)");
         let other = DifferingReplica { place: "n2:fast".into(), bytes: 65_536, first: 4_096 };
         let found =
             ComparedView { by: "scrub".into(), whole: false, left_out_bytes: 4_096, differs: vec![other], ..equal };
         assert_eq!(
-            told(&found, NOW),
+            comparison_text(&found, NOW),
             "DIFFERENT: n2:fast (64.0 KiB from byte 4096), 4.0 KiB not compared (by scrub, still running, 1m00s ago)"
         );
     }
 
     #[test]
     fn one_volume_is_told_with_each_of_its_replicas() {
-        insta::assert_snapshot!(single(&busy(), NOW), @r"
+        insta::assert_snapshot!(volume_details(&busy(), NOW), @r"
         name           data
         id             1
         state          degraded

@@ -1,4 +1,4 @@
-//! Waiting until a volume's replicas exist, with their progress.
+//! Waits until a volume's replicas exist, and shows the progress.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,61 +7,64 @@ use pollux_http::client::Client;
 use tokio::time::Instant;
 
 use super::super::{
-    exit::{Exit, Failure},
-    looking::{Patience, Unseen, news, unless_interrupted, until},
-    output::{note, span_of},
+    exit::{CliError, CliExit},
+    output::{format_duration, note},
+    polling::{WaitError, WaitLimit, poll_until, record_view, unless_interrupted},
 };
 
 /// Waits until every replica exists. One that cannot be created is a failure; the others stay.
-pub(super) async fn until_made(client: &Client, first: VolumeView, limit: Duration) -> Result<VolumeView, Failure> {
-    let (name, mut seen, mut told) = (first.name.clone(), None, BTreeSet::new());
-    let look = async |wait| {
+pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Duration) -> Result<VolumeView, CliError> {
+    let (name, mut seen, mut reported) = (first.name.clone(), None, BTreeSet::new());
+    let poll = async |wait| {
         let tagged = client.volume_after(&name, seen.as_ref(), wait).await;
-        tagged.map(|tagged| news(&mut seen, tagged))
+        tagged.map(|tagged| record_view(&mut seen, tagged))
     };
-    let judge = |now: &VolumeView| {
-        tell(now, &mut told);
-        failed(now).map(Err).or_else(|| making(now).is_empty().then(|| Ok(now.clone())))
+    let check = |now: &VolumeView| {
+        report_ready(now, &mut reported);
+        failed(now).map(Err).or_else(|| pending_pools(now).is_empty().then(|| Ok(now.clone())))
     };
-    let looking = async {
-        match until(first, Patience::Until(Instant::now() + limit), look, judge).await {
+    let waiting = async {
+        match poll_until(first, WaitLimit::Until(Instant::now() + limit), poll, check).await {
             Ok(end) => end,
-            Err(Unseen::Late(last)) => {
-                let waits = making(&last).join(", ");
-                let why = format!("volume {name} is created, but after {} it is not ready in {waits}", span_of(limit));
+            Err(WaitError::TimedOut(last)) => {
+                let waits = pending_pools(&last).join(", ");
+                let why = format!(
+                    "volume {name} is created, but after {} it is not ready in {waits}",
+                    format_duration(limit)
+                );
                 let todo = format!(
                     "check with `pollux node list` that those nodes are alive; see the progress with `pollux volume show {name}`"
                 );
-                Err(Failure::new(Exit::TimedOut, why).todo(todo))
+                Err(CliError::new(CliExit::TimedOut, why).todo(todo))
             }
-            Err(Unseen::Lost(_, error)) => Err(error.into()),
+            Err(WaitError::Failed(_, error)) => Err(error.into()),
         }
     };
     let interrupted = || {
-        Failure::new(Exit::Interrupted, format!("no longer waiting for volume {name}, which is created"))
+        CliError::new(CliExit::Interrupted, format!("no longer waiting for volume {name}, which is created"))
             .todo(format!("see its progress with `pollux volume show {name}`"))
     };
-    unless_interrupted(looking, interrupted).await
+    unless_interrupted(waiting, interrupted).await
 }
 
 /// Pools in which replicas are still being created.
-fn making(volume: &VolumeView) -> Vec<String> {
-    let making = volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Making);
-    making.map(|replica| replica.place.clone()).collect()
+fn pending_pools(volume: &VolumeView) -> Vec<String> {
+    let pending = volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Making);
+    pending.map(|replica| replica.place.clone()).collect()
 }
 
 /// Prints a line for each new replica.
-fn tell(volume: &VolumeView, told: &mut BTreeSet<u64>) {
-    let made = |replica: &&pollux_api::ReplicaView| {
-        !matches!(replica.state, ReplicaState::Making | ReplicaState::Failed) && told.insert(replica.id)
+fn report_ready(volume: &VolumeView, reported: &mut BTreeSet<u64>) {
+    let is_new = |replica: &&pollux_api::ReplicaView| {
+        !matches!(replica.state, ReplicaState::Making | ReplicaState::Failed) && reported.insert(replica.id)
     };
-    let new: Vec<&str> = volume.replicas.iter().filter(made).map(|replica| replica.place.as_str()).collect();
+    let new: Vec<&str> = volume.replicas.iter().filter(is_new).map(|replica| replica.place.as_str()).collect();
     for place in new {
         note(&format!("{}: replica in {place} is ready", volume.name));
     }
 }
 
-fn failed(volume: &VolumeView) -> Option<Failure> {
+fn failed(volume: &VolumeView) -> Option<CliError> {
     let failed = volume.replicas.iter().find(|replica| replica.state == ReplicaState::Failed)?;
     let (name, place) = (&volume.name, &failed.place);
     let why = failed.why.as_deref().unwrap_or("no reason given");
@@ -69,5 +72,5 @@ fn failed(volume: &VolumeView) -> Option<Failure> {
         "repair the cause, and the replica is created automatically; or remove it: `pollux volume replica remove {name} {place}`, or \
          `pollux volume delete {name}`"
     );
-    Some(Failure::new(Exit::Failed, format!("volume {name} cannot be created in {place}: {why}")).todo(todo))
+    Some(CliError::new(CliExit::Failed, format!("volume {name} cannot be created in {place}: {why}")).todo(todo))
 }

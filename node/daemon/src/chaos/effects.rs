@@ -1,24 +1,24 @@
-//! The effects of a fault on this node: each ends by itself at its deadline, or with the process.
+//! Applies a fault to this node. Each effect expires at its deadline, or when the process exits.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, FaultWay, FaultyStorage};
-use pollux_disk::Harm as PoolHarm;
-use pollux_link::{Disturbance, Harm as LinkHarm, Way};
-use pollux_raft::LogHarm;
+use pollux_disk::InjectedIoFault as PoolHarm;
+use pollux_link::{LinkFault, LinkFaultKind as LinkHarm, TrafficDirection};
+use pollux_raft::LogFault;
 use pollux_state::{
-    chaos::{Fault, FaultKind},
+    chaos::{FaultKind, InjectedFault},
     node::Node,
 };
 use tokio::time::Instant;
 
-use super::{away, process, reset};
-use crate::{daemon::Daemon, question::FaultOrder, systemd};
+use super::{process, reset, restart_delay};
+use crate::{daemon::Daemon, rpc::FaultRequest, systemd};
 
 /// Longest delay of a datagram or of a disk operation, in milliseconds: anything slower counts as dead.
 const DELAY_MS_MAX: u32 = 10_000;
 /// Greatest difference between the daemon's clock and that of the host, in milliseconds: one day.
-const APART_MS_MAX: u64 = 86_400_000;
+const SKEW_MS_MAX: u64 = 86_400_000;
 
 /// The reason why an accepted fault did not take effect.
 #[derive(Debug, thiserror::Error)]
@@ -33,19 +33,19 @@ pub(super) enum InjectError {
     Io(#[from] io::Error),
 }
 
-/// Refuses what cannot take hold on this node, before the log is asked.
-pub(crate) async fn check(daemon: &Daemon, order: &FaultOrder) -> Result<(), ApiError> {
+/// Rejects a fault that cannot be injected on this node, before it is proposed.
+pub(crate) async fn check(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
     let name = daemon.identity.name();
-    let invalid = |why: String| Err(ApiError::invalid(why).todo("nothing was done; correct the request"));
+    let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
     let is_slow = matches!(order.kind, FaultKind::Slow | FaultKind::IoSlow);
     if is_slow && !(1..=DELAY_MS_MAX).contains(&order.delay_ms) {
         return invalid(format!("the delay has to be between 1 and {DELAY_MS_MAX} ms"));
     }
     if order.kind == FaultKind::Lose && !(1..=100).contains(&order.loss_percent) {
-        return invalid("the share of lost packets has to be between 1 and 100 percent".to_owned());
+        return invalid("the packet loss must be between 1 and 100 percent".to_owned());
     }
-    if order.kind == FaultKind::Clock && !(1..=APART_MS_MAX).contains(&order.ahead_ms.unsigned_abs()) {
-        return invalid("the clock has to be wrong by a millisecond to a day".to_owned());
+    if order.kind == FaultKind::Clock && !(1..=SKEW_MS_MAX).contains(&order.ahead_ms.unsigned_abs()) {
+        return invalid("the clock offset must be between a millisecond and a day".to_owned());
     }
     if let Some(vm) = order.vm
         && !daemon.vms().is_some_and(|vms| vms.has_machine(vm))
@@ -58,15 +58,15 @@ pub(crate) async fn check(daemon: &Daemon, order: &FaultOrder) -> Result<(), Api
     if order.kind == FaultKind::Reset {
         return reset::check(name, daemon.reset_by.as_deref()).await;
     }
-    if order.kind.is_of_storage() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
+    if order.kind.is_storage_fault() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
         let todo = "nothing was done; choose another node, or this node's log";
         return Err(ApiError::new(ErrorCode::FaultRejected, format!("{name} has no pools")).node(name).todo(todo));
     }
-    let ends = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
-    if ends && !order.restarted_by_caller && systemd::reviver().await.is_none() {
-        let why = format!("nothing would start the daemon of {name} again: it is no service that systemd restarts");
+    let exits = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
+    if exits && !order.restarted_by_caller && systemd::auto_restart_unit().await.is_none() {
+        let message = format!("nothing would restart the daemon of {name}: it is not a service that systemd restarts");
         let todo = "nothing was done; run it as the package's `pollux.service`, which has `Restart=on-failure`";
-        return Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).todo(todo));
+        return Err(ApiError::new(ErrorCode::FaultRejected, message).node(name).todo(todo));
     }
     Ok(())
 }
@@ -75,15 +75,15 @@ fn has_pools(daemon: &Daemon) -> bool {
     daemon.applied().pools.values().any(|pool| pool.node == daemon.identity.node())
 }
 
-/// Has the fault take hold, until a deadline.
-pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -> Result<(), InjectError> {
+/// Applies the fault until a deadline.
+pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant) -> Result<(), InjectError> {
     let left = until.saturating_duration_since(Instant::now());
     let delay = Duration::from_millis(order.delay_ms.into());
     match order.kind {
         FaultKind::Kill => {
-            let state = daemon.applied().chaos.fault.as_ref().map_or_else(String::new, Fault::told);
-            // Without its note it would come back at once.
-            away::leave_note(&daemon.dir, left, state).map_err(io::Error::other)?;
+            let state = daemon.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
+            // Without the marker, the daemon would restart immediately.
+            restart_delay::write_marker(&daemon.dir, left, state).map_err(io::Error::other)?;
             process::kill()?;
         }
         FaultKind::KillVm => {
@@ -94,49 +94,55 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultOrder, until: Instant) -
             tokio::task::spawn_blocking(move || process::pause(left)).await.map_err(io::Error::from)??
         }
         FaultKind::Restart => process::restart().await?,
-        FaultKind::Cut => disturb_network(daemon, order, LinkHarm::Cut, until),
-        FaultKind::Slow => disturb_network(daemon, order, LinkHarm::Slow(delay), until),
-        FaultKind::Lose => disturb_network(daemon, order, LinkHarm::Lose(order.loss_percent), until),
-        FaultKind::Full => disturb_storage(daemon, order.storage, PoolHarm::Full, LogHarm::Full, until),
-        FaultKind::IoError => disturb_storage(daemon, order.storage, PoolHarm::Fails, LogHarm::Fails, until),
+        FaultKind::Cut => inject_network_fault(daemon, order, LinkHarm::Cut, until),
+        FaultKind::Slow => inject_network_fault(daemon, order, LinkHarm::Slow(delay), until),
+        FaultKind::Lose => inject_network_fault(daemon, order, LinkHarm::Lose(order.loss_percent), until),
+        FaultKind::Full => inject_storage_fault(daemon, order.storage, PoolHarm::Full, LogFault::Full, until),
+        FaultKind::IoError => inject_storage_fault(daemon, order.storage, PoolHarm::IoError, LogFault::Fails, until),
         FaultKind::IoSlow => {
-            disturb_storage(daemon, order.storage, PoolHarm::Slow(delay), LogHarm::Slow(delay), until);
+            inject_storage_fault(daemon, order.storage, PoolHarm::Slow(delay), LogFault::Slow(delay), until);
         }
-        FaultKind::Clock => daemon.wall.disturb(order.ahead_ms, until),
+        FaultKind::Clock => daemon.wall.inject_skew(order.ahead_ms, until),
         FaultKind::Reset => return Err(reset::reset(daemon.reset_by.as_deref()).await.into()),
     }
     Ok(())
 }
 
-fn disturb_network(daemon: &Daemon, order: &FaultOrder, harm: LinkHarm, until: Instant) {
+fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkHarm, until: Instant) {
     let state = daemon.applied();
-    let concerns =
+    let is_affected =
         |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));
-    let peers: BTreeSet<SocketAddr> = state.nodes.values().filter(concerns).map(|node| node.address).collect();
-    let way = match order.way {
-        FaultWay::Both => Way::Both,
-        FaultWay::In => Way::In,
-        FaultWay::Out => Way::Out,
+    let peers: BTreeSet<SocketAddr> = state.nodes.values().filter(is_affected).map(|node| node.address).collect();
+    let direction = match order.way {
+        FaultWay::Both => TrafficDirection::Both,
+        FaultWay::In => TrafficDirection::In,
+        FaultWay::Out => TrafficDirection::Out,
     };
-    daemon.endpoint.disturb(Disturbance { harm, peers, way, until });
+    daemon.endpoint.inject_fault(LinkFault { kind, peers, direction, until });
 }
 
-fn disturb_storage(daemon: &Daemon, storage: FaultyStorage, of_pools: PoolHarm, of_log: LogHarm, until: Instant) {
+fn inject_storage_fault(
+    daemon: &Daemon,
+    storage: FaultyStorage,
+    pool_fault: PoolHarm,
+    log_fault: LogFault,
+    until: Instant,
+) {
     match storage {
-        FaultyStorage::Log => daemon.consensus.disturb_log(of_log, until),
+        FaultyStorage::Log => daemon.consensus.inject_log_fault(log_fault, until),
         FaultyStorage::Pools => {
-            let pools = daemon.volumes().map_or(0, |volumes| volumes.disturb(of_pools, until));
-            tracing::info!(pools, "these pools of this node have a fault on purpose");
+            let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
+            tracing::info!(pools, "injected a fault into this node's pools");
         }
     }
 }
 
-/// Ends whatever is in force before its time.
+/// Ends all active effects early.
 pub(super) fn end(daemon: &Daemon) {
-    daemon.endpoint.calm();
-    daemon.consensus.calm_log();
-    daemon.wall.calm();
+    daemon.endpoint.clear_fault();
+    daemon.consensus.clear_log_fault();
+    daemon.wall.clear_skew();
     if let Some(volumes) = daemon.volumes() {
-        volumes.calm();
+        volumes.clear_fault();
     }
 }

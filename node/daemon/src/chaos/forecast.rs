@@ -1,4 +1,4 @@
-//! The forecast for a fault on purpose: the fate of each VM that it concerns. Pure.
+//! Predicts the outcome of an injected fault for each affected VM. Pure.
 
 use pollux_api::{FaultKind, FaultyStorage, InjectFault, VmFate, VmForecast};
 use pollux_state::{
@@ -8,8 +8,8 @@ use pollux_state::{
     vm::{Protection, Vm},
 };
 
-use super::target::Target;
-use crate::api::Down;
+use super::target::FaultTarget;
+use crate::api::DownNodes;
 
 /// The highest packet loss and delay that stopped no VM in a lab. Beyond them the forecast is that of a total failure.
 const TOLERATED_LOSS_PERCENT: u8 = 25;
@@ -41,29 +41,34 @@ fn impact(request: &InjectFault) -> Option<Impact> {
     }
 }
 
-/// The VMs that a fault concerns, by name, while the nodes in `down` are silent. Lasting silence counts: a fault that is over before the others
-/// notice it moves no VM.
-pub(super) fn vms(state: &ClusterState, down: Down, target: Target<'_>, request: &InjectFault) -> Vec<VmForecast> {
+/// The affected VMs by name, given the unresponsive nodes in `down`. Assumes a lasting fault: one that ends before
+/// peers notice causes no failover.
+pub(super) fn vms(
+    state: &ClusterState,
+    down: DownNodes,
+    target: FaultTarget<'_>,
+    request: &InjectFault,
+) -> Vec<VmForecast> {
     if let Some(vm) = target.vm {
-        return vec![without_process(state, target, vm)];
+        return vec![kill_vm_forecast(state, target, vm)];
     }
     let Some(impact) = impact(request) else { return Vec::new() };
     let breaks_disks = impact == Impact::NoStorage;
     let node = target.node.id;
-    let loss = Scheduler::new(state, down).after_loss(node);
-    let told = |vm: &Vm| {
+    let loss = Scheduler::new(state, down).plan_failover(node);
+    let predict = |vm: &Vm| {
         let owner = vm.phase.owner().map(|owner| owner.node);
         let runs_there = owner == Some(node);
-        let stands_by = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
+        let is_secondary = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
         let to = loss.moved.iter().find(|step| step.vm == vm.id).and_then(|step| state.name_of(step.to));
         let waits = owner.is_some() && (breaks_disks || !runs_there) && needs_disks_of(state, vm, node);
         let fate = match (runs_there, to) {
             _ if impact == Impact::TooSlowForLockstep => {
-                (stands_by || (runs_there && vm.has_heir())).then_some(VmFate::Unprotected)?
+                (is_secondary || (runs_there && vm.has_synced_secondary())).then_some(VmFate::Unprotected)?
             }
             _ if waits => VmFate::Down,
-            _ if breaks_disks => (stands_by && !vm.spec.disks.is_empty()).then_some(VmFate::Unprotected)?,
-            (true, Some(_)) if vm.has_heir() => VmFate::Continues,
+            _ if breaks_disks => (is_secondary && !vm.spec.disks.is_empty()).then_some(VmFate::Unprotected)?,
+            (true, Some(_)) if vm.has_synced_secondary() => VmFate::Continues,
             (true, Some(_)) => VmFate::Restarts,
             (true, None)
                 if vm.protection == Protection::None
@@ -73,38 +78,38 @@ pub(super) fn vms(state: &ClusterState, down: Down, target: Target<'_>, request:
                 return None;
             }
             (true, None) => VmFate::Down,
-            (false, _) if stands_by => VmFate::Unprotected,
+            (false, _) if is_secondary => VmFate::Unprotected,
             (false, _) => return None,
         };
         let to = to.filter(|_| matches!(fate, VmFate::Continues | VmFate::Restarts));
         Some(VmForecast { vm: vm.spec.name.clone(), fate, to: to.map(str::to_owned) })
     };
-    let mut vms: Vec<VmForecast> = state.vms.values().filter_map(told).collect();
+    let mut vms: Vec<VmForecast> = state.vms.values().filter_map(predict).collect();
     vms.sort_by(|one, other| one.vm.cmp(&other.vm));
     vms
 }
 
-/// The fate of a VM whose process on a node dies. Its node lives, and starts it again if nobody stands by.
-fn without_process(state: &ClusterState, target: Target<'_>, vm: &Vm) -> VmForecast {
-    let second = vm.pair.as_ref().map(|pair| pair.secondary.node);
-    let (fate, to) = if second == Some(target.node.id) {
+/// The outcome when a VM's process dies. Its node stays up, and restarts it if there is no secondary.
+fn kill_vm_forecast(state: &ClusterState, target: FaultTarget<'_>, vm: &Vm) -> VmForecast {
+    let secondary = vm.pair.as_ref().map(|pair| pair.secondary.node);
+    let (fate, to) = if secondary == Some(target.node.id) {
         (VmFate::Unprotected, None)
-    } else if vm.has_heir() {
-        (VmFate::Continues, second.and_then(|second| state.name_of(second)))
+    } else if vm.has_synced_secondary() {
+        (VmFate::Continues, secondary.and_then(|secondary| state.name_of(secondary)))
     } else {
         (VmFate::Restarts, Some(target.node.name.as_str()))
     };
     VmForecast { vm: vm.spec.name.clone(), fate, to: to.map(str::to_owned) }
 }
 
-/// True if the VM has a volume of which only this node has a sound copy. Without that it stands still.
+/// True if this node has the only usable replica of one of the VM's volumes. The VM stalls without it.
 pub(super) fn needs_disks_of(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
-    let mut its = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
-    its.any(|volume| !volume.can_spare(|it| state.node_of_replica(volume, it) == Some(node)))
+    let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+    volumes.any(|volume| !volume.can_spare(|it| state.node_of_replica(volume, it) == Some(node)))
 }
 
-/// True if the VM writes to a replica on another node. Without a quorum it cannot go on without that (safety rule 12).
+/// True if the VM writes to a replica on another node, which it cannot drop without a quorum (safety rule 12).
 fn writes_elsewhere(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
-    let mut its = vm.spec.data_disks().filter_map(|disk| state.volumes.get(&disk.volume));
-    its.any(|volume| volume.set.iter().any(|replica| state.node_of_replica(volume, *replica) != Some(node)))
+    let mut volumes = vm.spec.data_disks().filter_map(|disk| state.volumes.get(&disk.volume));
+    volumes.any(|volume| volume.set.iter().any(|replica| state.node_of_replica(volume, *replica) != Some(node)))
 }

@@ -1,8 +1,7 @@
-//! The reset of this host by its kernel: the nearest thing to a power cut. Nothing is written out before.
+//! Resets this host through sysrq, the closest thing to a power cut. Nothing is flushed first.
 //!
-//! The kernel's file for it is a setting of the daemon, and the program has no default for it: a daemon to which nobody
-//! named the file cannot write to it. One that knows it still refuses wherever it is not alone with its kernel, as in a lab,
-//! and wherever nobody would start it after the boot.
+//! The trigger file is a daemon setting without a default, so an unconfigured daemon cannot write to it. A configured
+//! one still refuses if it shares its kernel, as in a lab, or if nothing would start it after the reboot.
 
 use std::{
     fs::{self, OpenOptions},
@@ -14,18 +13,18 @@ use pollux_api::{ApiError, ErrorCode};
 
 use crate::systemd;
 
-/// The command to the kernel.
-const AT_ONCE: &[u8] = b"b";
-/// The kernel's setting for such commands: 1 for all of them, or a sum of numbers. This one allows resets.
-const SETTING: &str = "/proc/sys/kernel/sysrq";
+/// The sysrq command for an immediate reboot.
+const SYSRQ_REBOOT: &[u8] = b"b";
+/// The sysctl that enables sysrq commands: 1 for all, or a bitmask.
+const SYSRQ_SYSCTL: &str = "/proc/sys/kernel/sysrq";
 const ALLOWS_RESETS: u32 = 128;
-/// The namespace of the processes of a whole host. The kernel gives it this number, and others to containers.
-const PROCESSES_OF_HOST: &str = "pid:[4026531836]";
+/// The initial PID namespace, which always has this inode number; containers get others.
+const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 /// The reason why a host is not reset.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResetError {
-    #[error("its daemon was not told how")]
+    #[error("its daemon has no reset trigger configured")]
     NoTrigger,
     #[error("it shares its kernel with others, as nodes of a lab and containers do")]
     SharedKernel,
@@ -39,38 +38,38 @@ pub(super) enum ResetError {
     Io(io::Error),
 }
 
-/// This daemon's place, as far as it matters for a reset.
+/// The parts of the daemon's environment that matter for a reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Place {
-    /// The kernel's file.
+struct ResetEnvironment {
+    /// The sysrq trigger file.
     trigger: Option<PathBuf>,
-    /// Its processes and its network are those of the host.
-    is_whole_host: bool,
+    /// It runs in the host's PID and network namespaces.
+    in_host_namespaces: bool,
     /// systemd starts it when the host boots.
     starts_at_boot: bool,
-    /// [`SETTING`].
+    /// [`SYSRQ_SYSCTL`].
     setting: String,
 }
 
-impl Place {
-    async fn of(trigger: Option<&Path>) -> Self {
+impl ResetEnvironment {
+    async fn detect(trigger: Option<&Path>) -> Self {
         Self {
             trigger: trigger.map(Path::to_owned),
-            is_whole_host: is_whole_host().unwrap_or(false),
+            in_host_namespaces: in_host_namespaces().unwrap_or(false),
             starts_at_boot: systemd::starts_at_boot().await,
-            setting: fs::read_to_string(SETTING).unwrap_or_default(),
+            setting: fs::read_to_string(SYSRQ_SYSCTL).unwrap_or_default(),
         }
     }
 
-    /// The kernel's file, if the host may be reset.
+    /// The trigger file, if the host may be reset.
     ///
     /// # Errors
-    /// The first reason against it, and the remedy.
+    /// The first reason against it.
     fn may_reset(&self) -> Result<&Path, ResetError> {
         let Some(trigger) = &self.trigger else {
             return Err(ResetError::NoTrigger);
         };
-        if !self.is_whole_host {
+        if !self.in_host_namespaces {
             return Err(ResetError::SharedKernel);
         }
         if !self.starts_at_boot {
@@ -84,16 +83,16 @@ impl Place {
     }
 }
 
-fn is_whole_host() -> io::Result<bool> {
+fn in_host_namespaces() -> io::Result<bool> {
     let [own, first] = ["/proc/self/ns/net", "/proc/1/ns/net"].map(fs::read_link);
-    Ok(fs::read_link("/proc/self/ns/pid")?.as_os_str() == PROCESSES_OF_HOST && own? == first?)
+    Ok(fs::read_link("/proc/self/ns/pid")?.as_os_str() == HOST_PID_NAMESPACE && own? == first?)
 }
 
 /// Refuses a reset of the host of node `name` that could not happen, or should not.
 pub(super) async fn check(name: &str, trigger: Option<&Path>) -> Result<(), ApiError> {
-    let place = Place::of(trigger).await;
-    let refused = |why: ResetError| {
-        let todo = match why {
+    let host = ResetEnvironment::detect(trigger).await;
+    let refused = |reason: ResetError| {
+        let todo = match reason {
             ResetError::NoTrigger => "run it as the package's `pollux.service`, which has `POLLUX_RESET_BY`",
             ResetError::SharedKernel => "choose another fault; `kill` is the nearest",
             ResetError::NoAutostart => {
@@ -102,76 +101,81 @@ pub(super) async fn check(name: &str, trigger: Option<&Path>) -> Result<(), ApiE
             ResetError::SysrqDisabled => "allow them there with `sysctl kernel.sysrq=176`",
             ResetError::Ignored | ResetError::Io(_) => "see the kernel log",
         };
-        ApiError::new(ErrorCode::FaultRejected, format!("the host of {name} is not reset on purpose: {why}"))
+        ApiError::new(ErrorCode::FaultRejected, format!("cannot reset the host of {name}: {reason}"))
             .node(name)
             .todo(format!("nothing was done; {todo}"))
     };
-    place.may_reset().map(drop).map_err(refused)
+    host.may_reset().map(drop).map_err(refused)
 }
 
 /// Resets the host, if that is still allowed. Returns only if it has not happened.
 pub(super) async fn reset(trigger: Option<&Path>) -> ResetError {
-    let place = Place::of(trigger).await;
-    match place.may_reset() {
-        Ok(trigger) => pull(trigger).err().map_or(ResetError::Ignored, ResetError::Io),
+    let host = ResetEnvironment::detect(trigger).await;
+    match host.may_reset() {
+        Ok(trigger) => write_trigger(trigger).err().map_or(ResetError::Ignored, ResetError::Io),
         Err(error) => error,
     }
 }
 
 /// Writes the command to the file, which has to be there.
-fn pull(trigger: &Path) -> io::Result<()> {
-    OpenOptions::new().write(true).open(trigger)?.write_all(AT_ONCE)
+fn write_trigger(trigger: &Path) -> io::Result<()> {
+    OpenOptions::new().write(true).open(trigger)?.write_all(SYSRQ_REBOOT)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A host that may be reset. Its file is that of a test.
-    fn place(trigger: &Path) -> Place {
-        Place { trigger: Some(trigger.to_owned()), is_whole_host: true, starts_at_boot: true, setting: "438\n".into() }
+    /// A host that may be reset, with a test file as its trigger.
+    fn resettable_host(trigger: &Path) -> ResetEnvironment {
+        ResetEnvironment {
+            trigger: Some(trigger.to_owned()),
+            in_host_namespaces: true,
+            starts_at_boot: true,
+            setting: "438\n".into(),
+        }
     }
 
-    fn against(spoil: fn(&mut Place)) -> Option<String> {
-        let mut place = place(Path::new("/nonexistent/trigger"));
-        spoil(&mut place);
-        place.may_reset().err().map(|error| error.to_string())
+    fn rejection(modify: fn(&mut ResetEnvironment)) -> Option<String> {
+        let mut host = resettable_host(Path::new("/nonexistent/trigger"));
+        modify(&mut host);
+        host.may_reset().err().map(|error| error.to_string())
     }
 
     #[test]
-    fn only_a_whole_host_whose_daemon_was_told_how_is_reset() {
-        assert_eq!(against(|_| ()), None);
-        assert_eq!(against(|place| place.setting = "1".into()), None);
-        assert!(against(|place| place.trigger = None).is_some_and(|why| why.contains("was not told")));
-        assert!(against(|place| place.is_whole_host = false).is_some_and(|why| why.contains("lab")));
-        assert!(against(|place| place.starts_at_boot = false).is_some_and(|why| why.contains("after the boot")));
+    fn reset_needs_host_namespaces_and_a_trigger() {
+        assert_eq!(rejection(|_| ()), None);
+        assert_eq!(rejection(|host| host.setting = "1".into()), None);
+        assert!(rejection(|host| host.trigger = None).is_some_and(|reason| reason.contains("no reset trigger")));
+        assert!(rejection(|host| host.in_host_namespaces = false).is_some_and(|reason| reason.contains("lab")));
+        assert!(rejection(|host| host.starts_at_boot = false).is_some_and(|reason| reason.contains("after the boot")));
         for setting in ["0", "16", ""] {
-            let mut place = place(Path::new("/nonexistent/trigger"));
-            setting.clone_into(&mut place.setting);
-            assert!(place.may_reset().is_err(), "{setting}");
+            let mut host = resettable_host(Path::new("/nonexistent/trigger"));
+            setting.clone_into(&mut host.setting);
+            assert!(host.may_reset().is_err(), "{setting}");
         }
     }
 
     #[test]
-    fn the_command_is_written_to_the_file_that_was_named_and_to_no_other() {
+    fn writes_only_to_the_configured_trigger() {
         let dir = tempfile::tempdir().expect("a directory");
         let trigger = dir.path().join("trigger");
-        assert!(pull(&trigger).is_err() && !trigger.exists(), "none is made");
+        assert!(write_trigger(&trigger).is_err() && !trigger.exists(), "the file is not created");
         fs::write(&trigger, "").expect("written");
-        let place = place(&trigger);
-        pull(place.may_reset().expect("it may")).expect("it is there");
-        assert_eq!(fs::read(&trigger).expect("read"), AT_ONCE);
+        let host = resettable_host(&trigger);
+        write_trigger(host.may_reset().expect("it may")).expect("it is there");
+        assert_eq!(fs::read(&trigger).expect("read"), SYSRQ_REBOOT);
     }
 
     #[tokio::test]
     async fn a_daemon_without_the_file_or_without_systemd_resets_nothing() {
-        assert!(check("n1", None).await.is_err_and(|error| error.message.contains("was not told how")));
+        assert!(check("n1", None).await.is_err_and(|error| error.message.contains("no reset trigger configured")));
         let dir = tempfile::tempdir().expect("a directory");
         let trigger = dir.path().join("trigger");
         fs::write(&trigger, "").expect("written");
         // systemd has not started this test.
         assert!(check("n1", Some(&trigger)).await.is_err());
         assert!(!reset(Some(&trigger)).await.to_string().is_empty());
-        assert_eq!(fs::read(&trigger).expect("read"), b"", "it was asked all the same");
+        assert_eq!(fs::read(&trigger).expect("read"), b"", "the trigger was written anyway");
     }
 }

@@ -1,59 +1,58 @@
-//! The victim of a fault on purpose, as a request names it. Pure.
+//! Resolves the target of an injected fault. Pure.
 
 use pollux_api::{ApiError, ErrorCode, FaultKind, InjectFault};
 use pollux_state::{ClusterState, node::Node, vm::Vm};
 
-use crate::lookup::{node_named, vm_named};
+use crate::lookup::{find_node, find_vm};
 
 /// A node, and the VM whose process is killed there.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Target<'a> {
+pub(super) struct FaultTarget<'a> {
     pub(super) node: &'a Node,
     pub(super) vm: Option<&'a Vm>,
 }
 
-impl<'a> Target<'a> {
-    /// Finds it.
+impl<'a> FaultTarget<'a> {
+    /// Resolves the names in a request.
     ///
     /// # Errors
     /// There is no such node or VM, or the VM has no process there.
-    pub(super) fn of(state: &'a ClusterState, request: &InjectFault) -> Result<Self, ApiError> {
-        let node = request.node.as_deref().map(|name| node_named(state, name)).transpose()?;
-        let vm = request.vm.as_deref().map(|name| vm_named(state, name)).transpose()?;
-        let invalid = |why: &str, todo: &str| Err(ApiError::invalid(why).todo(todo));
+    pub(super) fn resolve(state: &'a ClusterState, request: &InjectFault) -> Result<Self, ApiError> {
+        let node = request.node.as_deref().map(|name| find_node(state, name)).transpose()?;
+        let vm = request.vm.as_deref().map(|name| find_vm(state, name)).transpose()?;
+        let invalid = |message: &str, todo: &str| Err(ApiError::invalid(message).todo(todo));
         match (node, vm) {
-            (_, None) if request.fault == FaultKind::KillVm => invalid(
-                "`kill-vm` kills the process of a VM, and the request has none",
-                "name it; see `pollux vm list`",
-            ),
+            (_, None) if request.fault == FaultKind::KillVm => {
+                invalid("`kill-vm` needs a VM, but the request names none", "name it; see `pollux vm list`")
+            }
             (_, Some(_)) if request.fault != FaultKind::KillVm => {
-                invalid("only `kill-vm` is the fault of a VM", "name a node instead; see `pollux node list`")
+                invalid("only `kill-vm` applies to a VM", "name a node instead; see `pollux node list`")
             }
             (None, None) => invalid("the request names no node", "name one; see `pollux node list`"),
             (Some(node), None) => Ok(Self { node, vm: None }),
-            (node, Some(vm)) => Ok(Self { node: place(state, node, vm)?, vm: Some(vm) }),
+            (node, Some(vm)) => Ok(Self { node: process_node(state, node, vm)?, vm: Some(vm) }),
         }
     }
 }
 
 /// The node on which a VM has a process: `wanted`, or else the one that runs it.
-fn place<'a>(state: &'a ClusterState, wanted: Option<&'a Node>, vm: &Vm) -> Result<&'a Node, ApiError> {
+fn process_node<'a>(state: &'a ClusterState, wanted: Option<&'a Node>, vm: &Vm) -> Result<&'a Node, ApiError> {
     let (name, owner) = (&vm.spec.name, vm.phase.owner().map(|owner| owner.node));
-    let second = vm.pair.as_ref().map(|pair| pair.secondary.node);
+    let secondary = vm.pair.as_ref().map(|pair| pair.secondary.node);
     let Some(wanted) = wanted else {
         let owner = owner.and_then(|owner| state.nodes.get(&owner));
         let todo = format!("nothing was done; start it with `pollux vm start {name}`");
         return owner.ok_or_else(|| {
-            ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} does not run")).vm(name).todo(todo)
+            ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not running")).vm(name).todo(todo)
         });
     };
-    if [owner, second].contains(&Some(wanted.id)) {
+    if [owner, secondary].contains(&Some(wanted.id)) {
         return Ok(wanted);
     }
     Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not on {}", wanted.name))
         .vm(name)
         .node(&wanted.name)
-        .todo("nothing was done; leave the node out, and it is the one that runs the VM"))
+        .todo("nothing was done; omit the node to target the one that runs the VM"))
 }
 
 #[cfg(test)]
@@ -62,14 +61,14 @@ mod tests {
 
     use pollux_state::{
         id::{Incarnation, NodeId},
-        node::Facts,
+        node::HostInfo,
     };
 
     use super::*;
 
-    /// n1 runs web, and n2 stands by for it. cron is off.
+    /// n1 runs web, with n2 as its secondary. cron is stopped.
     fn state() -> ClusterState {
-        let life = |node: u64| serde_json::json!({ "node": node, "incarnation": 1 });
+        let incarnation = |node: u64| serde_json::json!({ "node": node, "incarnation": 1 });
         let vm = |id: u64, name: &str, more: serde_json::Value| {
             let mut vm = serde_json::json!({
                 "id": id, "home": 1, "generation": 2, "desired": "running", "failed_starts": 0, "since": 0, "created": 0,
@@ -82,16 +81,15 @@ mod tests {
             vm.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
             serde_json::from_value::<Vm>(vm).unwrap()
         };
-        let pair = serde_json::json!({ "op": vec![0; 16], "secondary": life(2), "protects": true, "since": 0 });
-        let runs =
-            serde_json::json!({ "phase": { "running": { "owner": life(1) } }, "protection": "lockstep", "pair": pair });
+        let pair = serde_json::json!({ "op": vec![0; 16], "secondary": incarnation(2), "protects": true, "since": 0 });
+        let runs = serde_json::json!({ "phase": { "running": { "owner": incarnation(1) } }, "protection": "lockstep", "pair": pair });
         let node = |id: u64| Node {
             id: NodeId(id),
             name: format!("n{id}"),
             address: "192.0.2.11:7700".parse().unwrap(),
             key: [0; 32],
             incarnation: Incarnation(1),
-            facts: Facts::default(),
+            facts: HostInfo::default(),
             joined: 0,
             authority: false,
             labels: BTreeSet::new(),
@@ -106,9 +104,9 @@ mod tests {
         state
     }
 
-    fn found(request: InjectFault) -> Result<(String, Option<String>), String> {
+    fn resolve_names(request: InjectFault) -> Result<(String, Option<String>), String> {
         let state = state();
-        let found = Target::of(&state, &request).map_err(|error| error.message)?;
+        let found = FaultTarget::resolve(&state, &request).map_err(|error| error.message)?;
         Ok((found.node.name.clone(), found.vm.map(|vm| vm.spec.name.clone())))
     }
 
@@ -116,22 +114,22 @@ mod tests {
     fn a_vm_is_killed_where_it_runs_or_where_its_copy_is() {
         let on = |node: &str| InjectFault { node: Some(node.into()), ..InjectFault::kill_vm("web") };
         let web = |node: &str| Ok((node.to_owned(), Some("web".to_owned())));
-        assert_eq!(found(InjectFault::kill_vm("web")), web("n1"));
-        assert_eq!(found(on("n2")), web("n2"));
-        assert_eq!(found(on("n3")), Err("VM web is not on n3".to_owned()));
-        assert_eq!(found(InjectFault::kill_vm("cron")), Err("VM cron does not run".to_owned()));
+        assert_eq!(resolve_names(InjectFault::kill_vm("web")), web("n1"));
+        assert_eq!(resolve_names(on("n2")), web("n2"));
+        assert_eq!(resolve_names(on("n3")), Err("VM web is not on n3".to_owned()));
+        assert_eq!(resolve_names(InjectFault::kill_vm("cron")), Err("VM cron is not running".to_owned()));
     }
 
     #[test]
-    fn a_request_without_a_victim_is_refused() {
-        assert_eq!(found(InjectFault::new("n2", FaultKind::Kill, 1_000)), Ok(("n2".to_owned(), None)));
+    fn request_without_a_target_is_rejected() {
+        assert_eq!(resolve_names(InjectFault::new("n2", FaultKind::Kill, 1_000)), Ok(("n2".to_owned(), None)));
         for request in [
             InjectFault::new("n2", FaultKind::KillVm, 1_000),
             InjectFault { node: None, ..InjectFault::new("n2", FaultKind::Kill, 1_000) },
             InjectFault { fault: FaultKind::Kill, ..InjectFault::kill_vm("web") },
             InjectFault::new("n9", FaultKind::Kill, 1_000),
         ] {
-            assert!(found(request.clone()).is_err(), "{request:?}");
+            assert!(resolve_names(request.clone()).is_err(), "{request:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Imports and exports that run or ran.
+//! Running and recent imports and exports.
 
 use std::{
     collections::BTreeMap,
@@ -12,21 +12,21 @@ use tokio::sync::watch;
 /// Most imports and exports that one daemon runs at once.
 const RUNNING_MAX: usize = 4;
 /// Most imports and exports that one daemon remembers, including ended ones.
-const KEPT_MAX: usize = 64;
+const RETAINED_MAX: usize = 64;
 
 /// The imports and exports of this daemon.
 /// Lock order: the list, then the watch channel of one transfer.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers(Mutex<Kept>);
+pub(crate) struct Transfers(Mutex<TransferTable>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct TransferTable {
     last: u64,
     transfers: BTreeMap<u64, watch::Receiver<TransferView>>,
 }
 
-/// The sender of the progress of one of them.
-pub(crate) type Teller = watch::Sender<TransferView>;
+/// Publishes the progress of a transfer.
+pub(crate) type TransferProgress = watch::Sender<TransferView>;
 
 impl Transfers {
     /// Adds one that begins `now`, unless too many are running.
@@ -37,21 +37,21 @@ impl Transfers {
         path: &str,
         total_bytes: u64,
         now: UnixMs,
-    ) -> Result<Teller, ApiError> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let running = kept.transfers.values().filter(|transfer| !transfer.borrow().ended()).count();
+    ) -> Result<TransferProgress, ApiError> {
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = table.transfers.values().filter(|transfer| !transfer.borrow().ended()).count();
         if running >= RUNNING_MAX {
-            let why = format!("{RUNNING_MAX} imports and exports are already running on this node");
-            return Err(ApiError::new(ErrorCode::LimitExceeded, why)
+            let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
+            return Err(ApiError::new(ErrorCode::LimitExceeded, message)
                 .todo("wait until one of them has ended, or use another node"));
         }
-        kept.last += 1;
-        let (teller, told) = watch::channel(TransferView {
-            id: kept.last,
+        table.last += 1;
+        let (sender, receiver) = watch::channel(TransferView {
+            id: table.last,
             kind,
             volume: volume.to_owned(),
             vm: None,
-            path: super::uploads::for_people(path),
+            path: super::uploads::display_paths(path),
             phase: "preparing".to_owned(),
             read_bytes: 0,
             total_bytes,
@@ -59,19 +59,19 @@ impl Transfers {
             started: now,
             error: None,
         });
-        let id = kept.last;
-        kept.transfers.insert(id, told);
-        while kept.transfers.len() > KEPT_MAX {
-            let old = kept.transfers.iter().find(|(_, transfer)| transfer.borrow().ended()).map(|(id, _)| *id);
+        let id = table.last;
+        table.transfers.insert(id, receiver);
+        while table.transfers.len() > RETAINED_MAX {
+            let old = table.transfers.iter().find(|(_, transfer)| transfer.borrow().ended()).map(|(id, _)| *id);
             let Some(old) = old else { break };
-            kept.transfers.remove(&old);
+            table.transfers.remove(&old);
         }
-        Ok(teller)
+        Ok(sender)
     }
 
     /// Its progress.
     pub(crate) fn find(&self, id: u64) -> Option<TransferView> {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.transfers.get(&id).map(|transfer| transfer.borrow().clone())
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        table.transfers.get(&id).map(|transfer| transfer.borrow().clone())
     }
 }

@@ -1,4 +1,5 @@
-//! Files that clients send for an import. They wait in the node's state directory, and never take the last of its room: the log is there, too.
+//! Files uploaded for import. They are stored in the node's state directory, and never fill it, because the Raft log
+//! lives there too.
 
 use std::{
     collections::HashMap,
@@ -20,16 +21,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Uploads that wait at the same time: a backup may be a year of files.
+/// Maximum pending uploads: a backup may consist of a year of incremental files.
 const UPLOADS_MAX: usize = 400;
-/// Time for which one waits for its content, and then for its import; and the pause between two looks for those that have waited in vain.
-const WAITS_FOR: Duration = Duration::from_secs(3_600);
-const SWEEP: Duration = Duration::from_secs(60);
-/// Time for the next piece of the content.
-const PIECE_MAX: Duration = Duration::from_secs(60);
-/// Room that stays free, in bytes.
+/// How long an upload waits for its content, and then for its import.
+const UPLOAD_TTL: Duration = Duration::from_secs(3_600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Timeout for the next chunk of content.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Space that must stay free, in bytes.
 const RESERVE_BYTES: u64 = 2 << 30;
-/// So much is written before it has to be on the disk. More would keep the log's own writes waiting.
+/// Bytes written between syncs. More would delay the Raft log's writes.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 /// Longest name of a file, in bytes.
 const NAME_MAX: usize = 200;
@@ -40,7 +41,7 @@ pub(crate) struct Upload {
     dir: TempDir,
     name: String,
     size_bytes: u64,
-    is_whole: bool,
+    is_complete: bool,
     since: Instant,
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct Upload {
 pub(crate) struct Uploads {
     dir: PathBuf,
     waiting: Mutex<HashMap<String, Upload>>,
-    /// Locked from the look at the free room until that is taken.
+    /// Held from the free space check until the allocation.
     /// Lock order: this, then `waiting`.
     allocating: Mutex<()>,
 }
@@ -68,40 +69,40 @@ impl Upload {
     }
 }
 
-/// A large file takes a while.
+/// Deletes on a blocking thread, since large files are slow to remove.
 async fn delete(uploads: Vec<Upload>) {
     if !uploads.is_empty() {
-        // It cannot fail in a way that anybody could mend.
+        // Nothing could be done about a failure.
         let _ = tokio::task::spawn_blocking(move || drop(uploads)).await;
     }
 }
 
-fn id_in(path: &str) -> Option<&str> {
+fn upload_id(path: &str) -> Option<&str> {
     path.strip_prefix(UPLOAD_PREFIX)?.split('/').next()
 }
 
-/// A list of paths for people, who know an upload by the name of its file.
-pub(super) fn for_people(paths: &str) -> String {
+/// Formats a list of paths for display, showing uploads by file name.
+pub(super) fn display_paths(paths: &str) -> String {
     let plain = |path| str::strip_prefix(path, UPLOAD_PREFIX).and_then(|it| it.split_once('/')).map_or(path, |it| it.1);
     paths.split(", ").map(plain).collect::<Vec<_>>().join(", ")
 }
 
-fn unknown() -> ApiError {
+fn not_found() -> ApiError {
     ApiError::new(
         ErrorCode::UploadNotFound,
-        "this node has no such upload: it has waited for an hour, was imported, or went to another node",
+        "this node has no such upload: it expired after an hour, was imported, or went to another node",
     )
     .todo("send the file again")
 }
 
-fn not_kept(error: &io::Error) -> ApiError {
-    ApiError::internal(format!("this node cannot keep the file: {error}"))
+fn store_error(error: &io::Error) -> ApiError {
+    ApiError::internal(format!("this node cannot store the file: {error}"))
 }
 
 impl Uploads {
     /// Deletes what an earlier daemon has left in `dir`.
     pub(crate) fn new(dir: PathBuf) -> Self {
-        if let Err(error) = pollux_home::dir::gone(fs::remove_dir_all(&dir)) {
+        if let Err(error) = pollux_home::dir::ignore_not_found(fs::remove_dir_all(&dir)) {
             tracing::warn!(%error, dir = %dir.display(), "earlier uploads could not be deleted");
         }
         Self { dir, waiting: Mutex::default(), allocating: Mutex::default() }
@@ -111,7 +112,7 @@ impl Uploads {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the room for a file. Blocks.
+    /// Allocates space for a file. Blocks.
     pub(crate) fn begin(
         &self,
         id: String,
@@ -128,30 +129,31 @@ impl Uploads {
         if size_bytes == 0 {
             return Err(ApiError::invalid(format!("{name} is empty")).todo("copy or download it again"));
         }
-        let _alone = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
         if self.waiting().len() >= UPLOADS_MAX {
             return Err(ApiError::new(
                 ErrorCode::TooManyRequests,
-                format!("{UPLOADS_MAX} uploads wait on this node already"),
+                format!("{UPLOADS_MAX} uploads are already pending on this node"),
             )
             .todo("use another node"));
         }
-        let made = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
-        let dir = made.map_err(|error| not_kept(&error))?;
-        let free =
-            statvfs(dir.path()).map(|it| it.f_bavail.saturating_mul(it.f_frsize)).map_err(|it| not_kept(&it.into()))?;
+        let created = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
+        let dir = created.map_err(|error| store_error(&error))?;
+        let free = statvfs(dir.path())
+            .map(|it| it.f_bavail.saturating_mul(it.f_frsize))
+            .map_err(|it| store_error(&it.into()))?;
         if free.saturating_sub(RESERVE_BYTES) < size_bytes {
             let [size, free, reserve] = [size_bytes, free, RESERVE_BYTES].map(|bytes| ByteSize(bytes).display().iec());
-            let why = format!(
-                "{name} has {size}, and this node has {free} free in {}, of which {reserve} stay free",
+            let reason = format!(
+                "{name} needs {size}, but this node has {free} free in {}, of which {reserve} is reserved",
                 self.dir.display()
             );
-            return Err(ApiError::new(ErrorCode::InsufficientSpace, why)
+            return Err(ApiError::new(ErrorCode::InsufficientSpace, reason)
                 .todo("use another node, or copy the file to a host and import it there"));
         }
-        let upload = Upload { dir, name, size_bytes, is_whole: false, since: Instant::now() };
-        let file = File::create_new(upload.file()).map_err(|error| not_kept(&error))?;
-        fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| not_kept(&errno.into()))?;
+        let upload = Upload { dir, name, size_bytes, is_complete: false, since: Instant::now() };
+        let file = File::create_new(upload.file()).map_err(|error| store_error(&error))?;
+        fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| store_error(&errno.into()))?;
         let view = upload.view(&id);
         self.waiting().insert(id, upload);
         Ok(view)
@@ -163,52 +165,55 @@ impl Uploads {
         id: &str,
         mut content: BoxStream<'_, io::Result<Bytes>>,
     ) -> Result<UploadView, ApiError> {
-        let upload = self.waiting().extract_if(|it, upload| it == id && !upload.is_whole).next();
-        let (_, upload) = upload.ok_or_else(unknown)?;
-        let wrong = |why: &str| {
-            ApiError::new(ErrorCode::UploadIncomplete, format!("{} did not arrive: {why}", upload.name))
+        let upload = self.waiting().extract_if(|it, upload| it == id && !upload.is_complete).next();
+        let (_, upload) = upload.ok_or_else(not_found)?;
+        let wrong = |reason: &str| {
+            ApiError::new(ErrorCode::UploadIncomplete, format!("the upload of {} failed: {reason}", upload.name))
                 .todo("send the file again")
         };
-        let mut file = tokio::fs::File::options().write(true).open(upload.file()).await.map_err(|it| not_kept(&it))?;
+        let mut file =
+            tokio::fs::File::options().write(true).open(upload.file()).await.map_err(|it| store_error(&it))?;
         let (mut written, mut synced) = (0, 0);
-        while let Some(piece) = timeout(PIECE_MAX, content.next()).await.map_err(|_| wrong("its sender is silent"))? {
-            let piece = piece.map_err(|error| wrong(&error.to_string()))?;
-            written += piece.len() as u64;
+        while let Some(chunk) =
+            timeout(CHUNK_TIMEOUT, content.next()).await.map_err(|_| wrong("the client stopped sending"))?
+        {
+            let chunk = chunk.map_err(|error| wrong(&error.to_string()))?;
+            written += chunk.len() as u64;
             if written > upload.size_bytes {
-                return Err(wrong("it is longer than was said"));
+                return Err(wrong("it is larger than announced"));
             }
-            file.write_all(&piece).await.map_err(|error| not_kept(&error))?;
+            file.write_all(&chunk).await.map_err(|error| store_error(&error))?;
             if written - synced >= UNSYNCED_BYTES_MAX {
-                synced = file.sync_data().await.map(|()| written).map_err(|error| not_kept(&error))?;
+                synced = file.sync_data().await.map(|()| written).map_err(|error| store_error(&error))?;
             }
         }
-        file.flush().await.map_err(|error| not_kept(&error))?;
+        file.flush().await.map_err(|error| store_error(&error))?;
         if written < upload.size_bytes {
-            return Err(wrong("it is shorter than was said"));
+            return Err(wrong("it is smaller than announced"));
         }
         let view = upload.view(id);
-        self.waiting().insert(id.to_owned(), Upload { is_whole: true, since: Instant::now(), ..upload });
+        self.waiting().insert(id.to_owned(), Upload { is_complete: true, since: Instant::now(), ..upload });
         Ok(view)
     }
 
     /// The file of the upload that `path` names. `None`: it is the path of a host's file.
     pub(crate) fn file_of(&self, path: &str) -> Option<Result<PathBuf, ApiError>> {
-        let id = id_in(path)?;
-        Some(self.waiting().get(id).filter(|upload| upload.is_whole).map(Upload::file).ok_or_else(unknown))
+        let id = upload_id(path)?;
+        Some(self.waiting().get(id).filter(|upload| upload.is_complete).map(Upload::file).ok_or_else(not_found))
     }
 
     /// Takes those of these paths that are uploads, for an import that begins.
     pub(crate) fn take(&self, paths: &[String]) -> Vec<Upload> {
-        paths.iter().filter_map(|path| self.waiting().remove(id_in(path)?)).collect()
+        paths.iter().filter_map(|path| self.waiting().remove(upload_id(path)?)).collect()
     }
 
     /// Deletes those of these paths that are uploads, if the import that they were sent for is refused.
-    pub(crate) async fn unless_refused<T>(
+    pub(crate) async fn discard_on_error<T>(
         &self,
         paths: Vec<String>,
-        begun: Result<T, ApiError>,
+        result: Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let Err(mut refusal) = begun else { return begun };
+        let Err(mut refusal) = result else { return result };
         let uploads = self.take(&paths);
         for upload in &uploads {
             refusal.message = refusal.message.replace(&*upload.file().to_string_lossy(), &upload.name);
@@ -217,12 +222,12 @@ impl Uploads {
         Err(refusal)
     }
 
-    /// Deletes those that wait in vain. Never returns.
+    /// Deletes expired uploads. Never returns.
     pub(crate) async fn sweep(&self) {
         loop {
-            sleep(SWEEP).await;
+            sleep(SWEEP_INTERVAL).await;
             let old =
-                self.waiting().extract_if(|_, upload| upload.since.elapsed() >= WAITS_FOR).map(|(_, it)| it).collect();
+                self.waiting().extract_if(|_, upload| upload.since.elapsed() >= UPLOAD_TTL).map(|(_, it)| it).collect();
             delete(old).await;
         }
     }
@@ -235,7 +240,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_whole_file_with_a_plain_name_waits_for_its_import() {
+    async fn upload_needs_full_content_and_a_plain_name() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = Uploads::new(dir.path().join("uploads"));
         let begin = |name: &str, size_bytes| uploads.begin("7".into(), BeginUpload { name: name.into(), size_bytes });
@@ -250,7 +255,7 @@ mod tests {
 
         begin("a.iso", 4).unwrap();
         let path = fill(b"disc").await.unwrap().path;
-        assert!(fill(b"more").await.is_err(), "it was checked as it is");
+        assert!(fill(b"more").await.is_err(), "a complete upload cannot change");
         assert_eq!(fs::read(uploads.file_of(&format!("{path}/../../node.json")).unwrap().unwrap()).unwrap(), b"disc");
         drop(uploads.take(&[path]));
         assert_eq!(fs::read_dir(dir.path().join("uploads")).unwrap().count(), 0);

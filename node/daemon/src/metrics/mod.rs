@@ -1,16 +1,16 @@
-//! The metrics of this node, for Prometheus: every name there is, and how the figures come about.
+//! Defines this node's Prometheus metrics.
 //!
 //! ```text
-//!   something ends (a move, a proposal) --- record ---> recorder <--- sample --- GET /metrics: what can be looked up then
+//!   a migration or proposal ends --- record ---> recorder <--- sample --- GET /metrics
 //! ```
 //!
-//! The recorder is the process's; where none was installed (tests, the simulator) recording does nothing. All of [`ALL`] is
-//! there from the first moment on, at zero if need be, so that a rule that watches it never looks at nothing, but for what is of
-//! one VM, volume or pool: that is there for as long as it is in use here, or the pool is this node's. No other label can
-//! take more values than there are nodes, words of the API or reasons for a refusal. `docs/metrics.md` is held to this table.
+//! The recorder is process-wide; without one (tests, the simulator) recording does nothing. Everything in [`ALL`] is
+//! exported from the start, at zero if necessary, so that alert rules always have data. The exceptions are per-VM and
+//! per-volume series, which exist while the object is in use here, and those of this node's pools. Other labels are
+//! bounded by the number of nodes, API values or refusal reasons. A test checks `docs/metrics.md` against this table.
 
-mod moves;
-mod objects;
+mod migrations;
+mod per_object;
 mod sample;
 pub(crate) mod stalls;
 
@@ -18,13 +18,13 @@ use std::{net::SocketAddr, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
-pub(crate) use moves::{Known as KnownMoves, count as count_moves, from as moves_from};
-pub(crate) use objects::{HEALTHS, PoolSample, VolumeSample};
-pub(crate) use sample::{PHASES, Proven, RUNTIMES, Raft, Sample, float};
+pub(crate) use migrations::{CountedMigrations as KnownMoves, count as count_moves, from as moves_from};
+pub(crate) use per_object::{HEALTHS, PoolSample, VolumeSample};
+pub(crate) use sample::{FailoverSample, MetricsSample, PHASES, RUNTIMES, RaftSample, float};
 
-/// Kind of a figure.
+/// Type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MetricKind {
     /// Only rises, until the daemon is started again.
     Counter,
     /// Goes up and down.
@@ -33,16 +33,13 @@ pub(crate) enum Kind {
     Histogram,
 }
 
-/// One figure.
+/// A metric definition.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Metric {
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: MetricKind,
     /// Its labels, separated by spaces.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "for people: the tests hold the documentation and the text to it")
-    )]
+    #[cfg_attr(not(test), expect(dead_code, reason = "only tests read it, to check the docs and the output"))]
     pub(crate) labels: &'static str,
     pub(crate) help: &'static str,
 }
@@ -50,9 +47,9 @@ pub(crate) struct Metric {
 macro_rules! metrics {
     ($($constant:ident = $kind:ident $name:literal [$labels:literal] $help:literal;)*) => {
         $(pub(crate) const $constant: &str = $name;)*
-        /// All figures there are, in the order in which people read them.
+        /// All metrics, in display order.
         pub(crate) const ALL: &[Metric] =
-            &[$(Metric { name: $name, kind: Kind::$kind, labels: $labels, help: $help },)*];
+            &[$(Metric { name: $name, kind: MetricKind::$kind, labels: $labels, help: $help },)*];
     };
 }
 
@@ -65,24 +62,24 @@ metrics! {
     VMS_HERE = Gauge "pollux_vms_here" ["runtime"] "VMs that this node owns, by their current state.";
     VMS_FAILING = Gauge "pollux_vms_failing" [""] "VMs of the cluster that should run but fail to start.";
     VMS_AT_RISK = Gauge "pollux_vms_at_risk" [""] "Running VMs of the cluster that are to be protected, but would not survive the loss of their host now.";
-    VMS_UNPROTECTED = Gauge "pollux_vms_unprotected_seconds" ["period"] "Time for which the existing VMs were at risk, summed: since midnight in UTC (today), and altogether (total).";
+    VMS_UNPROTECTED = Gauge "pollux_vms_unprotected_seconds" ["period"] "Summed time for which the existing VMs were at risk: since midnight UTC (today), and overall (total).";
     VMS_PROTECTED = Gauge "pollux_vms_protected" ["kind"] "VMs of the cluster that are to survive the loss of their host.";
     FAILOVER_PROVEN = Gauge "pollux_failover_proven_timestamp_seconds" ["kind"] "Time at which a VM of the cluster last survived the loss of its host, in seconds since 1970; 0: never.";
-    FAILOVER_OUTAGE = Gauge "pollux_failover_outage_seconds" ["kind"] "Time for which that VM was out.";
-    FAULT_ON_PURPOSE = Gauge "pollux_fault_on_purpose" ["node"] "1 while a node of the cluster is broken on purpose.";
+    FAILOVER_OUTAGE = Gauge "pollux_failover_outage_seconds" ["kind"] "Duration of that VM's outage.";
+    FAULT_ON_PURPOSE = Gauge "pollux_fault_on_purpose" ["node"] "1 while a node of the cluster has an injected fault.";
     QEMU_PROCESSES = Gauge "pollux_qemu_processes" [""] "QEMU processes on this node, including standbys.";
 
-    MOVES_STARTED = Counter "pollux_moves_started_total" [""] "Moves away from this node that were accepted.";
-    MOVES_ENDED = Counter "pollux_moves_ended_total" ["result"] "Moves away from this node that ended.";
-    MOVES_UNDER_WAY = Gauge "pollux_moves_under_way" [""] "Moves away from this node that have not ended.";
-    MOVE_PAUSE = Histogram "pollux_move_pause_seconds" [""] "Pause of the guest in moves away from this node.";
-    MOVE_BLACKOUT = Histogram "pollux_move_blackout_seconds" [""] "Time without a frame from the guest in moves away from this node, as clients see it.";
-    MOVE_TIME = Histogram "pollux_move_seconds" [""] "Duration of successful moves away from this node.";
-    MOVE_ROUNDS = Histogram "pollux_move_rounds" [""] "Passes over memory in successful moves away from this node.";
-    MOVE_BYTES = Counter "pollux_move_sent_bytes_total" [""] "Bytes sent over the network by successful moves away from this node.";
-    MOVE_PENDING = Gauge "pollux_move_pending_bytes" [""] "Guest memory that running moves away from this node still have to send.";
-    MOVE_RATE = Gauge "pollux_move_rate_bytes_per_second" [""] "Guest memory per second that running moves away from this node send.";
-    MOVE_DIRTY = Gauge "pollux_move_dirty_bytes_per_second" [""] "Guest memory per second that guests dirty during moves away from this node.";
+    MOVES_STARTED = Counter "pollux_moves_started_total" [""] "Accepted migrations from this node.";
+    MOVES_ENDED = Counter "pollux_moves_ended_total" ["result"] "Finished migrations from this node.";
+    MOVES_UNDER_WAY = Gauge "pollux_moves_under_way" [""] "Migrations from this node in progress.";
+    MOVE_PAUSE = Histogram "pollux_move_pause_seconds" [""] "Guest pause in migrations from this node.";
+    MOVE_BLACKOUT = Histogram "pollux_move_blackout_seconds" [""] "Time without a frame from the guest in migrations from this node, as clients see it.";
+    MOVE_TIME = Histogram "pollux_move_seconds" [""] "Duration of successful migrations from this node.";
+    MOVE_ROUNDS = Histogram "pollux_move_rounds" [""] "Passes over memory in successful migrations from this node.";
+    MOVE_BYTES = Counter "pollux_move_sent_bytes_total" [""] "Bytes sent over the network by successful migrations from this node.";
+    MOVE_PENDING = Gauge "pollux_move_pending_bytes" [""] "Guest memory that active migrations from this node still have to send.";
+    MOVE_RATE = Gauge "pollux_move_rate_bytes_per_second" [""] "Guest memory sent per second by active migrations from this node.";
+    MOVE_DIRTY = Gauge "pollux_move_dirty_bytes_per_second" [""] "Guest memory dirtied per second during migrations from this node.";
 
     VOLUMES = Gauge "pollux_volumes" ["health"] "Volumes of the cluster by health, as known on this node.";
     VOLUME_SIZE = Gauge "pollux_volume_size_bytes" ["volume"] "Size of a volume that this node uses.";
@@ -97,14 +94,14 @@ metrics! {
     POOL_FREE = Gauge "pollux_pool_free_bytes" ["pool"] "Free space of the pool.";
     POOL_USED = Gauge "pollux_pool_used_bytes" ["pool"] "Space used by replicas in the pool.";
     POOL_READY = Gauge "pollux_pool_ready" ["pool"] "0 if the pool cannot be used.";
-    VM_CPU = Counter "pollux_vm_cpu_seconds_total" ["vm"] "Time for which the QEMU of a VM that runs here has used processors. This and the following begin anew with each QEMU.";
+    VM_CPU = Counter "pollux_vm_cpu_seconds_total" ["vm"] "CPU time of the QEMU of a VM that runs here. This and the following reset with each QEMU process.";
     VM_MEMORY = Gauge "pollux_vm_memory_bytes" ["vm"] "Memory that its guest has written to.";
     VM_READ = Counter "pollux_vm_read_bytes_total" ["vm"] "Bytes read from its disks.";
     VM_WRITTEN = Counter "pollux_vm_written_bytes_total" ["vm"] "Bytes written to them.";
-    VM_REQUESTS = Counter "pollux_vm_disk_requests_total" ["vm"] "Answered requests to them.";
+    VM_REQUESTS = Counter "pollux_vm_disk_requests_total" ["vm"] "Completed requests to them.";
     VM_WAITED = Counter "pollux_vm_disk_wait_seconds_total" ["vm"] "Time that those requests took.";
-    VM_RECEIVED = Counter "pollux_vm_received_bytes_total" ["vm"] "Bytes to its network cards.";
-    VM_SENT = Counter "pollux_vm_sent_bytes_total" ["vm"] "Bytes from them.";
+    VM_RECEIVED = Counter "pollux_vm_received_bytes_total" ["vm"] "Bytes received by its NICs.";
+    VM_SENT = Counter "pollux_vm_sent_bytes_total" ["vm"] "Bytes sent by its NICs.";
 
     GATE_FRAMES = Counter "pollux_gate_frames_total" ["direction outcome"] "Frames of guests on this node, by outcome.";
     GATE_BYTES = Counter "pollux_gate_bytes_total" ["direction"] "Bytes of the frames that passed.";
@@ -129,24 +126,24 @@ metrics! {
     REFUSALS = Counter "pollux_link_refusals_total" ["why"] "Requests from other nodes that this node refused or aborted, by reason.";
 }
 
-/// Bounds of seconds that somebody waits.
+/// Latency buckets, in seconds.
 const SECONDS: [f64; 12] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0];
-/// Bounds of seconds that a move takes.
-const MOVE_SECONDS: [f64; 10] = [0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 1800.0];
+/// Migration duration buckets, in seconds.
+const MIGRATION_SECONDS: [f64; 10] = [0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 1800.0];
 const ROUNDS: [f64; 8] = [1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0];
 
-/// Outcome of an attempt to change something.
+/// Outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Proposed {
+pub(crate) enum ProposalOutcome {
     Applied,
     Refused,
     Unknown,
 }
 
-impl Proposed {
+impl ProposalOutcome {
     const ALL: [Self; 3] = [Self::Applied, Self::Refused, Self::Unknown];
 
-    const fn word(self) -> &'static str {
+    const fn as_label(self) -> &'static str {
         match self {
             Self::Applied => "applied",
             Self::Refused => "refused",
@@ -155,13 +152,13 @@ impl Proposed {
     }
 }
 
-/// Makes the process's recorder. Once per process; a second daemon in it would share the first one's.
+/// Installs the process-wide recorder. A second daemon in the process would share the first one's.
 pub(crate) fn install() -> Result<PrometheusHandle, BuildError> {
     let recorder = recorder()?;
     let handle = recorder.handle();
-    // Taken already: its owner shows what is recorded.
+    // If one is already installed, its owner exports the values.
     let _ = ::metrics::set_global_recorder(recorder);
-    begin();
+    register();
     Ok(handle)
 }
 
@@ -172,55 +169,55 @@ fn recorder() -> Result<PrometheusRecorder, BuildError> {
         .set_buckets_for_metric(bounds(MOVE_BLACKOUT), &SECONDS)?
         .set_buckets_for_metric(bounds(RUNTIME_STALL), &SECONDS)?
         .set_buckets_for_metric(bounds(PROPOSAL), &SECONDS)?
-        .set_buckets_for_metric(bounds(MOVE_TIME), &MOVE_SECONDS)?
+        .set_buckets_for_metric(bounds(MOVE_TIME), &MIGRATION_SECONDS)?
         .set_buckets_for_metric(bounds(MOVE_ROUNDS), &ROUNDS)?
         .build_recorder())
 }
 
-/// Says what everything is, and begins what is counted from now on at zero.
-fn begin() {
+/// Describes all metrics and initializes the counted ones to zero.
+fn register() {
     for metric in ALL {
         match metric.kind {
-            Kind::Counter => ::metrics::describe_counter!(metric.name, metric.help),
-            Kind::Gauge => ::metrics::describe_gauge!(metric.name, metric.help),
-            Kind::Histogram => ::metrics::describe_histogram!(metric.name, metric.help),
+            MetricKind::Counter => ::metrics::describe_counter!(metric.name, metric.help),
+            MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.help),
+            MetricKind::Histogram => ::metrics::describe_histogram!(metric.name, metric.help),
         }
     }
-    moves::begin();
+    migrations::register();
     drop(::metrics::histogram!(RUNTIME_STALL));
     ::metrics::counter!(LEADER_CHANGES).absolute(0);
-    for outcome in Proposed::ALL {
-        drop(::metrics::histogram!(PROPOSAL, "outcome" => outcome.word()));
+    for outcome in ProposalOutcome::ALL {
+        drop(::metrics::histogram!(PROPOSAL, "outcome" => outcome.as_label()));
     }
 }
 
-/// Puts the recorder's output in the order of [`ALL`], and the values of each name in order: it has none of its own.
-pub(crate) fn ordered(shown: &str) -> String {
+/// Sorts the recorder's unordered output by [`ALL`], and the series within each metric.
+pub(crate) fn sort_output(rendered: &str) -> String {
     let mut families: Vec<(usize, String)> =
-        shown.split("\n\n").map(str::trim).filter(|text| !text.is_empty()).map(family).collect();
+        rendered.split("\n\n").map(str::trim).filter(|text| !text.is_empty()).map(family).collect();
     families.sort();
     families.iter().flat_map(|(_, text)| [text.as_str(), "\n"]).collect()
 }
 
-/// All lines of one name, and its place among the names.
+/// The lines of one metric, and its sort position.
 fn family(text: &str) -> (usize, String) {
     let (comments, mut values): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| line.starts_with('#'));
     let metric =
         ALL.iter().position(|metric| comments.iter().any(|line| line.starts_with(&format!("# TYPE {} ", metric.name))));
-    // The bounds of a histogram stand in their own order.
-    if metric.is_none_or(|at| ALL[at].kind != Kind::Histogram) {
+    // Histogram buckets are already in order.
+    if metric.is_none_or(|at| ALL[at].kind != MetricKind::Histogram) {
         values.sort_unstable();
     }
     let lines = comments.into_iter().chain(values);
     (metric.unwrap_or(ALL.len()), lines.flat_map(|line| [line, "\n"]).collect())
 }
 
-/// A change was asked for, and this came of it after so long.
-pub(crate) fn proposed(took: Duration, outcome: Proposed) {
-    ::metrics::histogram!(PROPOSAL, "outcome" => outcome.word()).record(took.as_secs_f64());
+/// Records a proposal's latency and outcome.
+pub(crate) fn record_proposal(took: Duration, outcome: ProposalOutcome) {
+    ::metrics::histogram!(PROPOSAL, "outcome" => outcome.as_label()).record(took.as_secs_f64());
 }
 
-/// This node has come to know another leader.
+/// Counts a leader change.
 pub(crate) fn leader_changed() {
     ::metrics::counter!(LEADER_CHANGES).increment(1);
 }
@@ -228,7 +225,7 @@ pub(crate) fn leader_changed() {
 /// The metrics cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// Nothing can listen there.
+    /// The address cannot be bound.
     #[error("metrics cannot be served on {address}: {source}; choose another address with --metrics, or none")]
     Listen {
         /// The address.
@@ -236,8 +233,8 @@ pub enum MetricsError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The figures contradict each other.
-    #[error("the metrics' bounds make no sense: {0}")]
+    /// The histogram buckets are invalid.
+    #[error("invalid histogram buckets: {0}")]
     Bounds(#[from] BuildError),
 }
 
@@ -255,16 +252,16 @@ mod tests {
         types.map(|line| line.split_once(' ').map(|(name, kind)| (name.to_owned(), kind.to_owned())).unwrap()).collect()
     }
 
-    fn word(kind: Kind) -> &'static str {
+    fn as_label(kind: MetricKind) -> &'static str {
         match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge => "gauge",
+            MetricKind::Histogram => "histogram",
         }
     }
 
     #[test]
-    fn alerts_and_dashboard_ask_for_what_there_is() {
+    fn alerts_and_dashboard_use_existing_metrics() {
         let files = [
             include_str!("../../../../deploy/monitoring/alerts.yaml"),
             include_str!("../../../../deploy/monitoring/dashboard.json"),
@@ -284,7 +281,7 @@ mod tests {
             let mut words = line.split(' ');
             let (name, kind) = (words.next().unwrap(), words.next().unwrap());
             let metric = ALL.iter().find(|metric| metric.name == name).unwrap_or_else(|| panic!("{name} is gone"));
-            assert_eq!(word(metric.kind), kind, "{name}");
+            assert_eq!(as_label(metric.kind), kind, "{name}");
             for label in words {
                 assert!(metric.labels.split(' ').any(|it| it == label), "{name} has lost its label {label}");
             }
@@ -299,22 +296,22 @@ mod tests {
             .iter()
             .map(|metric| {
                 let labels: Vec<String> = metric.labels.split_whitespace().map(|label| format!("`{label}`")).collect();
-                format!("| `{}` | {} | {} | {} |", metric.name, word(metric.kind), labels.join(", "), metric.help)
+                format!("| `{}` | {} | {} | {} |", metric.name, as_label(metric.kind), labels.join(", "), metric.help)
             })
             .collect();
         assert_eq!(documented, table, "docs/metrics.md and the table in metrics/mod.rs differ");
 
         let recorder = recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
-            begin();
-            for outcome in Proposed::ALL {
-                proposed(Duration::from_millis(7), outcome);
+            register();
+            for outcome in ProposalOutcome::ALL {
+                record_proposal(Duration::from_millis(7), outcome);
             }
-            sample::tests::example().set();
+            sample::tests::example().publish();
             recorder.handle().render() + &sample::tests::example().objects()
         });
         let wanted: BTreeSet<_> =
-            ALL.iter().map(|metric| (metric.name.to_owned(), word(metric.kind).to_owned())).collect();
+            ALL.iter().map(|metric| (metric.name.to_owned(), as_label(metric.kind).to_owned())).collect();
         assert_eq!(exported(&text), wanted, "{text}");
         for metric in ALL {
             let labels: Vec<&str> = metric.labels.split_whitespace().collect();
@@ -332,7 +329,7 @@ mod tests {
                 metric.name
             );
         }
-        let ordered = ordered(&text);
+        let ordered = sort_output(&text);
         let names: Vec<&str> =
             ordered.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
         assert_eq!(
@@ -348,11 +345,11 @@ mod tests {
     }
 
     #[test]
-    fn everything_counted_is_there_before_anything_has_happened() {
+    fn all_counters_start_at_zero() {
         let recorder = recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
-            begin();
-            sample::tests::example().set();
+            register();
+            sample::tests::example().publish();
             recorder.handle().render() + &sample::tests::example().objects()
         });
         for line in [

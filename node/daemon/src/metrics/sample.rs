@@ -1,9 +1,9 @@
-//! The figures that are looked up when somebody asks.
+//! The metrics that are sampled on each scrape.
 
 use std::collections::BTreeMap;
 
-use pollux_net::Counters as Frames;
-use pollux_vm::event::Progress;
+use pollux_net::FrameCounters as Frames;
+use pollux_vm::event::MigrationProgress;
 use pollux_wire::limits::PAGE_BYTES;
 
 use super::{
@@ -11,21 +11,21 @@ use super::{
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
     MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
     VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOTERS,
-    objects::{self, PoolSample, VolumeSample},
+    per_object::{self, PoolSample, VolumeSample},
 };
 
-/// The phases a VM can be in, in the API's words.
+/// VM phases, as in the API.
 pub(crate) const PHASES: [&str; 4] = ["stopped", "running", "moving", "arriving"];
-/// The activities of a node with a VM that it owns, in the API's words.
+/// Runtime states of an owned VM, as in the API.
 pub(crate) const RUNTIMES: [&str; 10] =
     ["none", "starting", "running", "paused", "sending", "saving", "receiving", "stopping", "fenced", "waiting"];
 
-/// The ways in which a VM survives the loss of its host, in the API's words.
+/// Protection modes, as in the API.
 const KINDS: [&str; 2] = ["lockstep", "restart"];
 
-/// The figures that one look at this node has found.
+/// One sample of this node's metrics.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sample {
+pub(crate) struct MetricsSample {
     pub(crate) version: String,
     pub(crate) qemu: String,
     pub(crate) accelerator: String,
@@ -37,37 +37,37 @@ pub(crate) struct Sample {
     pub(crate) failing: u64,
     /// VMs that are to be protected and are not.
     pub(crate) at_risk: u64,
-    /// The time for which VMs were so.
+    /// Time that VMs spent at risk.
     pub(crate) unprotected: pollux_api::Unprotected,
     /// VMs that are to survive the loss of their host, by kind.
     pub(crate) protected: BTreeMap<&'static str, u64>,
     /// The last failover of each kind.
-    pub(crate) proven: BTreeMap<&'static str, Proven>,
-    /// Nodes of the cluster by name, with whether they are broken on purpose.
-    pub(crate) broken: BTreeMap<String, bool>,
+    pub(crate) last_failovers: BTreeMap<&'static str, FailoverSample>,
+    /// Whether each node has an injected fault, by name.
+    pub(crate) injected_faults: BTreeMap<String, bool>,
     pub(crate) machines: u64,
-    /// Moves from here that have not ended.
-    pub(crate) under_way: u64,
+    /// Unfinished migrations from this node.
+    pub(crate) active_migrations: u64,
     /// The progress of those that have begun.
-    pub(crate) progress: Vec<Progress>,
+    pub(crate) progress: Vec<MigrationProgress>,
     pub(crate) frames: Frames,
-    pub(crate) raft: Raft,
+    pub(crate) raft: RaftSample,
     pub(crate) link: pollux_link::Counters,
     /// Other nodes with a connection, by its class.
     pub(crate) peers: BTreeMap<&'static str, u64>,
     /// Volumes of the cluster, by health.
     pub(crate) healths: BTreeMap<&'static str, u64>,
     /// VMs that this node runs, by name.
-    pub(crate) guests: Vec<(String, pollux_agent::host::Used)>,
+    pub(crate) guests: Vec<(String, pollux_agent::host::GuestUsage)>,
     /// Volumes that this node uses.
     pub(crate) volumes: Vec<VolumeSample>,
     /// Pools of this node.
     pub(crate) pools: Vec<PoolSample>,
 }
 
-/// A failover that worked.
+/// A successful failover.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Proven {
+pub(crate) struct FailoverSample {
     /// In milliseconds since 1970.
     pub(crate) at: u64,
     pub(crate) outage_ms: u64,
@@ -75,9 +75,9 @@ pub(crate) struct Proven {
 
 /// The consensus, as this node sees it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Raft {
+pub(crate) struct RaftSample {
     pub(crate) term: u64,
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     pub(crate) has_leader: bool,
     pub(crate) voters: u64,
     pub(crate) last: u64,
@@ -87,15 +87,15 @@ pub(crate) struct Raft {
     pub(crate) log_writable: bool,
     /// Bytes left on its file system; `None`: not known yet.
     pub(crate) log_free_bytes: Option<u64>,
-    /// Since it was last in touch with whoever leads; `None`: it never was.
-    pub(crate) touched_ms: Option<u64>,
-    pub(crate) counts: pollux_raft::Counts,
+    /// Time since the last contact with a leader; `None`: never.
+    pub(crate) leader_contact_ms: Option<u64>,
+    pub(crate) counts: pollux_raft::ElectionStats,
 }
 
-impl Sample {
-    /// Shows what was found.
-    pub(crate) fn set(&self) {
-        // What runs here is known when this life of the daemon is.
+impl MetricsSample {
+    /// Writes the sample to the recorder.
+    pub(crate) fn publish(&self) {
+        // The versions are known once this incarnation is committed.
         if self.incarnation > 0 {
             let (version, qemu, accelerator) = (self.version.clone(), self.qemu.clone(), self.accelerator.clone());
             ::metrics::gauge!(BUILD_INFO, "version" => version, "qemu" => qemu, "accelerator" => accelerator).set(1.0);
@@ -103,25 +103,25 @@ impl Sample {
         gauge(INCARNATION, self.incarnation);
         self.vms();
         self.failovers();
-        objects::set_healths(&self.healths);
-        self.moves();
+        per_object::set_healths(&self.healths);
+        self.migrations();
         self.gate();
         self.consensus();
         self.links();
     }
 
-    /// The figures of pools, and of VMs and volumes in use, as Prometheus reads them: the recorder has none of them.
+    /// Renders the per-object metrics, which bypass the recorder.
     pub(crate) fn objects(&self) -> String {
-        objects::text(&self.guests, &self.volumes, &self.pools)
+        per_object::text(&self.guests, &self.volumes, &self.pools)
     }
 
     fn vms(&self) {
-        let among = |found: &BTreeMap<&'static str, u64>, word| found.get(word).copied().unwrap_or_default();
+        let count_of = |found: &BTreeMap<&'static str, u64>, label| found.get(label).copied().unwrap_or_default();
         for phase in PHASES {
-            ::metrics::gauge!(VMS, "phase" => phase).set(float(among(&self.phases, phase)));
+            ::metrics::gauge!(VMS, "phase" => phase).set(float(count_of(&self.phases, phase)));
         }
         for runtime in RUNTIMES {
-            ::metrics::gauge!(VMS_HERE, "runtime" => runtime).set(float(among(&self.runtimes, runtime)));
+            ::metrics::gauge!(VMS_HERE, "runtime" => runtime).set(float(count_of(&self.runtimes, runtime)));
         }
         gauge(VMS_FAILING, self.failing);
         gauge(VMS_AT_RISK, self.at_risk);
@@ -135,18 +135,18 @@ impl Sample {
         for kind in KINDS {
             let protected = self.protected.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(VMS_PROTECTED, "kind" => kind).set(float(protected));
-            let Proven { at, outage_ms } = self.proven.get(kind).copied().unwrap_or_default();
+            let FailoverSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(FAILOVER_PROVEN, "kind" => kind).set(float(at) / 1000.0);
             ::metrics::gauge!(FAILOVER_OUTAGE, "kind" => kind).set(float(outage_ms) / 1000.0);
         }
-        for (node, is_broken) in &self.broken {
-            ::metrics::gauge!(FAULT_ON_PURPOSE, "node" => node.clone()).set(float(u64::from(*is_broken)));
+        for (node, has_fault) in &self.injected_faults {
+            ::metrics::gauge!(FAULT_ON_PURPOSE, "node" => node.clone()).set(float(u64::from(*has_fault)));
         }
     }
 
-    fn moves(&self) {
-        let sum = |of: fn(&Progress) -> u64| self.progress.iter().map(of).fold(0, u64::saturating_add);
-        gauge(MOVES_UNDER_WAY, self.under_way);
+    fn migrations(&self) {
+        let sum = |of: fn(&MigrationProgress) -> u64| self.progress.iter().map(of).fold(0, u64::saturating_add);
+        gauge(MOVES_UNDER_WAY, self.active_migrations);
         gauge(MOVE_PENDING, sum(|progress| progress.pending_pages.saturating_mul(PAGE_BYTES as u64)));
         gauge(MOVE_RATE, sum(|progress| progress.bytes_per_s));
         gauge(MOVE_DIRTY, sum(|progress| progress.dirty_pages_per_s.saturating_mul(PAGE_BYTES as u64)));
@@ -176,7 +176,7 @@ impl Sample {
     fn consensus(&self) {
         let raft = &self.raft;
         gauge(TERM, raft.term);
-        gauge(IS_LEADER, u64::from(raft.leads));
+        gauge(IS_LEADER, u64::from(raft.is_leader));
         gauge(HAS_LEADER, u64::from(raft.has_leader));
         gauge(VOTERS, raft.voters);
         for (what, index) in [("last", raft.last), ("applied", raft.applied), ("snapshot", raft.snapshot)] {
@@ -189,7 +189,7 @@ impl Sample {
         ::metrics::counter!(TERMS).absolute(raft.counts.terms);
         ::metrics::counter!(ELECTIONS).absolute(raft.counts.elections);
         ::metrics::counter!(SPURIOUS_ELECTIONS).absolute(raft.counts.spurious_elections);
-        if let Some(ms) = raft.touched_ms {
+        if let Some(ms) = raft.leader_contact_ms {
             ::metrics::gauge!(TOUCHED).set(float(ms) / 1000.0);
         }
     }
@@ -217,7 +217,7 @@ fn gauge(name: &'static str, value: u64) {
     ::metrics::gauge!(name).set(float(value));
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a figure for people and graphs: 15 digits of it")]
+#[expect(clippy::cast_precision_loss, reason = "15 digits are enough for metrics")]
 pub(crate) fn float(value: u64) -> f64 {
     value as f64
 }
@@ -226,10 +226,11 @@ pub(crate) fn float(value: u64) -> f64 {
 pub(super) mod tests {
     use super::*;
 
-    /// A node that runs two VMs, one of which it is moving away.
-    pub(in crate::metrics) fn example() -> Sample {
-        let space = pollux_pools::Space { size: 100, free: 60, used: 10, ..pollux_pools::Space::default() };
-        Sample {
+    /// A node that runs two VMs, one of which is migrating away.
+    pub(in crate::metrics) fn example() -> MetricsSample {
+        let space =
+            pollux_pools::PoolCapacity { size: 100, free: 60, used: 10, ..pollux_pools::PoolCapacity::default() };
+        MetricsSample {
             version: "0.1.0".into(),
             qemu: "QEMU 10.0.2 \"Debian\"".into(),
             accelerator: "tcg".into(),
@@ -237,20 +238,20 @@ pub(super) mod tests {
             phases: [("running", 1), ("moving", 1)].into(),
             runtimes: [("running", 1), ("sending", 1)].into(),
             protected: [("lockstep", 1)].into(),
-            proven: [("lockstep", Proven { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
-            broken: [("n1".into(), false), ("n2".into(), true)].into(),
+            last_failovers: [("lockstep", FailoverSample { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
+            injected_faults: [("n1".into(), false), ("n2".into(), true)].into(),
             machines: 2,
-            under_way: 1,
-            progress: vec![Progress {
+            active_migrations: 1,
+            progress: vec![MigrationProgress {
                 pending_pages: 100,
                 bytes_per_s: 5 << 20,
                 dirty_pages_per_s: 7,
-                ..Progress::default()
+                ..MigrationProgress::default()
             }],
             frames: Frames { frames_out: 10, bytes_out: 1000, refused_stale: 1, ..Frames::default() },
-            raft: Raft {
+            raft: RaftSample {
                 term: 3,
-                leads: true,
+                is_leader: true,
                 has_leader: true,
                 voters: 3,
                 last: 90,
@@ -258,8 +259,12 @@ pub(super) mod tests {
                 snapshot: 0,
                 log_writable: true,
                 log_free_bytes: Some(4_096),
-                touched_ms: Some(250),
-                counts: pollux_raft::Counts { terms: 2, spurious_elections: 1, ..pollux_raft::Counts::default() },
+                leader_contact_ms: Some(250),
+                counts: pollux_raft::ElectionStats {
+                    terms: 2,
+                    spurious_elections: 1,
+                    ..pollux_raft::ElectionStats::default()
+                },
             },
             link: pollux_link::Counters {
                 wrong_cluster: 2,
@@ -268,31 +273,31 @@ pub(super) mod tests {
             },
             peers: [("consensus", 2)].into(),
             healths: [("degraded", 1)].into(),
-            guests: vec![("web".into(), pollux_agent::host::Used::default())],
+            guests: vec![("web".into(), pollux_agent::host::GuestUsage::default())],
             volumes: vec![VolumeSample {
                 name: "data".into(),
                 size: 1 << 30,
                 replicas: 2,
                 in_sync: 1,
-                lacks: 4096,
+                out_of_sync_bytes: 4096,
                 open: 3,
-                troubled: false,
-                differs: 65_536,
-                compared: 1_700_000_000_000,
+                has_error: false,
+                differing_bytes: 65_536,
+                compared_at: 1_700_000_000_000,
             }],
             pools: vec![
                 PoolSample { name: "fast".into(), space: Some(space) },
                 PoolSample { name: "slow".into(), space: None },
             ],
-            ..Sample::default()
+            ..MetricsSample::default()
         }
     }
 
     #[test]
-    fn a_look_shows_what_there_is_and_what_there_is_none_of() {
+    fn sample_exports_values_and_zeros() {
         let recorder = super::super::recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
-            example().set();
+            example().publish();
             recorder.handle().render() + &example().objects()
         });
         for line in [
@@ -326,6 +331,6 @@ pub(super) mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is not in {text}");
         }
-        assert!(!text.contains("pollux_pool_free_bytes{pool=\"slow\"}"), "nobody knows that");
+        assert!(!text.contains("pollux_pool_free_bytes{pool=\"slow\"}"), "the value is unknown");
     }
 }

@@ -1,4 +1,4 @@
-//! The session between the daemon with a viewer and the one with the guest.
+//! Framing between the viewer's daemon and the owner's.
 
 use bytes::Bytes;
 use pollux_screen::ToMachine;
@@ -14,7 +14,7 @@ const KEY: u8 = 3;
 
 /// The request, in the session's header.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Call {
+pub(super) struct ScreenRequest {
     pub(super) vm: VmId,
 }
 

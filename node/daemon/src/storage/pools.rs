@@ -1,5 +1,4 @@
-//! Operations on pools that run on the pool's own node: only that node can examine a directory, and report it to the
-//! log.
+//! Pool operations that run on the pool's node, which alone can inspect the directory and propose it.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -9,46 +8,46 @@ use pollux_state::{
     ClusterState, Command, Outcome,
     id::{NodeId, OpId, PoolId},
     limits::POOL_PATH_MAX,
-    spec::check_name,
+    validation::check_name,
 };
 
-use pollux_pools::{DeviceFault, PoolFault, PoolUsage};
-use pollux_wire::fault::in_words;
+use pollux_pools::{PoolDeviceError, PoolOpenError, PoolUsage};
+use pollux_wire::fault::error_chain;
 use tokio::sync::oneshot;
 
-use super::super::forward;
+use super::super::rpc_client;
 use crate::{
-    api::{propose, refused},
+    api::{propose, refusal_error},
     daemon::Daemon,
-    lookup::host_named,
-    question::ask,
+    lookup::find_host,
+    rpc::ask,
 };
 
 /// Time limit for examining and marking a directory, or for formatting a device, in milliseconds.
-const LOOK_MS_MAX: u64 = 20_000;
+const CLAIM_TIMEOUT_MS: u64 = 20_000;
 /// Time limit for reading the log beforehand, in milliseconds.
 const READ_MS_MAX: u64 = 2_000;
 
 /// Size of a file that every file system for pools supports, in bytes.
-const FILE_BYTES_EVERYWHERE: u64 = 1 << 40;
+const SAFE_FILE_BYTES: u64 = 1 << 40;
 
 /// Refuses a volume of `size` bytes in `pools` if the file system of one does not support files of that size. Otherwise
 /// the replica there could not be created, or could not follow when the volume grows. Nobody could then use the volume,
 /// because it does not shrink again.
 pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
-    if size <= FILE_BYTES_EVERYWHERE {
+    if size <= SAFE_FILE_BYTES {
         return Ok(());
     }
     let state = daemon.applied();
     let nodes: BTreeSet<NodeId> = pools.iter().filter_map(|pool| Some(state.pools.get(pool)?.node)).collect();
-    let told = usage_on(daemon, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
-    for PoolUsage { pool, space } in told {
+    let reply = usage_on(daemon, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
+    for PoolUsage { pool, space } in reply {
         if let Some(max) = space.ok().and_then(|space| space.file_max).filter(|max| *max < size) {
-            let place = state.place_of(pool);
-            let why = format!(
+            let place = state.pool_location(pool);
+            let message = format!(
                 "the file system of pool {place} supports volumes of up to {max} bytes, and this one would have {size}"
             );
-            return Err(ApiError::invalid(why).pool(place).todo("give a smaller size, or use a pool on XFS"));
+            return Err(ApiError::invalid(message).pool(place).todo("give a smaller size, or use a pool on XFS"));
         }
     }
     Ok(())
@@ -56,12 +55,12 @@ pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> 
 
 /// The space and the replicas of the pools on these nodes, as far as they answer.
 pub(crate) async fn usage_on(daemon: &Daemon, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
-    let asked = nodes.iter().map(|node| forward::ask(daemon, *node, ask::Pools));
-    futures::future::join_all(asked).await.into_iter().flatten().flatten().collect()
+    let queries = nodes.iter().map(|node| rpc_client::query(daemon, *node, ask::Pools));
+    futures::future::join_all(queries).await.into_iter().flatten().flatten().collect()
 }
 
 /// The space and the replicas of this node's pools.
-pub(crate) async fn usage_here(daemon: &Daemon) -> Vec<PoolUsage> {
+pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
     match daemon.volumes() {
         Some(volumes) => volumes.usage().await,
         None => Vec::new(),
@@ -70,42 +69,49 @@ pub(crate) async fn usage_here(daemon: &Daemon) -> Vec<PoolUsage> {
 
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
 /// the pool, and the index of the log entry that added it.
-pub(crate) async fn add_here(daemon: &Daemon, op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError> {
+pub(crate) async fn add_local(
+    daemon: &Daemon,
+    op: OpId,
+    name: String,
+    path: String,
+) -> Result<(PoolId, u64), ApiError> {
     let volumes = daemon.volumes().cloned().ok_or_else(|| {
         ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
     })?;
     if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
-        tracing::debug!(%error, "a pool is judged by the state that this node has");
+        tracing::debug!(%error, "validating the pool against local state");
     }
     let state = daemon.applied();
-    // Checked before the directory is touched: if the log refused the pool, the mark would hinder the next attempt.
+    // Checked before the directory is touched: if the pool were rejected, its marker would block the next attempt.
     check(&state, daemon.identity.node(), &name, &path)?;
-    let (tell, told) = oneshot::channel();
+    let (sender, reply) = oneshot::channel();
     let (claims, of, at) = (volumes.clone(), name.clone(), path.clone());
     tokio::task::spawn_blocking(move || {
-        if let Err(Ok(_)) = tell.send(claims.claim(&of, Path::new(&at))) {
+        if let Err(Ok(_)) = sender.send(claims.claim(&of, Path::new(&at))) {
             // The storage hung, and the caller no longer waits.
             claims.unclaim(&of);
         }
     });
-    let marked = tokio::time::timeout(Duration::from_millis(LOOK_MS_MAX), told).await;
+    let marked = tokio::time::timeout(Duration::from_millis(CLAIM_TIMEOUT_MS), reply).await;
     let marked = marked.map_err(|_| {
-        let why = format!("{path} has not responded for {} s; its storage may be hanging", LOOK_MS_MAX / 1000);
-        ApiError::new(ErrorCode::PoolUnavailable, why)
+        let message = format!("{path} has not responded for {} s; its storage may be hanging", CLAIM_TIMEOUT_MS / 1000);
+        ApiError::new(ErrorCode::PoolUnavailable, message)
             .todo("nothing was added; check that host's disks and its kernel log")
     })?;
     let marked = marked.map_err(|error| ApiError::internal(error.to_string()))?;
-    let command = match marked.map_err(|fault| unusable(&state, &fault))? {
+    let command = match marked.map_err(|fault| pool_error(&state, &fault))? {
         Some(pool) => Command::AdoptPool { pool, path },
         None => Command::AddPool { name: name.clone(), path },
     };
     match propose(daemon, op, command).await {
         Ok((Outcome::PoolAdded(pool), index)) => Ok((pool, index)),
         other => {
-            // If the pool was added after all, it is mounted again once the log says so.
+            // If the pool was added after all, it is remounted once that is applied.
             tokio::task::spawn_blocking(move || volumes.unclaim(&name));
             match other {
-                Ok((outcome, _)) => Err(ApiError::internal(format!("unexpected answer to a new pool: {outcome:?}"))),
+                Ok((outcome, _)) => {
+                    Err(ApiError::internal(format!("unexpected outcome of adding a pool: {outcome:?}")))
+                }
                 Err(error) => Err(error),
             }
         }
@@ -114,7 +120,7 @@ pub(crate) async fn add_here(daemon: &Daemon, op: OpId, name: String, path: Stri
 
 /// Refuses a pool that the log would refuse.
 fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(), ApiError> {
-    check_name("pool", name).map_err(|refusal| refused(&refusal))?;
+    check_name("pool", name).map_err(|refusal| refusal_error(&refusal))?;
     if !path.starts_with('/') || path.len() > POOL_PATH_MAX || path.chars().any(char::is_control) {
         return Err(ApiError::new(
             ErrorCode::InvalidPath,
@@ -122,46 +128,46 @@ fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(),
         ));
     }
     if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
-        host_named(state, &node.name)?;
+        find_host(state, &node.name)?;
     }
     let mut here = state.pools.values().filter(|pool| pool.node == me);
     let Some(same) = here.find(|pool| pool.name == name || pool.path == path) else { return Ok(()) };
-    let place = state.place_of(same.id);
-    let why = if same.name == name {
-        format!("there is a pool {place} already, in {}", same.path)
+    let place = state.pool_location(same.id);
+    let message = if same.name == name {
+        format!("pool {place} already exists, in {}", same.path)
     } else {
-        format!("{path} is pool {place} already")
+        format!("{path} is already pool {place}")
     };
-    Err(ApiError::new(ErrorCode::AlreadyExists, why).pool(place).todo("see `pollux pool list`"))
+    Err(ApiError::new(ErrorCode::AlreadyExists, message).pool(place).todo("see `pollux pool list`"))
 }
 
-fn unusable(state: &ClusterState, fault: &PoolFault) -> ApiError {
-    let message = in_words(fault);
-    // The mark of another cluster has a number of that cluster.
+fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
+    let message = error_chain(fault);
+    // IDs in another cluster's marker must not be resolved against this one.
     let is_ours = |cluster: &String| state.cluster.is_some_and(|ours| ours.to_string() == *cluster);
-    let is_foreign = matches!(fault, PoolFault::Taken { cluster, .. } if !is_ours(cluster));
-    let message = if is_foreign { message } else { state.in_names(&message) };
+    let is_foreign = matches!(fault, PoolOpenError::Taken { cluster, .. } if !is_ours(cluster));
+    let message = if is_foreign { message } else { state.resolve_ids(&message) };
     match fault {
-        PoolFault::Pool(PoolError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
+        PoolOpenError::Pool(PoolError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
             .todo("create the directory on that node; if it has a file system of its own, mount that first"),
-        PoolFault::Within { .. } => ApiError::new(ErrorCode::InvalidPath, message).todo("use another directory, or give the device itself"),
-        PoolFault::Pool(PoolError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
-        PoolFault::Taken { found, .. } => ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
-            "to take over the pool of a host that is down, with everything in it, add it under its own name, {found}. If that node was removed \
+        PoolOpenError::InsideMountDir { .. } => ApiError::new(ErrorCode::InvalidPath, message).todo("use another directory, or give the device itself"),
+        PoolOpenError::Pool(PoolError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
+        PoolOpenError::Taken { name, .. } => ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
+            "to take over the pool of a host that is down, with everything in it, add it under its own name, {name}. If that node was removed \
              from the cluster, its replicas were given up: delete `.pollux-pool` and the directories `volume-*` in it, then add it"
         )),
-        PoolFault::Unmarked { .. } | PoolFault::Device(DeviceFault::Empty { .. }) => ApiError::new(ErrorCode::StorageFailed, message),
-        PoolFault::Device(DeviceFault::Occupied { device, .. }) => {
+        PoolOpenError::Unmarked { .. } | PoolOpenError::Device(PoolDeviceError::Empty { .. }) => ApiError::new(ErrorCode::StorageFailed, message),
+        PoolOpenError::Device(PoolDeviceError::Occupied { device, .. }) => {
             let device = device.display();
             ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
                 "if its data is no longer needed, wipe it on that node: `wipefs --all {device}`, then `dd if=/dev/zero of={device} \
                  bs=1M count=1`"
             ))
         }
-        PoolFault::Device(DeviceFault::Tool { .. } | DeviceFault::Kernel { .. }) => ApiError::new(ErrorCode::StorageFailed, message).todo(
+        PoolOpenError::Device(PoolDeviceError::Tool { .. } | PoolDeviceError::Io { .. }) => ApiError::new(ErrorCode::StorageFailed, message).todo(
             "check that node's kernel log; `mkfs.xfs` and `blkid` come with the packages xfsprogs and util-linux",
         ),
-        PoolFault::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
-        PoolFault::Pool(PoolError::Kernel { .. }) | PoolFault::Io { .. } => ApiError::internal(message),
+        PoolOpenError::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
+        PoolOpenError::Pool(PoolError::Io { .. }) | PoolOpenError::Io { .. } => ApiError::internal(message),
     }
 }

@@ -1,4 +1,4 @@
-//! Pools and volumes as the API shows them: the decisions in the log, and the current reports of the nodes.
+//! API views of pools and volumes, from the cluster state and the nodes' live reports.
 
 use pollux_api::{
     PoolState, PoolView, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,
@@ -10,29 +10,29 @@ use pollux_state::{
     frozen,
     id::{NodeId, ReplicaId},
     operation::OperationKind,
-    volume::{Pool, Replica, Stage, Volume},
+    volume::{Pool, Replica, StorageMigrationStage, Volume},
 };
 
 use crate::{
-    api::Down,
-    question::{Live, LiveReplica},
+    api::DownNodes,
+    rpc::{LiveReplica, LiveVolume},
 };
 
-/// Shows a pool. `told`: the report of its node; `None`: there is none.
-pub(super) fn pool(state: &ClusterState, pool: &Pool, told: Option<&[PoolUsage]>) -> PoolView {
+/// Shows a pool. `report`: the report of its node; `None`: there is none.
+pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage]>) -> PoolView {
     let node = state.node_name(pool.node);
     let within = || {
         let all = state.volumes.values();
         all.filter(|volume| volume.replicas.values().any(|replica| replica.pool == pool.id))
     };
-    let of_it = told.map(|told| told.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
-    let (how, why, space) = match of_it {
+    let of_it = report.map(|report| report.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
+    let (status, why, space) = match of_it {
         None => (PoolState::Unknown, Some(format!("{node} does not respond")), None),
         Some(None) => (PoolState::Unknown, Some(format!("{node} does not know the pool yet")), None),
         Some(Some(Ok(space))) => {
-            let fleeting = "in the memory of its host: its data is lost when the host goes down";
+            let volatile = "in the memory of its host: its data is lost when the host goes down";
             let warning = match space {
-                _ if space.in_memory => Some(fleeting),
+                _ if space.in_memory => Some(volatile),
                 _ if space.is_full() => Some("full"),
                 _ if space.is_low() => Some("nearly full"),
                 _ => None,
@@ -42,11 +42,11 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, told: Option<&[PoolUsage]>
         Some(Some(Err(why))) => (PoolState::Failed, Some(why.to_string()), None),
     };
     PoolView {
-        place: state.place_of(pool.id),
+        place: state.pool_location(pool.id),
         node,
         name: pool.name.clone(),
         path: pool.path.clone(),
-        state: how,
+        state: status,
         why,
         size_bytes: space.map(|space| space.size),
         free_bytes: space.map(|space| space.free),
@@ -58,7 +58,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, told: Option<&[PoolUsage]>
 }
 
 /// Shows a volume. `live`: the report of the node that uses it; `None`: no node uses it, or the node does not answer.
-pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: Option<&Live>) -> VolumeView {
+pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &DownNodes, live: Option<&LiveVolume>) -> VolumeView {
     let replicas: Vec<ReplicaView> =
         volume.replicas.iter().map(|(id, it)| replica(state, volume, *id, it, down, live)).collect();
     let user = volume.user.and_then(|vm| state.vms.get(&vm));
@@ -73,13 +73,13 @@ pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: O
         writer: state.writer(volume).map(|writer| WriterView {
             node: state.node_name(writer.node),
             doing: match (&vm, volume.holder) {
-                (_, Some(hold)) => hold.purpose.doing().to_owned(),
+                (_, Some(hold)) => hold.purpose.activity().to_owned(),
                 (Some(vm), None) => format!("running VM {vm}"),
                 (None, None) => "using it".to_owned(),
             },
         }),
         vm,
-        disc: user.is_some_and(|vm| vm.spec.discs().any(|(disc, _)| disc == volume.id)),
+        disc: user.is_some_and(|vm| vm.spec.isos().any(|(iso, _)| iso == volume.id)),
         tpm: user.is_some_and(|vm| vm.spec.tpm() == Some(volume.id)),
         firmware: user.is_some_and(|vm| vm.spec.firmware() == Some(volume.id)),
         generation: volume.generation.0,
@@ -87,12 +87,12 @@ pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: O
         replicas,
         moving: volume.moving.map(|moving| VolumeMoveView {
             operation: moving.op.to_string(),
-            from: state.place_of_replica(volume, moving.from),
-            to: state.place_of_replica(volume, moving.to),
-            phase: match volume.stage() {
-                Some(Stage::Comparing) => "comparing",
-                Some(Stage::Kept { .. }) => "kept",
-                Some(Stage::Copying) | None => "copying",
+            from: state.replica_location(volume, moving.from),
+            to: state.replica_location(volume, moving.to),
+            phase: match volume.migration_stage() {
+                Some(StorageMigrationStage::Comparing) => "comparing",
+                Some(StorageMigrationStage::VerifiedCopy { .. }) => "kept",
+                Some(StorageMigrationStage::Copying) | None => "copying",
             }
             .to_owned(),
             keep_ms: match state.operations.get(&moving.op).map(|operation| &operation.kind) {
@@ -101,7 +101,7 @@ pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &Down, live: O
             },
         }),
         open_requests: live.map(|live| live.open),
-        trouble: live.and_then(|live| live.trouble.as_deref()).map(|why| state.in_names(why)),
+        trouble: live.and_then(|live| live.trouble.as_deref()).map(|why| state.resolve_ids(why)),
         compared: None,
         created: volume.created,
     }
@@ -112,30 +112,30 @@ fn replica(
     volume: &Volume,
     id: ReplicaId,
     replica: &Replica,
-    down: &Down,
-    live: Option<&Live>,
+    down: &DownNodes,
+    live: Option<&LiveVolume>,
 ) -> ReplicaView {
     let node = state.node_of_replica(volume, id);
     let name = node.and_then(|node| state.name_of(node)).unwrap_or_default().to_owned();
     let in_sync = volume.set.contains(&id);
-    let seen = live.and_then(|live| live.replicas.iter().find(|seen| seen.id == id.0));
+    let reported = live.and_then(|live| live.replicas.iter().find(|reported| reported.id == id.0));
     let is_down = node.is_some_and(|node| down.contains(&node));
-    let (how, why) = judge(replica, in_sync, seen, is_down.then(|| format!("{name} is down")));
+    let (status, why) = replica_state(replica, in_sync, reported, is_down.then(|| format!("{name} is down")));
     ReplicaView {
         id: id.0,
-        place: state.place_of(replica.pool),
+        place: state.pool_location(replica.pool),
         node: name,
-        state: how,
+        state: status,
         in_sync,
         authority: volume.authority == id,
-        lacks_since: (!in_sync).then(|| left_at(state, volume, node)).flatten(),
-        lacks_bytes: seen.filter(|_| how != ReplicaState::Insync).map(|seen| seen.lacks),
-        why: why.map(|why| state.in_names(&why)),
+        lacks_since: (!in_sync).then(|| left_sync_at(state, volume, node)).flatten(),
+        lacks_bytes: reported.filter(|_| status != ReplicaState::Insync).map(|reported| reported.lacks),
+        why: why.map(|why| state.resolve_ids(&why)),
     }
 }
 
 /// Time at which the replica on that node last left the in-sync set, as far as the cluster's events go back.
-pub(super) fn left_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
+pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
     let of_it = |event: &&Event| {
         event.volume == Some(volume.id) && event.node == node && frozen::is_replica_dropped(&event.text)
     };
@@ -144,10 +144,10 @@ pub(super) fn left_at(state: &ClusterState, volume: &Volume, node: Option<NodeId
 
 /// Determines the state of a replica. The report of its own node comes first, then that of the node that uses the
 /// volume, then the leader's view of its node.
-fn judge(
+fn replica_state(
     replica: &Replica,
     in_sync: bool,
-    seen: Option<&LiveReplica>,
+    reported: Option<&LiveReplica>,
     down: Option<String>,
 ) -> (ReplicaState, Option<String>) {
     if let Some(why) = &replica.failed {
@@ -156,11 +156,11 @@ fn judge(
     if !replica.made {
         return (ReplicaState::Making, down);
     }
-    if let Some(seen) = seen {
-        let why = seen.why.clone();
-        // A replica without room refuses sessions until there is some.
+    if let Some(reported) = reported {
+        let why = reported.why.clone();
+        // A replica in a full pool refuses sessions until there is space.
         let full = why.as_deref().is_some_and(frozen::is_pool_full);
-        return match (seen.reached, in_sync && seen.sound) {
+        return match (reported.reached, in_sync && reported.sound) {
             (true, true) => (ReplicaState::Insync, None),
             (true, false) => (ReplicaState::Behind, why),
             (false, false) if full && down.is_none() => (ReplicaState::Behind, why),
@@ -176,19 +176,19 @@ fn judge(
 
 fn health(volume: &Volume, replicas: &[ReplicaView]) -> VolumeHealth {
     let sound = |replica: &ReplicaView| replica.state == ReplicaState::Insync;
-    if volume.unmade().next().is_some() {
+    if volume.pending_replicas().next().is_some() {
         VolumeHealth::Making
     } else if !replicas.iter().any(sound) {
         VolumeHealth::Failed
-    } else if replicas.iter().filter(|it| !is_on_its_way(volume, it)).all(sound) {
+    } else if replicas.iter().filter(|it| !is_migration_target(volume, it)).all(sound) {
         VolumeHealth::Ready
     } else {
         VolumeHealth::Degraded
     }
 }
 
-/// True for a replica that a move creates and that is not in sync yet: it is no loss.
-fn is_on_its_way(volume: &Volume, replica: &ReplicaView) -> bool {
+/// True for a storage migration's target that is not in sync yet, which does not degrade the volume.
+fn is_migration_target(volume: &Volume, replica: &ReplicaView) -> bool {
     !replica.in_sync && volume.moving.is_some_and(|moving| moving.to.0 == replica.id)
 }
 
@@ -196,40 +196,49 @@ fn is_on_its_way(volume: &Volume, replica: &ReplicaView) -> bool {
 mod tests {
     use super::*;
 
-    fn made() -> Replica {
-        Replica { made: true, ..Replica::to_be_made(pollux_state::id::PoolId(1)) }
+    fn created_replica() -> Replica {
+        Replica { made: true, ..Replica::pending(pollux_state::id::PoolId(1)) }
     }
 
-    fn seen(sound: bool, reached: bool) -> LiveReplica {
+    fn live_replica(sound: bool, reached: bool) -> LiveReplica {
         LiveReplica { id: 1, sound, reached, lacks: 4096, copied: 0, why: Some("it was slow".into()) }
     }
 
     #[test]
-    fn a_replica_is_what_its_node_then_its_user_then_the_leader_says() {
+    fn replica_state_prefers_node_then_writer_then_leader() {
         let down = || Some("n2 is down".to_owned());
-        let failed = Replica { failed: Some("its log is torn".into()), ..made() };
-        let state = |replica: &Replica, in_sync, seen: Option<&LiveReplica>, down| judge(replica, in_sync, seen, down);
+        let failed = Replica { failed: Some("its log is torn".into()), ..created_replica() };
+        let state = |replica: &Replica, in_sync, reported: Option<&LiveReplica>, down| {
+            replica_state(replica, in_sync, reported, down)
+        };
 
-        let (how, why) = state(&failed, true, Some(&seen(true, true)), None);
-        assert_eq!((how, why.as_deref()), (ReplicaState::Failed, Some("its log is torn")));
-        let unmade = Replica { made: false, ..made() };
+        let (status, why) = state(&failed, true, Some(&live_replica(true, true)), None);
+        assert_eq!((status, why.as_deref()), (ReplicaState::Failed, Some("its log is torn")));
+        let unmade = Replica { made: false, ..created_replica() };
         assert_eq!(state(&unmade, true, None, None).0, ReplicaState::Making);
         assert_eq!(
-            state(&made(), true, Some(&seen(true, true)), down()).0,
+            state(&created_replica(), true, Some(&live_replica(true, true)), down()).0,
             ReplicaState::Insync,
             "its user reaches it"
         );
         assert_eq!(
-            state(&made(), true, Some(&seen(false, true)), None).0,
+            state(&created_replica(), true, Some(&live_replica(false, true)), None).0,
             ReplicaState::Behind,
             "it has failed just now"
         );
-        assert_eq!(state(&made(), false, Some(&seen(false, true)), None).1.as_deref(), Some("it was slow"));
-        assert_eq!(state(&made(), true, Some(&seen(true, false)), None).0, ReplicaState::Unreachable);
-        let full = LiveReplica { why: Some("the pool is full; the replica waits".into()), ..seen(false, false) };
-        assert_eq!(state(&made(), false, Some(&full), None).0, ReplicaState::Behind, "its node answers");
-        assert_eq!(state(&made(), true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
-        assert_eq!(state(&made(), true, None, None).0, ReplicaState::Insync);
-        assert_eq!(state(&made(), false, None, None).0, ReplicaState::Behind);
+        assert_eq!(
+            state(&created_replica(), false, Some(&live_replica(false, true)), None).1.as_deref(),
+            Some("it was slow")
+        );
+        assert_eq!(
+            state(&created_replica(), true, Some(&live_replica(true, false)), None).0,
+            ReplicaState::Unreachable
+        );
+        let full =
+            LiveReplica { why: Some("the pool is full; the replica waits".into()), ..live_replica(false, false) };
+        assert_eq!(state(&created_replica(), false, Some(&full), None).0, ReplicaState::Behind, "its node answers");
+        assert_eq!(state(&created_replica(), true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
+        assert_eq!(state(&created_replica(), true, None, None).0, ReplicaState::Insync);
+        assert_eq!(state(&created_replica(), false, None, None).0, ReplicaState::Behind);
     }
 }

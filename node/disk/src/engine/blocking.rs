@@ -1,4 +1,4 @@
-//! Performs a job on the calling thread, however long it takes.
+//! Executes an I/O job synchronously on the calling thread.
 
 use std::{fs::File, io::IoSlice};
 
@@ -7,31 +7,31 @@ use rustix::{
     io::{Errno, pread, pwritev},
 };
 
-use super::{Finished, Job, PUNCH, Work, ZERO};
+use super::{FileOp, IoJob, JobResult, PUNCH, ZERO};
 
 /// Performs a job.
-pub(crate) fn perform(file: &File, job: Job) -> Finished {
-    let Job { id, work } = job;
-    match work {
-        Work::Read { offset, mut buffer } => {
-            Finished { id, result: read(file, offset, &mut buffer), buffer: Some(buffer) }
+pub(crate) fn perform(file: &File, job: IoJob) -> JobResult {
+    let IoJob { id, op } = job;
+    match op {
+        FileOp::Read { offset, mut buffer } => {
+            JobResult { id, result: read(file, offset, &mut buffer), buffer: Some(buffer) }
         }
-        Work::Write { offset, data } => Finished { id, result: write(file, offset, &data), buffer: None },
-        Work::Punch { offset, bytes } => {
-            Finished { id, result: patient(|| fallocate(file, PUNCH, offset, bytes)), buffer: None }
+        FileOp::Write { offset, data } => JobResult { id, result: write(file, offset, &data), buffer: None },
+        FileOp::Punch { offset, bytes } => {
+            JobResult { id, result: retry_eintr(|| fallocate(file, PUNCH, offset, bytes)), buffer: None }
         }
-        Work::Zero { offset, bytes } => {
-            Finished { id, result: patient(|| fallocate(file, ZERO, offset, bytes)), buffer: None }
+        FileOp::Zero { offset, bytes } => {
+            JobResult { id, result: retry_eintr(|| fallocate(file, ZERO, offset, bytes)), buffer: None }
         }
         // Not repeated after an interruption: a second sync may succeed without reporting the errors of the first.
-        Work::Sync => Finished { id, result: fdatasync(file), buffer: None },
+        FileOp::Sync => JobResult { id, result: fdatasync(file), buffer: None },
     }
 }
 
 fn read(file: &File, mut offset: u64, mut rest: &mut [u8]) -> Result<(), Errno> {
     while !rest.is_empty() {
-        match patient(|| pread(file, &mut *rest, offset))? {
-            // The file has become shorter, which only an intruder can cause.
+        match retry_eintr(|| pread(file, &mut *rest, offset))? {
+            // The file has shrunk, which only outside interference can cause.
             0 => return Err(Errno::IO),
             read => {
                 offset += read as u64;
@@ -44,7 +44,7 @@ fn read(file: &File, mut offset: u64, mut rest: &mut [u8]) -> Result<(), Errno> 
 
 fn write(file: &File, mut offset: u64, mut rest: &[u8]) -> Result<(), Errno> {
     while !rest.is_empty() {
-        match patient(|| pwritev(file, &[IoSlice::new(rest)], offset))? {
+        match retry_eintr(|| pwritev(file, &[IoSlice::new(rest)], offset))? {
             0 => return Err(Errno::IO),
             written => {
                 offset += written as u64;
@@ -55,7 +55,7 @@ fn write(file: &File, mut offset: u64, mut rest: &[u8]) -> Result<(), Errno> {
     Ok(())
 }
 
-fn patient<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+fn retry_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     loop {
         match call() {
             Err(Errno::INTR) => {}

@@ -1,14 +1,14 @@
-//! Asynchronous reading and writing of a file, behind a common interface.
+//! Asynchronous file I/O engines behind a common interface.
 //!
-//! [`Ring`] passes jobs to the kernel through io_uring; [`Threads`] uses a few threads of its own; [`Mixed`] combines
-//! them. Each engine belongs to one replica, which pushes jobs and polls for completions. Operations that need not wait
-//! are performed at once by the caller ([`read_at_once`], [`write_at_once`]); the kernel guarantees that they do not
-//! block, so this is possible on the runtime's own threads.
+//! [`Ring`] submits jobs through `io_uring`; [`Threads`] uses a small thread pool; [`HybridEngine`] combines them. Each
+//! engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
+//! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
+//! on the runtime's threads.
 
 mod blocking;
-mod mixed;
-mod ring;
+mod hybrid;
 mod threads;
+mod uring;
 
 use std::{
     fs::File,
@@ -23,8 +23,8 @@ use rustix::{
     io::{Errno, IoSlice, IoSliceMut, ReadWriteFlags, preadv2, pwritev2},
 };
 
-use self::{mixed::Mixed, ring::Ring, threads::Threads};
-use crate::buffers::Buffer;
+use self::{hybrid::HybridEngine, threads::ThreadEngine, uring::UringEngine};
+use crate::buffers::IoBuffer;
 
 /// The file of a replica, and its lock. Every job on the file holds this, so the lock is released only after the last
 /// one.
@@ -39,7 +39,7 @@ impl Drop for DataFile {
     fn drop(&mut self) {
         // Closing is not enough: a child process between its fork and its exec would hold the lock, too.
         if let Err(error) = flock(&self.lock, FlockOperation::Unlock) {
-            tracing::debug!(%error, "a replica's lock ends with its descriptor");
+            tracing::debug!(%error, "cannot unlock the replica; closing its descriptor will release the lock");
         }
     }
 }
@@ -50,16 +50,16 @@ pub(crate) struct JobId(pub(crate) usize);
 
 /// One operation on the file.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct IoJob {
     pub(crate) id: JobId,
-    pub(crate) work: Work,
+    pub(crate) op: FileOp,
 }
 
 /// The kind of a job. Ranges are in bytes and within the file.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum FileOp {
     /// Fills the buffer.
-    Read { offset: u64, buffer: Buffer },
+    Read { offset: u64, buffer: IoBuffer },
     /// Writes all data.
     Write { offset: u64, data: Bytes },
     /// Makes a hole.
@@ -72,21 +72,21 @@ pub(crate) enum Work {
 
 /// The result of a job. Jobs are never half done: a write has written everything, or failed.
 #[derive(Debug)]
-pub(crate) struct Finished {
+pub(crate) struct JobResult {
     pub(crate) id: JobId,
     pub(crate) result: Result<(), Errno>,
     /// The buffer of a read.
-    pub(crate) buffer: Option<Buffer>,
+    pub(crate) buffer: Option<IoBuffer>,
 }
 
 /// Performs jobs, in any order and several at once.
-pub(crate) trait Engine: Send {
+pub(crate) trait IoEngine: Send {
     /// Accepts a job; the next poll begins it.
-    fn push(&mut self, job: Job);
+    fn push(&mut self, job: IoJob);
 
     /// Begins pushed jobs and appends results: `Ready` if there were any. `Pending`: wakes the task when there may be
     /// more, if anything is in flight.
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<Finished>) -> Poll<()>;
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()>;
 }
 
 /// The kind of engine to use.
@@ -103,15 +103,15 @@ pub enum EngineKind {
 }
 
 /// Starts an engine for `file`. Requires a tokio runtime with I/O.
-pub(crate) fn start(kind: EngineKind, file: Arc<DataFile>) -> std::io::Result<Box<dyn Engine>> {
+pub(crate) fn start(kind: EngineKind, file: Arc<DataFile>) -> std::io::Result<Box<dyn IoEngine>> {
     match kind {
-        EngineKind::Threads => Ok(Box::new(Threads::new(file))),
-        EngineKind::Ring => Ok(Box::new(Ring::new(file)?)),
-        EngineKind::Best => match Mixed::new(Arc::clone(&file)) {
+        EngineKind::Threads => Ok(Box::new(ThreadEngine::new(file))),
+        EngineKind::Ring => Ok(Box::new(UringEngine::new(file)?)),
+        EngineKind::Best => match HybridEngine::new(Arc::clone(&file)) {
             Ok(mixed) => Ok(Box::new(mixed)),
             Err(error) => {
-                tracing::info!(%error, "no io_uring here; threads do the storage's work");
-                Ok(Box::new(Threads::new(file)))
+                tracing::info!(%error, "io_uring is unavailable; using threads for storage I/O");
+                Ok(Box::new(ThreadEngine::new(file)))
             }
         },
     }
@@ -119,31 +119,31 @@ pub(crate) fn start(kind: EngineKind, file: Arc<DataFile>) -> std::io::Result<Bo
 
 /// The result of an attempt without waiting.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum AtOnce {
+pub(crate) enum NowaitResult {
     /// It is done.
     Done,
     /// It would have to wait, or failed, or only a part was done: an engine has to do all of it.
-    Not,
+    WouldBlock,
     /// This file system never supports it.
-    Never,
+    Unsupported,
 }
 
 /// Fills `buffer` from `offset` if that needs no waiting, because the data is in the page cache.
-pub(crate) fn read_at_once(file: &File, offset: u64, buffer: &mut [u8]) -> AtOnce {
+pub(crate) fn read_nowait(file: &File, offset: u64, buffer: &mut [u8]) -> NowaitResult {
     let wanted = buffer.len();
-    judge(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT), wanted)
+    classify(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT), wanted)
 }
 
 /// Writes `data` at `offset` into the page cache if that needs no waiting.
-pub(crate) fn write_at_once(file: &File, offset: u64, data: &[u8]) -> AtOnce {
-    judge(pwritev2(file, &[IoSlice::new(data)], offset, ReadWriteFlags::NOWAIT), data.len())
+pub(crate) fn write_nowait(file: &File, offset: u64, data: &[u8]) -> NowaitResult {
+    classify(pwritev2(file, &[IoSlice::new(data)], offset, ReadWriteFlags::NOWAIT), data.len())
 }
 
-fn judge(result: Result<usize, Errno>, wanted: usize) -> AtOnce {
+fn classify(result: Result<usize, Errno>, wanted: usize) -> NowaitResult {
     match result {
-        Ok(bytes) if bytes == wanted => AtOnce::Done,
-        Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => AtOnce::Never,
-        Ok(_) | Err(_) => AtOnce::Not,
+        Ok(bytes) if bytes == wanted => NowaitResult::Done,
+        Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => NowaitResult::Unsupported,
+        Ok(_) | Err(_) => NowaitResult::WouldBlock,
     }
 }
 

@@ -12,44 +12,44 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{DataFile, Engine, Finished, Job, Work, blocking};
+use super::{DataFile, FileOp, IoEngine, IoJob, JobResult, blocking};
 
 /// Number of concurrent reads.
 const READERS: usize = 4;
 /// Number of completed writes that are reported together while more are waiting: waking the task for each of them would
 /// cost more than the writes.
-const WRITES_TOLD_TOGETHER: usize = 8;
+const WRITE_WAKE_BATCH: usize = 8;
 /// Maximum delay of such a report.
-const TOLD_AFTER: Duration = Duration::from_micros(100);
+const WAKE_DELAY_MAX: Duration = Duration::from_micros(100);
 
-/// See the module's text.
-pub(crate) struct Threads {
+/// Executes jobs on separate threads for writes, reads and syncs.
+pub(crate) struct ThreadEngine {
     file: Arc<DataFile>,
-    ended: Arc<Mutex<Ended>>,
-    changes: Lane,
-    reads: Lane,
-    syncs: Lane,
+    completed: Arc<Mutex<CompletionQueue>>,
+    writes: WorkerLane,
+    reads: WorkerLane,
+    syncs: WorkerLane,
 }
 
 /// Jobs that have ended since the last poll. Limited by the number of pushed jobs.
 #[derive(Default)]
-struct Ended {
-    finished: Vec<Finished>,
+struct CompletionQueue {
+    finished: Vec<JobResult>,
     waker: Option<Waker>,
 }
 
-struct Lane {
+struct WorkerLane {
     name: &'static str,
-    pushed: Vec<Job>,
-    queue: Arc<Queue>,
+    pushed: Vec<IoJob>,
+    queue: Arc<JobQueue>,
     threads: usize,
     threads_max: usize,
-    told_together: usize,
+    wake_batch: usize,
 }
 
 #[derive(Default)]
-struct Queue {
-    /// Lock order: this, then `Threads::ended`.
+struct JobQueue {
+    /// Lock order: this, then `ThreadEngine::completed`.
     state: Mutex<QueueState>,
     changed: Condvar,
 }
@@ -57,42 +57,42 @@ struct Queue {
 #[derive(Default)]
 struct QueueState {
     /// Each with its file, so that an idle thread does not keep the replica locked.
-    jobs: VecDeque<(Arc<DataFile>, Job)>,
+    jobs: VecDeque<(Arc<DataFile>, IoJob)>,
     idle: usize,
-    over: bool,
+    closed: bool,
 }
 
-impl Threads {
+impl ThreadEngine {
     pub(crate) fn new(file: Arc<DataFile>) -> Self {
         Self {
             file,
-            ended: Arc::default(),
-            changes: Lane::new("disk-write", 1, WRITES_TOLD_TOGETHER),
-            reads: Lane::new("disk-read", READERS, 1),
-            syncs: Lane::new("disk-sync", 1, 1),
+            completed: Arc::default(),
+            writes: WorkerLane::new("disk-write", 1, WRITE_WAKE_BATCH),
+            reads: WorkerLane::new("disk-read", READERS, 1),
+            syncs: WorkerLane::new("disk-sync", 1, 1),
         }
     }
 }
 
-impl Engine for Threads {
-    fn push(&mut self, job: Job) {
-        let lane = match job.work {
-            Work::Read { .. } => &mut self.reads,
-            Work::Write { .. } | Work::Punch { .. } | Work::Zero { .. } => &mut self.changes,
-            Work::Sync => &mut self.syncs,
+impl IoEngine for ThreadEngine {
+    fn push(&mut self, job: IoJob) {
+        let lane = match job.op {
+            FileOp::Read { .. } => &mut self.reads,
+            FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } => &mut self.writes,
+            FileOp::Sync => &mut self.syncs,
         };
         lane.pushed.push(job);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<Finished>) -> Poll<()> {
-        for lane in [&mut self.reads, &mut self.changes, &mut self.syncs] {
-            lane.start(&self.file, &self.ended, finished);
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+        for lane in [&mut self.reads, &mut self.writes, &mut self.syncs] {
+            lane.start(&self.file, &self.completed, finished);
         }
-        let mut ended = lock(&self.ended);
-        finished.append(&mut ended.finished);
+        let mut completed = lock(&self.completed);
+        finished.append(&mut completed.finished);
         if finished.is_empty() {
-            if !ended.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-                ended.waker = Some(cx.waker().clone());
+            if !completed.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+                completed.waker = Some(cx.waker().clone());
             }
             Poll::Pending
         } else {
@@ -101,13 +101,13 @@ impl Engine for Threads {
     }
 }
 
-impl Lane {
-    fn new(name: &'static str, threads_max: usize, told_together: usize) -> Self {
-        Self { name, pushed: Vec::new(), queue: Arc::default(), threads: 0, threads_max, told_together }
+impl WorkerLane {
+    fn new(name: &'static str, threads_max: usize, wake_batch: usize) -> Self {
+        Self { name, pushed: Vec::new(), queue: Arc::default(), threads: 0, threads_max, wake_batch }
     }
 
     /// Passes pushed jobs to the lane's threads.
-    fn start(&mut self, file: &Arc<DataFile>, ended: &Arc<Mutex<Ended>>, finished: &mut Vec<Finished>) {
+    fn start(&mut self, file: &Arc<DataFile>, completed: &Arc<Mutex<CompletionQueue>>, finished: &mut Vec<JobResult>) {
         if self.pushed.is_empty() {
             return;
         }
@@ -122,16 +122,17 @@ impl Lane {
         }
         let wanted = waiting.saturating_sub(idle).min(self.threads_max - self.threads);
         for _ in 0..wanted {
-            let (ended, queue) = (Arc::clone(ended), Arc::clone(&self.queue));
-            let together = self.told_together;
-            let spawned =
-                std::thread::Builder::new().name(self.name.to_owned()).spawn(move || work(&ended, &queue, together));
+            let (completed, queue) = (Arc::clone(completed), Arc::clone(&self.queue));
+            let batch = self.wake_batch;
+            let spawned = std::thread::Builder::new()
+                .name(self.name.to_owned())
+                .spawn(move || run_worker(&completed, &queue, batch));
             match spawned {
                 Ok(_) => self.threads += 1,
                 Err(error) if self.threads == 0 => {
-                    tracing::error!(%error, "no thread for the storage's work can be started");
+                    tracing::error!(%error, "cannot start a storage I/O thread");
                     let errno = rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::AGAIN);
-                    finished.extend(lock(&self.queue.state).jobs.drain(..).map(|(_, job)| refuse(job, errno)));
+                    finished.extend(lock(&self.queue.state).jobs.drain(..).map(|(_, job)| fail_job(job, errno)));
                 }
                 // The existing threads will do them later.
                 Err(_) => break,
@@ -140,18 +141,18 @@ impl Lane {
     }
 }
 
-fn refuse(job: Job, errno: rustix::io::Errno) -> Finished {
-    let buffer = match job.work {
-        Work::Read { buffer, .. } => Some(buffer),
-        Work::Write { .. } | Work::Punch { .. } | Work::Zero { .. } | Work::Sync => None,
+fn fail_job(job: IoJob, errno: rustix::io::Errno) -> JobResult {
+    let buffer = match job.op {
+        FileOp::Read { buffer, .. } => Some(buffer),
+        FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => None,
     };
-    Finished { id: job.id, result: Err(errno), buffer }
+    JobResult { id: job.id, result: Err(errno), buffer }
 }
 
 /// The main loop of a lane's thread.
-fn work(ended: &Mutex<Ended>, queue: &Queue, together: usize) {
+fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize) {
     // The number of unreported completions, and the time of the first.
-    let (mut untold, mut since) = (0, Instant::now());
+    let (mut unreported, mut since) = (0, Instant::now());
     let mut state = lock(&queue.state);
     loop {
         if let Some((file, job)) = state.jobs.pop_front() {
@@ -160,25 +161,25 @@ fn work(ended: &Mutex<Ended>, queue: &Queue, together: usize) {
             // Before its completion is reported: after the last one, another opener may use the replica.
             drop(file);
             state = lock(&queue.state);
-            if untold == 0 {
+            if unreported == 0 {
                 since = Instant::now();
             }
-            untold += 1;
-            let tell = state.jobs.is_empty() || untold >= together || since.elapsed() >= TOLD_AFTER;
+            unreported += 1;
+            let notify = state.jobs.is_empty() || unreported >= batch || since.elapsed() >= WAKE_DELAY_MAX;
             let waker = {
-                let mut ended = lock(ended);
-                ended.finished.push(finished);
-                if tell { ended.waker.take() } else { None }
+                let mut completed = lock(completed);
+                completed.finished.push(finished);
+                if notify { completed.waker.take() } else { None }
             };
-            if tell {
-                untold = 0;
+            if notify {
+                unreported = 0;
             }
             if let Some(waker) = waker {
                 drop(state);
                 waker.wake();
                 state = lock(&queue.state);
             }
-        } else if state.over {
+        } else if state.closed {
             return;
         } else {
             state.idle += 1;
@@ -188,9 +189,9 @@ fn work(ended: &Mutex<Ended>, queue: &Queue, together: usize) {
     }
 }
 
-impl Drop for Lane {
+impl Drop for WorkerLane {
     fn drop(&mut self) {
-        lock(&self.queue.state).over = true;
+        lock(&self.queue.state).closed = true;
         self.queue.changed.notify_all();
     }
 }

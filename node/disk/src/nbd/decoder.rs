@@ -1,17 +1,17 @@
 //! Decodes a client's bytes into requests, from the greeting to the end. Pure: bytes in, events out. For any input it
-//! fails only with [`Broken`], and holds at most [`INBOX_BYTES`] and one request's data.
+//! fails only with [`NbdProtocolError`], and holds at most [`INBOX_BYTES`] and one request's data.
 
 use bytes::Bytes;
 
 use super::{
-    Broken, Export,
-    handshake::{Agreed, Handshake, Step},
+    NbdExport, NbdProtocolError,
+    handshake::{Handshake, HandshakeStep, NegotiatedOptions},
     proto::NbdError,
-    request::{Asked, HEADER_BYTES, Header, judge},
+    request::{HEADER_BYTES, RequestAction, RequestHeader, validate},
 };
 use crate::{
-    buffers::{Buffer, Buffers},
-    disk::Operation,
+    buffers::{BufferPool, IoBuffer},
+    disk::DiskOp,
 };
 
 /// Maximum number of bytes to read from the socket at a time, except for the data of one request, which is read
@@ -20,68 +20,68 @@ pub(crate) const INBOX_BYTES: usize = 64 << 10;
 
 /// An event from the client.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum ClientEvent {
     /// The handshake is complete; requests begin.
-    Agreed(Agreed),
+    Negotiated(NegotiatedOptions),
     /// Perform this operation.
-    Request { cookie: u64, operation: Operation, whole: bool },
+    Request { cookie: u64, operation: DiskOp, unfragmented: bool },
     /// Refuse this request.
-    Refused { cookie: u64, error: NbdError, why: &'static str },
+    Refused { cookie: u64, error: NbdError, reason: &'static str },
     /// Answer requests in progress, and end.
     Disconnect,
     /// End: the client has given up before its first request.
     Aborted,
 }
 
-/// See the module's text.
+/// Incremental parser for one NBD client's byte stream.
 #[derive(Debug)]
-pub(crate) struct Decoder {
+pub(crate) struct NbdDecoder {
     inbox: Box<[u8]>,
     start: usize,
     end: usize,
-    stage: Stage,
-    buffers: Buffers,
+    stage: DecoderState,
+    buffers: BufferPool,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum DecoderState {
     Handshake(Handshake),
-    Requests(Agreed),
+    Requests(NegotiatedOptions),
     /// Receiving the data of a write.
     Data {
-        agreed: Agreed,
+        negotiated: NegotiatedOptions,
         cookie: u64,
         offset: u64,
         durable: bool,
-        buffer: Buffer,
+        buffer: IoBuffer,
         filled: usize,
     },
     /// Skipping the data of a refused write.
     Skipping {
-        agreed: Agreed,
+        negotiated: NegotiatedOptions,
         cookie: u64,
         left: u32,
         error: NbdError,
-        why: &'static str,
+        reason: &'static str,
     },
-    Over,
+    Closed,
 }
 
-impl Decoder {
+impl NbdDecoder {
     /// A decoder for one connection; writes the greeting to `out`.
-    pub(crate) fn new(buffers: Buffers, out: &mut Vec<u8>) -> Self {
+    pub(crate) fn new(buffers: BufferPool, out: &mut Vec<u8>) -> Self {
         Self {
             inbox: vec![0; INBOX_BYTES].into_boxed_slice(),
             start: 0,
             end: 0,
-            stage: Stage::Handshake(Handshake::begin(out)),
+            stage: DecoderState::Handshake(Handshake::begin(out)),
             buffers,
         }
     }
 
     /// The space for the next bytes; never empty after `next` has returned `None`.
     pub(crate) fn space(&mut self) -> &mut [u8] {
-        if let Stage::Data { buffer, filled, .. } = &mut self.stage
+        if let DecoderState::Data { buffer, filled, .. } = &mut self.stage
             && self.start == self.end
             && *filled < buffer.len()
         {
@@ -97,7 +97,7 @@ impl Decoder {
 
     /// `count` bytes have been written to the space.
     pub(crate) fn filled(&mut self, count: usize) {
-        if let Stage::Data { buffer, filled, .. } = &mut self.stage
+        if let DecoderState::Data { buffer, filled, .. } = &mut self.stage
             && self.start == self.end
             && *filled < buffer.len()
         {
@@ -110,36 +110,40 @@ impl Decoder {
     }
 
     /// The next event, or `None` until more bytes arrive. Answers that have to precede it are written to `out`.
-    pub(crate) fn next(&mut self, export: &Export, out: &mut Vec<u8>) -> Result<Option<Event>, Broken> {
+    pub(crate) fn next(
+        &mut self,
+        export: &NbdExport,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<ClientEvent>, NbdProtocolError> {
         loop {
             let waiting = &self.inbox[self.start..self.end];
             match &mut self.stage {
-                Stage::Handshake(handshake) => {
+                DecoderState::Handshake(handshake) => {
                     let (taken, step) = handshake.on(waiting, export, out)?;
                     self.start += taken;
                     match step {
-                        Step::More if taken == 0 => return Ok(None),
-                        Step::More => {}
-                        Step::Ready(agreed) => {
-                            self.stage = Stage::Requests(agreed);
-                            return Ok(Some(Event::Agreed(agreed)));
+                        HandshakeStep::More if taken == 0 => return Ok(None),
+                        HandshakeStep::More => {}
+                        HandshakeStep::Ready(negotiated) => {
+                            self.stage = DecoderState::Requests(negotiated);
+                            return Ok(Some(ClientEvent::Negotiated(negotiated)));
                         }
-                        Step::Over => {
-                            self.stage = Stage::Over;
-                            return Ok(Some(Event::Aborted));
+                        HandshakeStep::Aborted => {
+                            self.stage = DecoderState::Closed;
+                            return Ok(Some(ClientEvent::Aborted));
                         }
                     }
                 }
-                Stage::Requests(agreed) => {
+                DecoderState::Requests(negotiated) => {
                     let Some((header, _)) = waiting.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-                    let header = Header::parse(header)?;
-                    let agreed = *agreed;
+                    let header = RequestHeader::parse(header)?;
+                    let negotiated = *negotiated;
                     self.start += HEADER_BYTES;
-                    if let Some(event) = self.request(&header, export, agreed) {
+                    if let Some(event) = self.request(&header, export, negotiated) {
                         return Ok(Some(event));
                     }
                 }
-                Stage::Data { cookie, offset, durable, agreed, buffer, filled } => {
+                DecoderState::Data { cookie, offset, durable, negotiated, buffer, filled } => {
                     let count = waiting.len().min(buffer.len() - *filled);
                     buffer[*filled..*filled + count].copy_from_slice(&waiting[..count]);
                     *filled += count;
@@ -147,25 +151,26 @@ impl Decoder {
                     if *filled < buffer.len() {
                         return Ok(None);
                     }
-                    let (cookie, offset, durable, agreed) = (*cookie, *offset, *durable, *agreed);
-                    let stage = std::mem::replace(&mut self.stage, Stage::Requests(agreed));
-                    let data = if let Stage::Data { buffer, .. } = stage { buffer.freeze() } else { Bytes::new() };
-                    let operation = Operation::Write { offset, data, durable };
-                    return Ok(Some(Event::Request { cookie, operation, whole: false }));
+                    let (cookie, offset, durable, negotiated) = (*cookie, *offset, *durable, *negotiated);
+                    let stage = std::mem::replace(&mut self.stage, DecoderState::Requests(negotiated));
+                    let data =
+                        if let DecoderState::Data { buffer, .. } = stage { buffer.freeze() } else { Bytes::new() };
+                    let operation = DiskOp::Write { offset, data, durable };
+                    return Ok(Some(ClientEvent::Request { cookie, operation, unfragmented: false }));
                 }
-                Stage::Skipping { agreed, cookie, left, error, why } => {
+                DecoderState::Skipping { negotiated, cookie, left, error, reason } => {
                     let skipped = u32::try_from(waiting.len()).unwrap_or(u32::MAX).min(*left);
                     self.start += skipped as usize;
                     *left -= skipped;
                     if *left > 0 {
                         return Ok(None);
                     }
-                    let event = Event::Refused { cookie: *cookie, error: *error, why };
-                    self.stage = Stage::Requests(*agreed);
+                    let event = ClientEvent::Refused { cookie: *cookie, error: *error, reason };
+                    self.stage = DecoderState::Requests(*negotiated);
                     return Ok(Some(event));
                 }
                 // Nothing may follow.
-                Stage::Over => {
+                DecoderState::Closed => {
                     self.start = self.end;
                     return Ok(None);
                 }
@@ -174,23 +179,30 @@ impl Decoder {
     }
 
     /// Evaluates a header; `None`: data follows.
-    fn request(&mut self, header: &Header, export: &Export, agreed: Agreed) -> Option<Event> {
+    fn request(
+        &mut self,
+        header: &RequestHeader,
+        export: &NbdExport,
+        negotiated: NegotiatedOptions,
+    ) -> Option<ClientEvent> {
         let cookie = header.cookie;
-        match judge(header, export, agreed) {
-            Asked::Do { operation, whole } => Some(Event::Request { cookie, operation, whole }),
-            Asked::Write { offset, bytes, durable } => {
+        match validate(header, export, negotiated) {
+            RequestAction::Execute { operation, unfragmented } => {
+                Some(ClientEvent::Request { cookie, operation, unfragmented })
+            }
+            RequestAction::Write { offset, bytes, durable } => {
                 let buffer = self.buffers.take(bytes as usize);
-                self.stage = Stage::Data { agreed, cookie, offset, durable, buffer, filled: 0 };
+                self.stage = DecoderState::Data { negotiated, cookie, offset, durable, buffer, filled: 0 };
                 None
             }
-            Asked::Refuse(error, why) if header.payload_bytes() > 0 => {
-                self.stage = Stage::Skipping { agreed, cookie, left: header.payload_bytes(), error, why };
+            RequestAction::Refuse(error, reason) if header.payload_bytes() > 0 => {
+                self.stage = DecoderState::Skipping { negotiated, cookie, left: header.payload_bytes(), error, reason };
                 None
             }
-            Asked::Refuse(error, why) => Some(Event::Refused { cookie, error, why }),
-            Asked::Disconnect => {
-                self.stage = Stage::Over;
-                Some(Event::Disconnect)
+            RequestAction::Refuse(error, reason) => Some(ClientEvent::Refused { cookie, error, reason }),
+            RequestAction::Disconnect => {
+                self.stage = DecoderState::Closed;
+                Some(ClientEvent::Disconnect)
             }
         }
     }

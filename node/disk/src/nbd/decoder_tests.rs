@@ -5,8 +5,8 @@ use crate::disk::TRANSFER_BYTES_MAX;
 
 const SIZE: u64 = 64 << 20;
 
-fn export() -> Export {
-    Export { name: "web-0".to_owned(), size: SIZE, read_only: false, fast_zeroes: true }
+fn export() -> NbdExport {
+    NbdExport { name: "web-0".to_owned(), size: SIZE, read_only: false, fast_zeroes: true }
 }
 
 fn hello() -> Vec<u8> {
@@ -27,15 +27,15 @@ fn request(command: u16, flags: u16, cookie: u64, offset: u64, bytes: u32) -> Ve
 
 /// Decodes `bytes` in pieces of these sizes, the last size repeated. Returns the events as text, the replies, and the
 /// error.
-fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<Broken>) {
+fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<NbdProtocolError>) {
     let mut out = Vec::new();
-    let mut decoder = Decoder::new(Buffers::default(), &mut out);
+    let mut decoder = NbdDecoder::new(BufferPool::default(), &mut out);
     let (mut events, mut rest) = (Vec::new(), bytes);
     let mut sizes = pieces.iter().copied().chain(std::iter::repeat(*pieces.last().unwrap_or(&usize::MAX)));
     while !rest.is_empty() {
         let space = decoder.space();
         let count = sizes.next().unwrap_or(1).max(1).min(space.len()).min(rest.len());
-        assert!(count > 0, "a decoder that waits has room for what it waits for");
+        assert!(count > 0, "a waiting decoder has buffer space");
         space[..count].copy_from_slice(&rest[..count]);
         decoder.filled(count);
         rest = &rest[count..];
@@ -43,7 +43,7 @@ fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<Broke
             match decoder.next(&export(), &mut out) {
                 Ok(Some(event)) => events.push(format!("{event:?}")),
                 Ok(None) => break,
-                Err(broken) => return (events, out, Some(broken)),
+                Err(error) => return (events, out, Some(error)),
             }
         }
     }
@@ -51,14 +51,14 @@ fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<Broke
 }
 
 #[test]
-fn a_write_comes_whole_and_what_follows_it_too() {
-    // More than the inbox holds, so that some of it is read to where it stays.
+fn large_write_and_next_request_are_decoded() {
+    // More than the inbox holds, so that part of it is read directly into its buffer.
     let data: Vec<u8> = (0..400 * 512u32).map(|n| (n % 251) as u8).collect();
     let bytes = u32::try_from(data.len()).unwrap();
     let stream = [hello(), request(1, 1, 5, 512, bytes), data.clone(), request(3, 0, 6, 0, 0)].concat();
 
     let mut out = Vec::new();
-    let mut decoder = Decoder::new(Buffers::default(), &mut out);
+    let mut decoder = NbdDecoder::new(BufferPool::default(), &mut out);
     let (mut rest, mut events) = (&stream[..], Vec::new());
     while !rest.is_empty() {
         let space = decoder.space();
@@ -71,14 +71,14 @@ fn a_write_comes_whole_and_what_follows_it_too() {
         }
     }
 
-    assert!(matches!(&events[0], Event::Agreed(handshake::Agreed { structured: true, .. })));
-    let Event::Request { cookie: 5, operation: Operation::Write { offset: 512, data: got, durable: true }, .. } =
+    assert!(matches!(&events[0], ClientEvent::Negotiated(handshake::NegotiatedOptions { structured: true, .. })));
+    let ClientEvent::Request { cookie: 5, operation: DiskOp::Write { offset: 512, data: got, durable: true }, .. } =
         &events[1]
     else {
         panic!("{:?}", events[1])
     };
     assert_eq!(got[..], data);
-    assert!(matches!(&events[2], Event::Request { cookie: 6, operation: Operation::Flush, .. }));
+    assert!(matches!(&events[2], ClientEvent::Request { cookie: 6, operation: DiskOp::Flush, .. }));
     assert_eq!(events.len(), 3);
 }
 
@@ -95,19 +95,19 @@ fn the_data_of_a_refused_write_is_skipped_even_if_it_is_larger_than_any_buffer()
     ]
     .concat();
 
-    let (events, _, broken) = decode(&stream, &[]);
+    let (events, _, error) = decode(&stream, &[]);
 
-    assert_eq!(broken, None);
+    assert_eq!(error, None);
     assert!(events[1].contains("Refused { cookie: 1, error: Invalid"), "{}", events[1]);
     assert!(events[2].contains("Refused { cookie: 2, error: NoSpace"), "{}", events[2]);
     assert!(events[3].contains("cookie: 3"), "{}", events[3]);
 }
 
 #[test]
-fn after_goodbye_nothing_is_listened_to() {
+fn input_after_disconnect_is_ignored() {
     let stream = [hello(), request(2, 0, 1, 0, 0), vec![0xff; 1000]].concat();
-    let (events, _, broken) = decode(&stream, &[7]);
-    assert_eq!((events.len(), broken), (2, None));
+    let (events, _, error) = decode(&stream, &[7]);
+    assert_eq!((events.len(), error), (2, None));
     assert_eq!(events[1], "Disconnect");
 }
 
@@ -128,7 +128,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn it_does_not_matter_in_which_pieces_the_bytes_come(
+    fn decoding_is_independent_of_fragmentation(
         requests in prop::collection::vec(any_request(), 0..8),
         noise in prop::collection::vec(any::<u8>(), 0..64),
         pieces in prop::collection::vec(1usize..70_000, 1..20),
@@ -140,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_at_all_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..2000), piece in 1usize..100) {
+    fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..2000), piece in 1usize..100) {
         decode(&bytes, &[piece]);
         decode(&[&3u32.to_be_bytes()[..], &bytes].concat(), &[piece]);
         decode(&[hello(), bytes].concat(), &[piece]);

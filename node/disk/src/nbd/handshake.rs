@@ -1,13 +1,13 @@
-//! The handshake before the first request: selects the export and negotiates options. Pure: bytes in, bytes out.
+//! NBD handshake: selects the export and negotiates options. Pure: bytes in, bytes out.
 //!
 //! ```text
-//!   greeting --> flags --> option, answer, option, answer ... --+--> GO, or an export by name: requests begin
-//!                                                               +--> ABORT
-//!                                                               '--> nonsense: Broken
+//!   greeting --> flags --> option, reply, option, reply ... --+--> GO, or an export by name: requests begin
+//!                                                             +--> ABORT
+//!                                                             '--> invalid input: protocol error
 //! ```
 
 use super::{
-    Broken, Export,
+    NbdExport, NbdProtocolError,
     proto::{
         BASE_ALLOCATION, BASE_ALLOCATION_ID, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, GREETING_MAGIC, OPTION_MAGIC,
         OPTION_REPLY_MAGIC, STRING_BYTES_MAX, answer, info, option, transmission,
@@ -28,7 +28,7 @@ const _: () = assert!(OPTION_BYTES_MAX > 2 * STRING_BYTES_MAX, "a name and a que
 
 /// The negotiated options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Agreed {
+pub(crate) struct NegotiatedOptions {
     /// Replies are structured.
     pub(crate) structured: bool,
     /// The client may ask for allocated ranges.
@@ -38,14 +38,14 @@ pub(crate) struct Agreed {
 /// The state of the handshake.
 #[derive(Debug)]
 pub(crate) struct Handshake {
-    stage: Stage,
-    agreed: Agreed,
+    stage: HandshakeState,
+    negotiated: NegotiatedOptions,
     no_zeroes: bool,
     options: usize,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum HandshakeState {
     Flags,
     Options,
     /// Skipping the rest of an option that is too long.
@@ -57,13 +57,13 @@ enum Stage {
 
 /// The result of processing some bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum HandshakeStep {
     /// More bytes are needed.
     More,
     /// Requests begin with the next byte.
-    Ready(Agreed),
+    Ready(NegotiatedOptions),
     /// The client has given up.
-    Over,
+    Aborted,
 }
 
 impl Handshake {
@@ -72,79 +72,91 @@ impl Handshake {
         out.extend(GREETING_MAGIC.to_be_bytes());
         out.extend(OPTION_MAGIC.to_be_bytes());
         out.extend((FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
-        Self { stage: Stage::Flags, agreed: Agreed::default(), no_zeroes: false, options: 0 }
+        Self { stage: HandshakeState::Flags, negotiated: NegotiatedOptions::default(), no_zeroes: false, options: 0 }
     }
 
     /// Processes one element at the front of `bytes`. Returns its length, 0 if it is incomplete, and the result.
-    pub(crate) fn on(&mut self, bytes: &[u8], export: &Export, out: &mut Vec<u8>) -> Result<(usize, Step), Broken> {
+    pub(crate) fn on(
+        &mut self,
+        bytes: &[u8],
+        export: &NbdExport,
+        out: &mut Vec<u8>,
+    ) -> Result<(usize, HandshakeStep), NbdProtocolError> {
         match self.stage {
-            Stage::Flags => {
-                let Some((flags, _)) = bytes.split_first_chunk::<4>() else { return Ok((0, Step::More)) };
+            HandshakeState::Flags => {
+                let Some((flags, _)) = bytes.split_first_chunk::<4>() else { return Ok((0, HandshakeStep::More)) };
                 let flags = u32::from_be_bytes(*flags);
                 if flags & !u32::from(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES) != 0 {
-                    return Err(Broken::ClientFlags { flags });
+                    return Err(NbdProtocolError::ClientFlags { flags });
                 }
                 self.no_zeroes = flags & u32::from(FLAG_NO_ZEROES) != 0;
-                self.stage = Stage::Options;
-                Ok((4, Step::More))
+                self.stage = HandshakeState::Options;
+                Ok((4, HandshakeStep::More))
             }
-            Stage::Skipping { option, bytes: left } => {
+            HandshakeState::Skipping { option, bytes: left } => {
                 let skipped = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(left);
                 let left = left - skipped;
-                self.stage = if left > 0 { Stage::Skipping { option, bytes: left } } else { Stage::Options };
+                self.stage =
+                    if left > 0 { HandshakeState::Skipping { option, bytes: left } } else { HandshakeState::Options };
                 if left == 0 {
                     reply(out, option, answer::ERR_TOO_BIG, b"so long an option is not read");
                 }
-                Ok((skipped as usize, Step::More))
+                Ok((skipped as usize, HandshakeStep::More))
             }
-            Stage::Options => {
+            HandshakeState::Options => {
                 let Some((header, rest)) = bytes.split_first_chunk::<OPTION_HEADER_BYTES>() else {
-                    return Ok((0, Step::More));
+                    return Ok((0, HandshakeStep::More));
                 };
-                let mut fields = Fields(header);
+                let mut fields = FieldReader(header);
                 let (magic, option, length) = (fields.u64(), fields.u32(), fields.u32());
                 if magic != Some(OPTION_MAGIC) {
-                    return Err(Broken::OptionMagic);
+                    return Err(NbdProtocolError::OptionMagic);
                 }
-                let (Some(option), Some(length)) = (option, length) else { return Ok((0, Step::More)) };
+                let (Some(option), Some(length)) = (option, length) else { return Ok((0, HandshakeStep::More)) };
                 if length as usize > OPTION_BYTES_MAX {
                     self.count()?;
                     if option == option::EXPORT_NAME {
-                        return Err(Broken::LongName { bytes: length });
+                        return Err(NbdProtocolError::LongName { bytes: length });
                     }
                     self.unselect(option);
-                    self.stage = Stage::Skipping { option, bytes: length };
-                    return Ok((OPTION_HEADER_BYTES, Step::More));
+                    self.stage = HandshakeState::Skipping { option, bytes: length };
+                    return Ok((OPTION_HEADER_BYTES, HandshakeStep::More));
                 }
-                let Some(data) = rest.get(..length as usize) else { return Ok((0, Step::More)) };
+                let Some(data) = rest.get(..length as usize) else { return Ok((0, HandshakeStep::More)) };
                 self.count()?;
                 Ok((OPTION_HEADER_BYTES + data.len(), self.option(option, data, export, out)?))
             }
         }
     }
 
-    fn count(&mut self) -> Result<(), Broken> {
+    fn count(&mut self) -> Result<(), NbdProtocolError> {
         self.options += 1;
-        if self.options > OPTIONS_MAX { Err(Broken::TooManyOptions { max: OPTIONS_MAX }) } else { Ok(()) }
+        if self.options > OPTIONS_MAX { Err(NbdProtocolError::TooManyOptions { max: OPTIONS_MAX }) } else { Ok(()) }
     }
 
-    fn option(&mut self, option: u32, data: &[u8], export: &Export, out: &mut Vec<u8>) -> Result<Step, Broken> {
+    fn option(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        export: &NbdExport,
+        out: &mut Vec<u8>,
+    ) -> Result<HandshakeStep, NbdProtocolError> {
         match option {
             option::EXPORT_NAME => {
                 // This option is the only one whose refusal has no message.
-                if !export.is_called(data) {
-                    return Err(Broken::UnknownExport { name: String::from_utf8_lossy(data).into_owned() });
+                if !export.matches_name(data) {
+                    return Err(NbdProtocolError::UnknownExport { name: String::from_utf8_lossy(data).into_owned() });
                 }
                 out.extend(export.size.to_be_bytes());
                 out.extend(self.flags(export).to_be_bytes());
                 if !self.no_zeroes {
                     out.extend([0; 124]);
                 }
-                return Ok(Step::Ready(self.agreed));
+                return Ok(HandshakeStep::Ready(self.negotiated));
             }
             option::ABORT => {
                 reply(out, option, answer::ACK, &[]);
-                return Ok(Step::Over);
+                return Ok(HandshakeStep::Aborted);
             }
             option::INFO | option::GO => return Ok(self.info(option, data, export, out)),
             option::LIST if data.is_empty() => {
@@ -154,7 +166,7 @@ impl Handshake {
                 reply(out, option, answer::ACK, &[]);
             }
             option::STRUCTURED_REPLY if data.is_empty() => {
-                self.agreed.structured = true;
+                self.negotiated.structured = true;
                 reply(out, option, answer::ACK, &[]);
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.contexts(option, data, export, out),
@@ -166,65 +178,65 @@ impl Handshake {
             }
             _ => reply(out, option, answer::ERR_UNSUPPORTED, b"unknown option"),
         }
-        Ok(Step::More)
+        Ok(HandshakeStep::More)
     }
 
-    fn info(&self, option: u32, data: &[u8], export: &Export, out: &mut Vec<u8>) -> Step {
-        let mut fields = Fields(data);
-        let wishes = fields.string().zip(fields.u16()).and_then(|(name, count)| {
-            let wishes: Option<Vec<u16>> = (0..count).map(|_| fields.u16()).collect();
-            wishes.filter(|_| fields.0.is_empty()).map(|wishes| (name, wishes))
+    fn info(&self, option: u32, data: &[u8], export: &NbdExport, out: &mut Vec<u8>) -> HandshakeStep {
+        let mut fields = FieldReader(data);
+        let requests = fields.string().zip(fields.u16()).and_then(|(name, count)| {
+            let requests: Option<Vec<u16>> = (0..count).map(|_| fields.u16()).collect();
+            requests.filter(|_| fields.0.is_empty()).map(|requests| (name, requests))
         });
-        let Some((name, wishes)) = wishes else {
+        let Some((name, requests)) = requests else {
             reply(out, option, answer::ERR_INVALID, b"an export's name and a list of wishes were expected");
-            return Step::More;
+            return HandshakeStep::More;
         };
-        if !export.is_called(name) {
+        if !export.matches_name(name) {
             reply(out, option, answer::ERR_UNKNOWN, b"there is no such export");
-            return Step::More;
+            return HandshakeStep::More;
         }
-        let mut fact = Vec::from(info::EXPORT.to_be_bytes());
-        fact.extend(export.size.to_be_bytes());
-        fact.extend(self.flags(export).to_be_bytes());
-        reply(out, option, answer::INFO, &fact);
-        if wishes.contains(&info::NAME) {
-            let mut fact = Vec::from(info::NAME.to_be_bytes());
-            fact.extend(export.name.as_bytes());
-            reply(out, option, answer::INFO, &fact);
+        let mut payload = Vec::from(info::EXPORT.to_be_bytes());
+        payload.extend(export.size.to_be_bytes());
+        payload.extend(self.flags(export).to_be_bytes());
+        reply(out, option, answer::INFO, &payload);
+        if requests.contains(&info::NAME) {
+            let mut payload = Vec::from(info::NAME.to_be_bytes());
+            payload.extend(export.name.as_bytes());
+            reply(out, option, answer::INFO, &payload);
         }
-        let mut fact = Vec::from(info::BLOCK_SIZE.to_be_bytes());
+        let mut payload = Vec::from(info::BLOCK_SIZE.to_be_bytes());
         for bytes in [SECTOR_BYTES, BLOCK_BYTES, TRANSFER_BYTES_MAX] {
-            fact.extend(bytes.to_be_bytes());
+            payload.extend(bytes.to_be_bytes());
         }
-        reply(out, option, answer::INFO, &fact);
+        reply(out, option, answer::INFO, &payload);
         reply(out, option, answer::ACK, &[]);
-        if option == option::GO { Step::Ready(self.agreed) } else { Step::More }
+        if option == option::GO { HandshakeStep::Ready(self.negotiated) } else { HandshakeStep::More }
     }
 
     /// Every new selection of contexts replaces the previous one, even if it is refused.
     fn unselect(&mut self, option: u32) {
         if option == option::SET_META_CONTEXT {
-            self.agreed.allocation = false;
+            self.negotiated.allocation = false;
         }
     }
 
-    fn contexts(&mut self, option: u32, data: &[u8], export: &Export, out: &mut Vec<u8>) {
+    fn contexts(&mut self, option: u32, data: &[u8], export: &NbdExport, out: &mut Vec<u8>) {
         self.unselect(option);
-        if !self.agreed.structured {
+        if !self.negotiated.structured {
             return reply(out, option, answer::ERR_INVALID, b"structured replies come first");
         }
-        let mut fields = Fields(data);
-        let asked = fields.string().zip(fields.u32()).and_then(|(name, count)| {
+        let mut fields = FieldReader(data);
+        let parsed = fields.string().zip(fields.u32()).and_then(|(name, count)| {
             if count as usize > QUERIES_MAX {
                 return None;
             }
             let queries: Option<Vec<&[u8]>> = (0..count).map(|_| fields.string()).collect();
             queries.filter(|_| fields.0.is_empty()).map(|queries| (name, queries))
         });
-        let Some((name, queries)) = asked else {
+        let Some((name, queries)) = parsed else {
             return reply(out, option, answer::ERR_INVALID, b"an export's name and a list of queries were expected");
         };
-        if !export.is_called(name) {
+        if !export.matches_name(name) {
             return reply(out, option, answer::ERR_UNKNOWN, b"there is no such export");
         }
         let listing = option == option::LIST_META_CONTEXT;
@@ -238,24 +250,24 @@ impl Handshake {
             reply(out, option, answer::META_CONTEXT, &context);
         }
         if !listing {
-            self.agreed.allocation = chosen;
+            self.negotiated.allocation = chosen;
         }
         reply(out, option, answer::ACK, &[]);
     }
 
-    fn flags(&self, export: &Export) -> u16 {
+    fn flags(&self, export: &NbdExport) -> u16 {
         let mut flags = transmission::HAS_FLAGS
             | transmission::SEND_FLUSH
             | transmission::SEND_FUA
             | transmission::SEND_TRIM
             | transmission::SEND_WRITE_ZEROES;
-        let ifs = [
+        let optional = [
             (export.read_only, transmission::READ_ONLY),
             (export.fast_zeroes, transmission::SEND_FAST_ZERO),
-            (self.agreed.structured, transmission::SEND_DF),
+            (self.negotiated.structured, transmission::SEND_DF),
         ];
-        for (holds, flag) in ifs {
-            if holds {
+        for (enabled, flag) in optional {
+            if enabled {
                 flags |= flag;
             }
         }
@@ -264,7 +276,7 @@ impl Handshake {
 }
 
 fn be32(length: usize) -> [u8; 4] {
-    u32::try_from(length).expect("nothing said here is that long").to_be_bytes()
+    u32::try_from(length).expect("handshake messages are short").to_be_bytes()
 }
 
 fn reply(out: &mut Vec<u8>, option: u32, kind: u32, data: &[u8]) {
@@ -276,9 +288,9 @@ fn reply(out: &mut Vec<u8>, option: u32, kind: u32, data: &[u8]) {
 }
 
 /// Reads fields from the front of an option's data.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (array, rest) = self.0.split_first_chunk()?;
         self.0 = rest;

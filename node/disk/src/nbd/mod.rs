@@ -26,12 +26,12 @@ mod request;
 mod server;
 
 #[cfg(feature = "fuzzing")]
-pub(crate) use self::decoder::{Decoder, Event, INBOX_BYTES};
-pub use self::server::{BYTES_IN_FLIGHT_MAX, End, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve};
+pub(crate) use self::decoder::{ClientEvent, INBOX_BYTES, NbdDecoder};
+pub use self::server::{BYTES_IN_FLIGHT_MAX, NbdExit, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve};
 
 /// The export that the client is offered.
 #[derive(Debug, Clone)]
-pub(crate) struct Export {
+pub(crate) struct NbdExport {
     pub(crate) name: String,
     /// Size, in bytes.
     pub(crate) size: u64,
@@ -39,24 +39,24 @@ pub(crate) struct Export {
     pub(crate) fast_zeroes: bool,
 }
 
-impl Export {
+impl NbdExport {
     /// True for its name, and for an empty one.
-    fn is_called(&self, name: &[u8]) -> bool {
+    fn matches_name(&self, name: &[u8]) -> bool {
         name.is_empty() || name == self.name.as_bytes()
     }
 }
 
 /// The client violated the protocol, and the start of its next message is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum NbdProtocolError {
     /// It has flags that this server does not know.
-    #[error("the client has flags {flags:#x}, of which this server knows 0x3")]
+    #[error("the client sent flags {flags:#x}, but this server supports only 0x3")]
     ClientFlags {
         /// All of its flags.
         flags: u32,
     },
     /// An option does not begin with its magic number.
-    #[error("the client sent something that is no option")]
+    #[error("the client sent an option with a bad magic number")]
     OptionMagic,
     /// It sends too many options.
     #[error("the client sent more than {max} options")]
@@ -65,18 +65,18 @@ pub enum Broken {
         max: usize,
     },
     /// It asked for an unknown export by an old option, which has no way to refuse.
-    #[error("the client asked for an export '{name}', which is not here")]
+    #[error("the client requested unknown export '{name}'")]
     UnknownExport {
         /// The requested name.
         name: String,
     },
     /// The same, with a name above the maximum length.
-    #[error("the client asked for an export by a name of {bytes} bytes")]
+    #[error("the client sent an oversized export name of {bytes} bytes")]
     LongName {
         /// Length of the name.
         bytes: u32,
     },
     /// A request does not begin with its magic number.
-    #[error("the client sent something that is no request")]
+    #[error("the client sent a request with a bad magic number")]
     RequestMagic,
 }

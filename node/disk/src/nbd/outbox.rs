@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io::IoSlice};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::proto::{BASE_ALLOCATION_ID, CHUNK_MAGIC, NbdError, SIMPLE_REPLY_MAGIC, STATE_HOLE_AND_ZERO, chunk};
-use crate::disk::{Extent, Piece};
+use crate::disk::{Extent, ReadSegment};
 
 /// Maximum number of parts written in one call.
 pub(crate) const SLICES_MAX: usize = 64;
@@ -15,53 +15,53 @@ const ZEROES_BYTES: usize = 64 << 10;
 /// Size of the blocks in which memory for headers is allocated, in bytes.
 const HEADERS_BYTES: usize = 4096;
 
-/// See the module's text.
+/// Encoded NBD replies that wait to be written to the socket.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
+pub(crate) struct ReplyQueue {
     ready: VecDeque<Bytes>,
     /// Headers at the end of the queue, to which further headers are appended.
     headers: BytesMut,
     bytes: usize,
 }
 
-impl Outbox {
+impl ReplyQueue {
     /// Number of waiting bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Appends a message of the handshake.
-    pub(crate) fn say(&mut self, words: &[u8]) {
-        self.header(words.len()).put_slice(words);
+    pub(crate) fn push_raw(&mut self, message: &[u8]) {
+        self.header(message.len()).put_slice(message);
     }
 
     /// Appends a reply without data.
-    pub(crate) fn done(&mut self, cookie: u64) {
+    pub(crate) fn push_ok(&mut self, cookie: u64) {
         self.simple(cookie, 0);
     }
 
     /// Appends an error reply, with a message if the protocol permits that.
-    pub(crate) fn failed(&mut self, structured: bool, cookie: u64, error: NbdError, why: &str) {
+    pub(crate) fn push_error(&mut self, structured: bool, cookie: u64, error: NbdError, reason: &str) {
         if !structured {
             return self.simple(cookie, error.code());
         }
-        let why = &why.as_bytes()[..why.len().min(256)];
-        self.chunk(chunk::FLAG_DONE, chunk::ERROR, cookie, 6 + why.len());
-        let payload = self.header(6 + why.len());
+        let reason = &reason.as_bytes()[..reason.len().min(256)];
+        self.chunk(chunk::FLAG_DONE, chunk::ERROR, cookie, 6 + reason.len());
+        let payload = self.header(6 + reason.len());
         payload.put_u32(error.code());
-        payload.put_u16(u16::try_from(why.len()).expect("cut to 256"));
-        payload.put_slice(why);
+        payload.put_u16(u16::try_from(reason.len()).expect("cut to 256"));
+        payload.put_slice(reason);
     }
 
     /// Appends the data of a read, as one simple reply.
-    pub(crate) fn read_simple(&mut self, cookie: u64, pieces: Vec<Piece>) {
+    pub(crate) fn read_simple(&mut self, cookie: u64, pieces: Vec<ReadSegment>) {
         self.simple(cookie, 0);
         pieces.into_iter().for_each(|piece| self.piece(piece));
     }
 
-    /// Appends the data of a read at `offset`, as chunks; as a single one if `whole`.
-    pub(crate) fn read_chunks(&mut self, cookie: u64, mut offset: u64, whole: bool, pieces: Vec<Piece>) {
-        if whole {
+    /// Appends the data of a read at `offset`, as chunks; as a single one if `unfragmented`.
+    pub(crate) fn read_chunks(&mut self, cookie: u64, mut offset: u64, unfragmented: bool, pieces: Vec<ReadSegment>) {
+        if unfragmented {
             let bytes: usize = pieces.iter().map(|piece| piece.bytes() as usize).sum();
             self.chunk(chunk::FLAG_DONE, chunk::OFFSET_DATA, cookie, 8 + bytes);
             self.header(8).put_u64(offset);
@@ -72,12 +72,12 @@ impl Outbox {
             let flags = if index == last { chunk::FLAG_DONE } else { 0 };
             let bytes = piece.bytes();
             match piece {
-                Piece::Data(_) => {
+                ReadSegment::Data(_) => {
                     self.chunk(flags, chunk::OFFSET_DATA, cookie, 8 + bytes as usize);
                     self.header(8).put_u64(offset);
                     self.piece(piece);
                 }
-                Piece::Zeroes(_) => {
+                ReadSegment::Zeroes(_) => {
                     self.chunk(flags, chunk::OFFSET_HOLE, cookie, 12);
                     let payload = self.header(12);
                     payload.put_u64(offset);
@@ -95,7 +95,7 @@ impl Outbox {
         let payload = self.header(bytes);
         payload.put_u32(BASE_ALLOCATION_ID);
         for extent in extents {
-            payload.put_u32(u32::try_from(extent.bytes).expect("no longer than what was asked about"));
+            payload.put_u32(u32::try_from(extent.bytes).expect("no longer than the requested range"));
             payload.put_u32(if extent.data { 0 } else { STATE_HOLE_AND_ZERO });
         }
     }
@@ -108,7 +108,7 @@ impl Outbox {
     }
 
     /// Removes `count` written bytes.
-    pub(crate) fn written(&mut self, mut count: usize) {
+    pub(crate) fn consume(&mut self, mut count: usize) {
         self.bytes -= count;
         while let Some(part) = self.ready.front_mut() {
             if count < part.len() {
@@ -150,14 +150,14 @@ impl Outbox {
         &mut self.headers
     }
 
-    fn piece(&mut self, piece: Piece) {
+    fn piece(&mut self, piece: ReadSegment) {
         if !self.headers.is_empty() {
             self.ready.push_back(self.headers.split().freeze());
         }
         self.bytes += piece.bytes() as usize;
         match piece {
-            Piece::Data(data) => self.ready.push_back(data),
-            Piece::Zeroes(bytes) => {
+            ReadSegment::Data(data) => self.ready.push_back(data),
+            ReadSegment::Zeroes(bytes) => {
                 let mut left = bytes as usize;
                 while left > 0 {
                     let part = left.min(ZEROES_BYTES);

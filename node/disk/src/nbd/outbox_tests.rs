@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Everything, written in steps of `step` bytes.
-fn drain(outbox: &mut Outbox, step: usize) -> Vec<u8> {
+fn drain(outbox: &mut ReplyQueue, step: usize) -> Vec<u8> {
     let mut wire = Vec::new();
     while outbox.bytes() > 0 {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -12,7 +12,7 @@ fn drain(outbox: &mut Outbox, step: usize) -> Vec<u8> {
         assert!(!front.is_empty(), "there is something to write");
         let count = step.min(front.len());
         wire.extend(&front[..count]);
-        outbox.written(count);
+        outbox.consume(count);
     }
     wire
 }
@@ -23,12 +23,12 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn replies_without_data() {
-    let mut outbox = Outbox::default();
-    outbox.done(0x0102_0304_0506_0708);
-    outbox.failed(false, 9, NbdError::NoSpace, "not said");
+    let mut outbox = ReplyQueue::default();
+    outbox.push_ok(0x0102_0304_0506_0708);
+    outbox.push_error(false, 9, NbdError::NoSpace, "not said");
     assert_eq!(hex(&drain(&mut outbox, 7)), "67446698000000000102030405060708674466980000001c0000000000000009");
 
-    outbox.failed(true, 9, NbdError::Io, "why");
+    outbox.push_error(true, 9, NbdError::Io, "why");
     assert_eq!(
         hex(&drain(&mut outbox, 99)),
         "668e33ef0001800100000000000000090000000900000005000377\
@@ -37,10 +37,15 @@ fn replies_without_data() {
 }
 
 #[test]
-fn a_read_with_a_hole_in_it_three_ways() {
-    let pieces =
-        || vec![Piece::Data(Bytes::from_static(b"ab")), Piece::Zeroes(3), Piece::Data(Bytes::from_static(b"c"))];
-    let mut outbox = Outbox::default();
+fn sparse_read_has_three_encodings() {
+    let pieces = || {
+        vec![
+            ReadSegment::Data(Bytes::from_static(b"ab")),
+            ReadSegment::Zeroes(3),
+            ReadSegment::Data(Bytes::from_static(b"c")),
+        ]
+    };
+    let mut outbox = ReplyQueue::default();
 
     outbox.read_simple(1, pieces());
     assert_eq!(hex(&drain(&mut outbox, 99)), "67446698000000000000000000000001616200000063");
@@ -60,7 +65,7 @@ fn a_read_with_a_hole_in_it_three_ways() {
 
 #[test]
 fn extents() {
-    let mut outbox = Outbox::default();
+    let mut outbox = ReplyQueue::default();
     outbox.extents(1, &[Extent { bytes: 4096, data: true }, Extent { bytes: 512, data: false }]);
     let expected = "668e33ef00010005000000000000000100000014000000010000100000000000\
          0000020000000003";
@@ -71,20 +76,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn whatever_the_socket_takes_at_a_time_the_bytes_are_the_same(
+    fn partial_writes_yield_the_same_bytes(
         replies in prop::collection::vec((any::<bool>(), 1usize..20_000), 1..40),
         step in 500usize..100_000,
     ) {
-        let fill = |outbox: &mut Outbox| for (index, (data, bytes)) in replies.iter().enumerate() {
+        let fill = |outbox: &mut ReplyQueue| for (index, (data, bytes)) in replies.iter().enumerate() {
             let byte = u8::try_from(index).unwrap();
             if *data {
-                let pieces = vec![Piece::Data(vec![byte; *bytes / 10 + 1].into()), Piece::Zeroes(u32::try_from(*bytes).unwrap())];
+                let pieces = vec![ReadSegment::Data(vec![byte; *bytes / 10 + 1].into()), ReadSegment::Zeroes(u32::try_from(*bytes).unwrap())];
                 outbox.read_simple(index as u64, pieces);
             } else {
-                outbox.done(index as u64);
+                outbox.push_ok(index as u64);
             }
         };
-        let (mut a, mut b) = (Outbox::default(), Outbox::default());
+        let (mut a, mut b) = (ReplyQueue::default(), ReplyQueue::default());
         fill(&mut a);
         fill(&mut b);
         prop_assert_eq!(a.bytes(), b.bytes());

@@ -1,4 +1,4 @@
-//! The part of the NBD server with the socket.
+//! The NBD server's socket I/O loop.
 
 use std::{
     future::poll_fn,
@@ -16,15 +16,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Broken, Export,
-    decoder::{Decoder, Event},
-    handshake::Agreed,
-    outbox::{Outbox, SLICES_MAX},
+    NbdExport, NbdProtocolError,
+    decoder::{ClientEvent, NbdDecoder},
+    handshake::NegotiatedOptions,
+    outbox::{ReplyQueue, SLICES_MAX},
     proto::NbdError,
 };
 use crate::{
-    buffers::Buffers,
-    disk::{Completion, Disk, DiskError, Operation, Outcome, Piece, TRANSFER_BYTES_MAX, Tag},
+    buffers::BufferPool,
+    disk::{Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag, ReadSegment, TRANSFER_BYTES_MAX},
 };
 
 /// Maximum number of requests in flight; QEMU has 16.
@@ -45,10 +45,10 @@ pub struct ServeOptions {
 
 /// The reason why serving has ended. All operations of the disk have ended, too.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum End {
+pub enum NbdExit {
     /// The client has disconnected in an orderly way.
-    #[error("the client said goodbye")]
-    Left,
+    #[error("the client disconnected")]
+    Disconnected,
     /// The client closed the connection without a disconnect request.
     #[error("the client closed the connection")]
     Closed,
@@ -56,8 +56,8 @@ pub enum End {
     #[error("the server was stopped")]
     Stopped,
     /// The client violated the protocol.
-    #[error("the client broke the protocol")]
-    Broken(#[source] Broken),
+    #[error("the client violated the protocol")]
+    Protocol(#[source] NbdProtocolError),
     /// The socket failed.
     #[error("the socket failed")]
     Socket(#[source] Arc<io::Error>),
@@ -70,8 +70,8 @@ pub async fn serve<D: Disk + ?Sized>(
     disk: &mut D,
     options: &ServeOptions,
     stop: &CancellationToken,
-) -> End {
-    let export = Export {
+) -> NbdExit {
+    let export = NbdExport {
         name: options.name.clone(),
         size: disk.size(),
         read_only: options.read_only,
@@ -81,9 +81,9 @@ pub async fn serve<D: Disk + ?Sized>(
     let mut stopped = pin!(stop.cancelled());
     poll_fn(|cx| {
         if connection.end.is_none() && stopped.as_mut().poll(cx).is_ready() {
-            connection.end = Some(End::Stopped);
+            connection.end = Some(NbdExit::Stopped);
         }
-        connection.turn(cx)
+        connection.poll_io(cx)
     })
     .await
 }
@@ -91,83 +91,83 @@ pub async fn serve<D: Disk + ?Sized>(
 struct Connection<'a, D: ?Sized> {
     stream: UnixStream,
     disk: &'a mut D,
-    export: Export,
-    decoder: Decoder,
-    agreed: Agreed,
-    in_flight: Slab<InFlight>,
+    export: NbdExport,
+    decoder: NbdDecoder,
+    negotiated: NegotiatedOptions,
+    in_flight: Slab<PendingRequest>,
     bytes_in_flight: usize,
-    done: Vec<Completion>,
-    outbox: Outbox,
+    done: Vec<IoCompletion>,
+    outbox: ReplyQueue,
     /// Nothing more is read; serving ends when everything is answered.
-    end: Option<End>,
+    end: Option<NbdExit>,
     /// Nothing more can be written.
-    deaf: bool,
+    write_closed: bool,
 }
 
 /// The part of a request that its reply needs.
-struct InFlight {
+struct PendingRequest {
     cookie: u64,
     offset: u64,
     /// Number of data bytes, in or out.
     bytes: u32,
-    whole: bool,
+    unfragmented: bool,
     read: bool,
 }
 
 impl<'a, D: Disk + ?Sized> Connection<'a, D> {
-    fn new(stream: UnixStream, disk: &'a mut D, export: Export) -> Self {
+    fn new(stream: UnixStream, disk: &'a mut D, export: NbdExport) -> Self {
         let mut greeting = Vec::new();
-        let decoder = Decoder::new(Buffers::default(), &mut greeting);
-        let mut outbox = Outbox::default();
-        outbox.say(&greeting);
+        let decoder = NbdDecoder::new(BufferPool::default(), &mut greeting);
+        let mut outbox = ReplyQueue::default();
+        outbox.push_raw(&greeting);
         Self {
             stream,
             disk,
             export,
             decoder,
-            agreed: Agreed::default(),
+            negotiated: NegotiatedOptions::default(),
             in_flight: Slab::with_capacity(REQUESTS_IN_FLIGHT_MAX),
             bytes_in_flight: 0,
             done: Vec::new(),
             outbox,
             end: None,
-            deaf: false,
+            write_closed: false,
         }
     }
 
     /// Does everything that can be done now.
-    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<NbdExit> {
         loop {
-            let mut moved = self.take(cx);
-            moved |= self.complete(cx);
-            moved |= self.write(cx);
-            let all_answered = self.in_flight.is_empty() && (self.outbox.bytes() == 0 || self.deaf);
+            let mut progress = self.read_requests(cx);
+            progress |= self.complete(cx);
+            progress |= self.write(cx);
+            let all_answered = self.in_flight.is_empty() && (self.outbox.bytes() == 0 || self.write_closed);
             if all_answered && let Some(end) = self.end.take() {
                 return Poll::Ready(end);
             }
-            if !moved {
+            if !progress {
                 return Poll::Pending;
             }
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX
             && self.bytes_in_flight + self.outbox.bytes() < BYTES_IN_FLIGHT_MAX
     }
 
     /// Reads once, and passes requests to the disk. `true` if there were any.
-    fn take(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut moved = false;
+    fn read_requests(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut progress = false;
         // Requests that waited in the inbox because of the limits come first.
-        moved |= self.decode();
-        if self.end.is_some() || !self.has_room() {
-            return moved;
+        progress |= self.decode();
+        if self.end.is_some() || !self.has_capacity() {
+            return progress;
         }
         let mut space = ReadBuf::new(self.decoder.space());
         match Pin::new(&mut self.stream).poll_read(cx, &mut space) {
-            Poll::Pending => return moved,
-            Poll::Ready(Ok(())) if space.filled().is_empty() => self.end = Some(End::Closed),
+            Poll::Pending => return progress,
+            Poll::Ready(Ok(())) if space.filled().is_empty() => self.end = Some(NbdExit::Closed),
             Poll::Ready(Ok(())) => {
                 let count = space.filled().len();
                 self.decoder.filled(count);
@@ -180,45 +180,47 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
 
     /// Passes complete requests from the inbox to the disk, within the limits. `true` if there were any.
     fn decode(&mut self) -> bool {
-        let (mut moved, mut words) = (false, Vec::new());
-        while self.end.is_none() && self.has_room() {
-            let next = self.decoder.next(&self.export, &mut words);
-            if !words.is_empty() {
-                self.outbox.say(&words);
-                words.clear();
-                moved = true;
+        let (mut progress, mut replies) = (false, Vec::new());
+        while self.end.is_none() && self.has_capacity() {
+            let next = self.decoder.next(&self.export, &mut replies);
+            if !replies.is_empty() {
+                self.outbox.push_raw(&replies);
+                replies.clear();
+                progress = true;
             }
             match next {
                 Ok(Some(event)) => self.on(event),
                 Ok(None) => break,
-                Err(broken) => self.end = Some(End::Broken(broken)),
+                Err(error) => self.end = Some(NbdExit::Protocol(error)),
             }
-            moved = true;
+            progress = true;
         }
-        moved
+        progress
     }
 
-    fn on(&mut self, event: Event) {
+    fn on(&mut self, event: ClientEvent) {
         match event {
-            Event::Agreed(agreed) => self.agreed = agreed,
-            Event::Request { cookie, operation, whole } => self.submit(cookie, operation, whole),
-            Event::Refused { cookie, error, why } => self.outbox.failed(self.agreed.structured, cookie, error, why),
-            Event::Disconnect | Event::Aborted => self.end = Some(End::Left),
+            ClientEvent::Negotiated(negotiated) => self.negotiated = negotiated,
+            ClientEvent::Request { cookie, operation, unfragmented } => self.submit(cookie, operation, unfragmented),
+            ClientEvent::Refused { cookie, error, reason } => {
+                self.outbox.push_error(self.negotiated.structured, cookie, error, reason)
+            }
+            ClientEvent::Disconnect | ClientEvent::Aborted => self.end = Some(NbdExit::Disconnected),
         }
     }
 
-    fn submit(&mut self, cookie: u64, operation: Operation, whole: bool) {
+    fn submit(&mut self, cookie: u64, operation: DiskOp, unfragmented: bool) {
         let (offset, bytes, read) = match &operation {
-            Operation::Read { offset, bytes } => (*offset, *bytes, true),
-            Operation::Write { offset, data, .. } => (*offset, Piece::Data(data.clone()).bytes(), false),
-            Operation::WriteZeroes { offset, .. }
-            | Operation::Trim { offset, .. }
-            | Operation::BlockStatus { offset, .. } => (*offset, 0, false),
-            Operation::Flush => (0, 0, false),
+            DiskOp::Read { offset, bytes } => (*offset, *bytes, true),
+            DiskOp::Write { offset, data, .. } => (*offset, ReadSegment::Data(data.clone()).bytes(), false),
+            DiskOp::WriteZeroes { offset, .. } | DiskOp::Trim { offset, .. } | DiskOp::BlockStatus { offset, .. } => {
+                (*offset, 0, false)
+            }
+            DiskOp::Flush => (0, 0, false),
         };
         self.bytes_in_flight += bytes as usize;
-        let key = self.in_flight.insert(InFlight { cookie, offset, bytes, whole, read });
-        self.disk.submit(Tag(key as u64), operation);
+        let key = self.in_flight.insert(PendingRequest { cookie, offset, bytes, unfragmented, read });
+        self.disk.submit(IoTag(key as u64), operation);
     }
 
     /// Begins submitted operations, and encodes replies. `true` if there were any.
@@ -228,8 +230,8 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
             return false;
         }
         let mut done = std::mem::take(&mut self.done);
-        for Completion { tag, result } in done.drain(..) {
-            let key = usize::try_from(tag.0).expect("it was a slot's number");
+        for IoCompletion { tag, result } in done.drain(..) {
+            let key = usize::try_from(tag.0).expect("the tag is a slot index");
             let request = self.in_flight.remove(key);
             self.bytes_in_flight -= request.bytes as usize;
             self.reply(&request, result);
@@ -238,33 +240,33 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
         true
     }
 
-    fn reply(&mut self, request: &InFlight, result: Result<Outcome, DiskError>) {
-        let (cookie, structured) = (request.cookie, self.agreed.structured);
+    fn reply(&mut self, request: &PendingRequest, result: Result<DiskOutput, DiskError>) {
+        let (cookie, structured) = (request.cookie, self.negotiated.structured);
         match result {
-            Ok(Outcome::Done) => {
-                assert!(!request.read, "a read ends in what was read");
-                self.outbox.done(cookie);
+            Ok(DiskOutput::Done) => {
+                assert!(!request.read, "a read returns data");
+                self.outbox.push_ok(cookie);
             }
-            Ok(Outcome::Read(pieces)) => {
+            Ok(DiskOutput::Read(pieces)) => {
                 let bytes: u64 = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
-                assert_eq!(bytes, u64::from(request.bytes), "a read is as long as was asked for");
+                assert_eq!(bytes, u64::from(request.bytes), "a read returns the requested length");
                 if structured {
-                    self.outbox.read_chunks(cookie, request.offset, request.whole, pieces);
+                    self.outbox.read_chunks(cookie, request.offset, request.unfragmented, pieces);
                 } else {
                     self.outbox.read_simple(cookie, pieces);
                 }
             }
-            Ok(Outcome::Extents(extents)) => self.outbox.extents(cookie, &extents),
+            Ok(DiskOutput::Extents(extents)) => self.outbox.extents(cookie, &extents),
             Err(error) => {
                 tracing::debug!(%error, export = self.export.name, "a request failed");
-                self.outbox.failed(structured, cookie, code(&error), &error.to_string());
+                self.outbox.push_error(structured, cookie, error_code(&error), &error.to_string());
             }
         }
     }
 
     /// Writes as much as the socket accepts now. `true` if that was anything.
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.deaf || self.outbox.bytes() == 0 {
+        if self.write_closed || self.outbox.bytes() == 0 {
             return false;
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -272,11 +274,11 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
         match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..filled]) {
             Poll::Pending => false,
             Poll::Ready(Ok(count)) => {
-                self.outbox.written(count);
+                self.outbox.consume(count);
                 true
             }
             Poll::Ready(Err(error)) => {
-                self.deaf = true;
+                self.write_closed = true;
                 self.outbox.clear();
                 self.end.get_or_insert_with(|| socket_failed(error));
                 true
@@ -285,13 +287,13 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
     }
 }
 
-fn socket_failed(error: io::Error) -> End {
+fn socket_failed(error: io::Error) -> NbdExit {
     let gone = matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
-    if gone { End::Closed } else { End::Socket(Arc::new(error)) }
+    if gone { NbdExit::Closed } else { NbdExit::Socket(Arc::new(error)) }
 }
 
 /// The protocol's code for an error.
-fn code(error: &DiskError) -> NbdError {
+fn error_code(error: &DiskError) -> NbdError {
     match error {
         DiskError::NoSpace { .. } => NbdError::NoSpace,
         DiskError::Io { .. } | DiskError::Failed { .. } => NbdError::Io,

@@ -22,11 +22,11 @@ use rustix::io::Errno;
 use slab::Slab;
 
 use crate::{
-    buffers::Buffers,
-    disk::{BLOCK_BYTES, Completion, DiskError, Extent, Operation, Outcome, Piece, Tag},
-    engine::{Finished, Job, JobId, Work},
-    map::{DataMap, whole_blocks},
-    replica::syncs::{Covered, Syncs},
+    allocation_map::{AllocationMap, whole_blocks},
+    buffers::BufferPool,
+    disk::{BLOCK_BYTES, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment},
+    engine::{FileOp, IoJob, JobId, JobResult},
+    replica::sync_batch::{SyncBatcher, SyncCoverage},
     zeroes,
 };
 
@@ -40,40 +40,40 @@ const HOLE_IN_READ_BYTES_MIN: u64 = 32 << 10;
 static ZEROES: [u8; ZEROES_BYTES] = [0; ZEROES_BYTES];
 const ZEROES_BYTES: usize = 1 << 20;
 
-/// See the module's text.
+/// A replica's I/O state machine: operations in, jobs and completions out.
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct ReplicaCore {
     size: u64,
-    map: DataMap,
-    buffers: Buffers,
-    requests: Slab<Request>,
-    jobs: Slab<InFlight>,
-    /// Number of holes in progress. While there are none, writes need not check for overlaps.
+    map: AllocationMap,
+    buffers: BufferPool,
+    requests: Slab<PendingRequest>,
+    jobs: Slab<PendingJob>,
+    /// Number of hole punches in flight. While there are none, writes need not check for overlaps.
     punching: usize,
-    syncs: Syncs,
+    syncs: SyncBatcher,
     /// True if the file system can reserve space for zeros without writing them.
     zero_range: bool,
     failed: Option<Errno>,
     /// Jobs for the engine.
-    pub(crate) todo: VecDeque<Job>,
+    pub(crate) todo: VecDeque<IoJob>,
     /// Completions for the owner.
-    pub(crate) done: Vec<Completion>,
+    pub(crate) done: Vec<IoCompletion>,
 }
 
 /// An operation in progress.
 #[derive(Debug)]
-struct Request {
-    tag: Tag,
+struct PendingRequest {
+    tag: IoTag,
     jobs: usize,
     durable: bool,
     error: Option<DiskError>,
     /// The pieces of a read, in order; those of jobs in flight are still empty.
-    pieces: Option<Vec<Piece>>,
+    pieces: Option<Vec<ReadSegment>>,
 }
 
 /// A job in progress.
 #[derive(Debug)]
-enum InFlight {
+enum PendingJob {
     Read { request: usize, piece: usize, offset: u64, bytes: u64 },
     Write { request: usize, offset: u64, bytes: u64 },
     Punch { request: usize, offset: u64, bytes: u64, overwritten: bool },
@@ -81,8 +81,8 @@ enum InFlight {
     Sync,
 }
 
-impl Core {
-    pub(crate) fn new(map: DataMap, size: u64, buffers: Buffers) -> Self {
+impl ReplicaCore {
+    pub(crate) fn new(map: AllocationMap, size: u64, buffers: BufferPool) -> Self {
         Self {
             size,
             map,
@@ -90,7 +90,7 @@ impl Core {
             requests: Slab::new(),
             jobs: Slab::new(),
             punching: 0,
-            syncs: Syncs::new(),
+            syncs: SyncBatcher::new(),
             zero_range: true,
             failed: None,
             todo: VecDeque::new(),
@@ -104,64 +104,64 @@ impl Core {
         self.size = self.size.max(size);
     }
 
-    /// The reason why the replica is out of use, if it is.
+    /// The error with which the replica has failed, if any.
     pub(crate) fn failed(&self) -> Option<Errno> {
         self.failed
     }
 
     /// Splits an operation into jobs.
-    pub(crate) fn submit(&mut self, tag: Tag, operation: Operation) {
+    pub(crate) fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         if let Some(source) = self.failed {
-            self.done.push(Completion { tag, result: Err(DiskError::Failed { source }) });
+            self.done.push(IoCompletion { tag, result: Err(DiskError::Failed { source }) });
             return;
         }
         if let Err(error) = operation.check(self.size) {
-            self.done.push(Completion { tag, result: Err(error) });
+            self.done.push(IoCompletion { tag, result: Err(error) });
             return;
         }
         match operation {
-            Operation::Read { offset, bytes } => self.read(tag, offset, u64::from(bytes)),
-            Operation::Write { offset, data, durable } => self.write(tag, offset, &data, durable),
-            Operation::WriteZeroes { offset, bytes, may_punch, fast_only, durable } => {
+            DiskOp::Read { offset, bytes } => self.read(tag, offset, u64::from(bytes)),
+            DiskOp::Write { offset, data, durable } => self.write(tag, offset, &data, durable),
+            DiskOp::WriteZeroes { offset, bytes, may_punch, fast_only, durable } => {
                 let request = self.begin(tag, durable);
                 if may_punch {
                     self.punch_data(request, offset..offset + bytes);
                 } else {
                     self.zero(request, offset, bytes, fast_only);
                 }
-                self.settle(request);
+                self.try_complete(request);
             }
-            Operation::Trim { offset, bytes, durable } => {
+            DiskOp::Trim { offset, bytes, durable } => {
                 let request = self.begin(tag, durable);
                 self.punch_data(request, whole_blocks(offset..offset + bytes));
-                self.settle(request);
+                self.try_complete(request);
             }
-            Operation::Flush => {
+            DiskOp::Flush => {
                 let request = self.begin(tag, true);
-                self.settle(request);
+                self.try_complete(request);
             }
-            Operation::BlockStatus { offset, bytes, extents_max } => self.status(tag, offset, bytes, extents_max),
+            DiskOp::BlockStatus { offset, bytes, extents_max } => self.status(tag, offset, bytes, extents_max),
         }
     }
 
-    fn begin(&mut self, tag: Tag, durable: bool) -> usize {
-        self.requests.insert(Request { tag, jobs: 0, durable, error: None, pieces: None })
+    fn begin(&mut self, tag: IoTag, durable: bool) -> usize {
+        self.requests.insert(PendingRequest { tag, jobs: 0, durable, error: None, pieces: None })
     }
 
-    fn job(&mut self, request: usize, job: InFlight, work: Work) {
+    fn push_job(&mut self, request: usize, job: PendingJob, op: FileOp) {
         self.requests[request].jobs += 1;
         let id = JobId(self.jobs.insert(job));
-        self.todo.push_back(Job { id, work });
+        self.todo.push_back(IoJob { id, op });
     }
 
-    fn read(&mut self, tag: Tag, offset: u64, bytes: u64) {
+    fn read(&mut self, tag: IoTag, offset: u64, bytes: u64) {
         let end = offset + bytes;
         let request = self.begin(tag, false);
         let (mut pieces, mut at) = (Vec::with_capacity(1), offset);
         while at < end {
             let (mut run, data) = self.map.run(at, end);
             if !data && (run >= HOLE_IN_READ_BYTES_MIN || run == bytes) {
-                pieces.push(Piece::Zeroes(narrow(run)));
+                pieces.push(ReadSegment::Zeroes(to_u32(run)));
                 at += run;
                 continue;
             }
@@ -174,16 +174,16 @@ impl Core {
                 run += next;
             }
             let buffer = self.buffers.take(usize::try_from(run).expect("no longer than a transfer"));
-            let job = InFlight::Read { request, piece: pieces.len(), offset: at, bytes: run };
-            self.job(request, job, Work::Read { offset: at, buffer });
-            pieces.push(Piece::Data(Bytes::new()));
+            let job = PendingJob::Read { request, piece: pieces.len(), offset: at, bytes: run };
+            self.push_job(request, job, FileOp::Read { offset: at, buffer });
+            pieces.push(ReadSegment::Data(Bytes::new()));
             at += run;
         }
         self.requests[request].pieces = Some(pieces);
-        self.settle(request);
+        self.try_complete(request);
     }
 
-    fn write(&mut self, tag: Tag, offset: u64, data: &Bytes, durable: bool) {
+    fn write(&mut self, tag: IoTag, offset: u64, data: &Bytes, durable: bool) {
         let request = self.begin(tag, durable);
         let mut runs = zeroes::runs(offset, data).peekable();
         let whole = runs.next_if(|run| run.range.len() == data.len());
@@ -192,12 +192,12 @@ impl Core {
             Some(_) => self.write_run(request, offset, data.clone()),
             None => self.write_mixed(request, offset, data, runs),
         }
-        self.settle(request);
+        self.try_complete(request);
     }
 
     /// Writes data that contains zeros: holes stay holes, long runs of zeros become holes, and the rest is written in
     /// as few parts as possible.
-    fn write_mixed(&mut self, request: usize, offset: u64, data: &Bytes, runs: impl Iterator<Item = zeroes::Run>) {
+    fn write_mixed(&mut self, request: usize, offset: u64, data: &Bytes, runs: impl Iterator<Item = zeroes::BlockRun>) {
         let at = |index: usize| offset + index as u64;
         let mut unwritten = 0..0;
         for run in runs {
@@ -233,7 +233,7 @@ impl Core {
     fn write_run(&mut self, request: usize, offset: u64, data: Bytes) {
         let bytes = data.len() as u64;
         self.will_write(offset, bytes);
-        self.job(request, InFlight::Write { request, offset, bytes }, Work::Write { offset, data });
+        self.push_job(request, PendingJob::Write { request, offset, bytes }, FileOp::Write { offset, data });
     }
 
     /// Ensures that an overlapping hole in progress does not count as a hole later.
@@ -243,7 +243,7 @@ impl Core {
             return;
         }
         for (_, job) in &mut self.jobs {
-            if let InFlight::Punch { offset: from, bytes: length, overwritten, .. } = job {
+            if let PendingJob::Punch { offset: from, bytes: length, overwritten, .. } = job {
                 *overwritten |= overlap(offset, bytes, *from, *length);
             }
         }
@@ -264,19 +264,27 @@ impl Core {
 
     fn punch(&mut self, request: usize, offset: u64, bytes: u64) {
         let overwritten = self.jobs.iter().any(|(_, job)| match job {
-            InFlight::Write { offset: from, bytes: length, .. }
-            | InFlight::Zero { offset: from, bytes: length, .. } => overlap(offset, bytes, *from, *length),
-            InFlight::Read { .. } | InFlight::Punch { .. } | InFlight::Sync => false,
+            PendingJob::Write { offset: from, bytes: length, .. }
+            | PendingJob::Zero { offset: from, bytes: length, .. } => overlap(offset, bytes, *from, *length),
+            PendingJob::Read { .. } | PendingJob::Punch { .. } | PendingJob::Sync => false,
         });
         self.punching += 1;
-        self.job(request, InFlight::Punch { request, offset, bytes, overwritten }, Work::Punch { offset, bytes });
+        self.push_job(
+            request,
+            PendingJob::Punch { request, offset, bytes, overwritten },
+            FileOp::Punch { offset, bytes },
+        );
     }
 
     /// Writes zeros and keeps the space reserved: by the file system, or as data.
     fn zero(&mut self, request: usize, offset: u64, bytes: u64, fast_only: bool) {
         if self.zero_range {
             self.will_write(offset, bytes);
-            self.job(request, InFlight::Zero { request, offset, bytes, fast_only }, Work::Zero { offset, bytes });
+            self.push_job(
+                request,
+                PendingJob::Zero { request, offset, bytes, fast_only },
+                FileOp::Zero { offset, bytes },
+            );
         } else if fast_only {
             self.requests[request].error = Some(DiskError::NotFast);
         } else {
@@ -289,7 +297,7 @@ impl Core {
         }
     }
 
-    fn status(&mut self, tag: Tag, offset: u64, bytes: u64, extents_max: usize) {
+    fn status(&mut self, tag: IoTag, offset: u64, bytes: u64, extents_max: usize) {
         let (mut at, end) = (offset, offset + bytes);
         let mut extents = Vec::new();
         while at < end && extents.len() < extents_max.max(1) {
@@ -297,33 +305,33 @@ impl Core {
             extents.push(Extent { bytes, data });
             at += bytes;
         }
-        self.done.push(Completion { tag, result: Ok(Outcome::Extents(extents)) });
+        self.done.push(IoCompletion { tag, result: Ok(DiskOutput::Extents(extents)) });
     }
 
     /// Handles the result of a job.
-    pub(crate) fn finished(&mut self, finished: Finished) {
-        let Finished { id: JobId(id), result, buffer } = finished;
+    pub(crate) fn on_job_done(&mut self, finished: JobResult) {
+        let JobResult { id: JobId(id), result, buffer } = finished;
         let (request, error) = match self.jobs.remove(id) {
-            InFlight::Sync => return self.synced(result),
-            InFlight::Read { request, piece, offset, bytes } => {
+            PendingJob::Sync => return self.on_sync_done(result),
+            PendingJob::Read { request, piece, offset, bytes } => {
                 if let (Ok(()), Some(buffer), Some(pieces)) = (result, buffer, &mut self.requests[request].pieces) {
-                    pieces[piece] = Piece::Data(buffer.freeze());
+                    pieces[piece] = ReadSegment::Data(buffer.freeze());
                 }
                 (request, result.err().map(|errno| io_error("reading", offset, bytes, errno)))
             }
-            InFlight::Write { request, offset, bytes } => {
+            PendingJob::Write { request, offset, bytes } => {
                 self.syncs.changed();
                 (request, result.err().map(|errno| io_error("writing", offset, bytes, errno)))
             }
-            InFlight::Punch { request, offset, bytes, overwritten } => {
+            PendingJob::Punch { request, offset, bytes, overwritten } => {
                 self.punching -= 1;
                 self.syncs.changed();
                 if result.is_ok() && !overwritten {
                     self.map.unmark(offset..offset + bytes);
                 }
-                (request, result.err().map(|errno| io_error("making a hole of", offset, bytes, errno)))
+                (request, result.err().map(|errno| io_error("punching a hole of", offset, bytes, errno)))
             }
-            InFlight::Zero { request, offset, bytes, fast_only } => {
+            PendingJob::Zero { request, offset, bytes, fast_only } => {
                 self.syncs.changed();
                 if result == Err(Errno::OPNOTSUPP) {
                     self.zero_range = false;
@@ -339,48 +347,48 @@ impl Core {
         if let Some(error) = error {
             ended.error.get_or_insert(error);
         }
-        self.settle(request);
+        self.try_complete(request);
     }
 
     /// Completes a request without further jobs, or lets it wait for a sync.
-    fn settle(&mut self, request: usize) {
-        let Request { jobs, durable, error, .. } = &self.requests[request];
+    fn try_complete(&mut self, request: usize) {
+        let PendingRequest { jobs, durable, error, .. } = &self.requests[request];
         if *jobs > 0 {
             return;
         }
-        if *durable && error.is_none() && self.failed.is_none() && self.syncs.cover(request) == Covered::Later {
+        if *durable && error.is_none() && self.failed.is_none() && self.syncs.cover(request) == SyncCoverage::Later {
             return;
         }
-        self.end(request);
+        self.complete(request);
     }
 
-    fn end(&mut self, request: usize) {
-        let Request { tag, error, pieces, .. } = self.requests.remove(request);
+    fn complete(&mut self, request: usize) {
+        let PendingRequest { tag, error, pieces, .. } = self.requests.remove(request);
         let result = match (self.failed, error) {
             (Some(source), _) => Err(DiskError::Failed { source }),
             (None, Some(error)) => Err(error),
-            (None, None) => Ok(pieces.map_or(Outcome::Done, Outcome::Read)),
+            (None, None) => Ok(pieces.map_or(DiskOutput::Done, DiskOutput::Read)),
         };
-        self.done.push(Completion { tag, result });
+        self.done.push(IoCompletion { tag, result });
     }
 
     /// Begins a sync if a request waits for one and none is in progress. Call this after all simultaneous requests have
     /// been submitted, so that they share it.
     pub(crate) fn sync(&mut self) {
         if self.syncs.begin() {
-            let id = JobId(self.jobs.insert(InFlight::Sync));
-            self.todo.push_back(Job { id, work: Work::Sync });
+            let id = JobId(self.jobs.insert(PendingJob::Sync));
+            self.todo.push_back(IoJob { id, op: FileOp::Sync });
         }
     }
 
-    fn synced(&mut self, result: Result<(), Errno>) {
-        let mut covered = self.syncs.ended();
+    fn on_sync_done(&mut self, result: Result<(), Errno>) {
+        let mut covered = self.syncs.finish();
         if let Err(errno) = result {
             self.failed.get_or_insert(errno);
-            covered.extend(self.syncs.give_up());
+            covered.extend(self.syncs.abort());
         }
         for request in covered {
-            self.end(request);
+            self.complete(request);
         }
     }
 }
@@ -391,14 +399,14 @@ fn overlap(a: u64, a_bytes: u64, b: u64, b_bytes: u64) -> bool {
     a / block < (b + b_bytes).div_ceil(block) && b / block < (a + a_bytes).div_ceil(block)
 }
 
-fn narrow(bytes: u64) -> u32 {
+fn to_u32(bytes: u64) -> u32 {
     u32::try_from(bytes).expect("no longer than a transfer")
 }
 
-fn io_error(doing: &'static str, offset: u64, bytes: u64, errno: Errno) -> DiskError {
+fn io_error(action: &'static str, offset: u64, bytes: u64, errno: Errno) -> DiskError {
     match errno {
         Errno::NOSPC | Errno::DQUOT | Errno::FBIG => DiskError::NoSpace { offset, bytes },
-        source => DiskError::Io { doing, offset, bytes, source },
+        source => DiskError::Io { action, offset, bytes, source },
     }
 }
 

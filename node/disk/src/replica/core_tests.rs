@@ -1,51 +1,51 @@
-//! The core over storage that forgets: a page cache that a power failure empties, jobs that end in any order, and a client that
-//! remembers what it was told.
+//! Tests the core on simulated storage: a page cache that is lost on power failure, jobs that complete in any order,
+//! and a client that tracks acknowledgements.
 
 use proptest::{prelude::*, strategy::ValueTree as _};
 
 use super::*;
-use crate::replica::syncs::Fault;
+use crate::replica::sync_batch::SyncDefect;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCKS: usize = 24;
 const SIZE: u64 = BLOCKS as u64 * BLOCK;
 
 /// Storage in which each block holds one number. What is written lies in a cache until it is synced.
-struct Storage {
+struct SimStorage {
     cache: Vec<u8>,
     stable: Vec<u8>,
-    /// Of a sync under way: what there was when it began.
+    /// The cache contents when the running sync began.
     syncing: Option<Vec<u8>>,
     sync_fails: bool,
 }
 
-/// The core, its storage, and who uses it.
-struct World {
-    core: Core,
-    storage: Storage,
-    under_way: Vec<Job>,
+/// The core, its storage and its client.
+struct CoreHarness {
+    core: ReplicaCore,
+    storage: SimStorage,
+    in_flight: Vec<IoJob>,
     sync: Option<JobId>,
     next: u64,
     /// Unanswered requests, by tag.
-    asked: Vec<(Tag, Ask)>,
+    pending: Vec<(IoTag, ClientRequest)>,
     /// Per block: what it must hold in every read, if that is certain.
-    told: Vec<Option<u8>>,
+    acked: Vec<Option<u8>>,
     /// Per block: what it must hold after a power failure, if that is certain.
-    promised: Vec<Option<u8>>,
+    persisted: Vec<Option<u8>>,
     writes: Vec<u32>,
     errors: usize,
 }
 
 #[derive(Debug, Clone)]
-enum Ask {
+enum ClientRequest {
     Write {
         blocks: Range<usize>,
         value: u8,
         durable: bool,
     },
-    /// A copy of `told` and `writes` from the time of the request.
+    /// A copy of `acked` and `writes` from the time of the request.
     Flush {
-        told: Vec<Option<u8>>,
+        acked: Vec<Option<u8>>,
         writes: Vec<u32>,
     },
     Read {
@@ -53,150 +53,150 @@ enum Ask {
     },
 }
 
-impl World {
+impl CoreHarness {
     fn new() -> Self {
         Self {
-            core: Core::new(DataMap::new(SIZE), SIZE, Buffers::default()),
-            storage: Storage { cache: vec![0; BLOCKS], stable: vec![0; BLOCKS], syncing: None, sync_fails: false },
-            under_way: Vec::new(),
+            core: ReplicaCore::new(AllocationMap::new(SIZE), SIZE, BufferPool::default()),
+            storage: SimStorage { cache: vec![0; BLOCKS], stable: vec![0; BLOCKS], syncing: None, sync_fails: false },
+            in_flight: Vec::new(),
             sync: None,
             next: 0,
-            asked: Vec::new(),
-            told: vec![Some(0); BLOCKS],
-            promised: vec![Some(0); BLOCKS],
+            pending: Vec::new(),
+            acked: vec![Some(0); BLOCKS],
+            persisted: vec![Some(0); BLOCKS],
             writes: vec![0; BLOCKS],
             errors: 0,
         }
     }
 
     fn busy(&self, blocks: &Range<usize>) -> bool {
-        self.asked.iter().any(|(_, ask)| match ask {
-            Ask::Write { blocks: other, .. } | Ask::Read { blocks: other } => {
+        self.pending.iter().any(|(_, request)| match request {
+            ClientRequest::Write { blocks: other, .. } | ClientRequest::Read { blocks: other } => {
                 other.start < blocks.end && blocks.start < other.end
             }
-            Ask::Flush { .. } => false,
+            ClientRequest::Flush { .. } => false,
         })
     }
 
-    fn ask(&mut self, ask: Ask, operation: Operation) {
-        let tag = Tag(self.next);
+    fn submit(&mut self, request: ClientRequest, operation: DiskOp) {
+        let tag = IoTag(self.next);
         self.next += 1;
-        self.asked.push((tag, ask));
+        self.pending.push((tag, request));
         self.core.submit(tag, operation);
         self.take_jobs();
     }
 
     fn write(&mut self, blocks: Range<usize>, value: u8, durable: bool, how: u8) {
-        // Who writes where something is under way gets what he deserves; this client does not.
+        // Overlapping concurrent writes are undefined, so this client avoids them.
         if blocks.is_empty() || self.busy(&blocks) {
             return;
         }
         let (offset, bytes) = (blocks.start as u64 * BLOCK, blocks.len() as u64 * BLOCK);
         let operation = match how % 4 {
-            0 if value == 0 => Operation::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable },
-            1 if value == 0 => Operation::WriteZeroes { offset, bytes, may_punch: false, fast_only: false, durable },
-            2 if value == 0 => Operation::Trim { offset, bytes, durable },
+            0 if value == 0 => DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable },
+            1 if value == 0 => DiskOp::WriteZeroes { offset, bytes, may_punch: false, fast_only: false, durable },
+            2 if value == 0 => DiskOp::Trim { offset, bytes, durable },
             _ => {
                 let data = vec![value; usize::try_from(bytes).unwrap()].into();
-                Operation::Write { offset, data, durable }
+                DiskOp::Write { offset, data, durable }
             }
         };
         for block in blocks.clone() {
-            // Until it is answered it may be either, and so after a failure.
-            self.told[block] = None;
-            self.promised[block] = None;
+            // Until the write completes, the block may hold either value, also after a failure.
+            self.acked[block] = None;
+            self.persisted[block] = None;
             self.writes[block] += 1;
         }
-        self.ask(Ask::Write { blocks, value, durable }, operation);
+        self.submit(ClientRequest::Write { blocks, value, durable }, operation);
     }
 
     fn flush(&mut self) {
-        self.ask(Ask::Flush { told: self.told.clone(), writes: self.writes.clone() }, Operation::Flush);
+        self.submit(ClientRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() }, DiskOp::Flush);
     }
 
     fn read(&mut self, blocks: Range<usize>) {
         if !blocks.is_empty() && !self.busy(&blocks) {
             let (offset, bytes) = (blocks.start as u64 * BLOCK, u32::try_from(blocks.len()).unwrap() * BLOCK_BYTES);
-            self.ask(Ask::Read { blocks }, Operation::Read { offset, bytes });
+            self.submit(ClientRequest::Read { blocks }, DiskOp::Read { offset, bytes });
         }
     }
 
     fn take_jobs(&mut self) {
         self.core.sync();
         while let Some(job) = self.core.todo.pop_front() {
-            if matches!(job.work, Work::Sync) {
+            if matches!(job.op, FileOp::Sync) {
                 assert!(self.sync.is_none(), "one sync at a time");
                 self.sync = Some(job.id);
                 self.storage.syncing = Some(self.storage.cache.clone());
             } else {
-                self.under_way.push(job);
+                self.in_flight.push(job);
             }
         }
     }
 
     /// Ends one job.
     fn step(&mut self, which: usize) {
-        let jobs = self.under_way.len() + usize::from(self.sync.is_some());
+        let jobs = self.in_flight.len() + usize::from(self.sync.is_some());
         if jobs == 0 {
             return;
         }
         let finished = match which % jobs {
-            index if index < self.under_way.len() => {
-                let job = self.under_way.swap_remove(index);
+            index if index < self.in_flight.len() => {
+                let job = self.in_flight.swap_remove(index);
                 self.storage.perform(job)
             }
             _ => {
-                let synced = self.storage.syncing.take().expect("it is under way");
+                let synced = self.storage.syncing.take().expect("a sync is running");
                 let result = if self.storage.sync_fails { Err(Errno::IO) } else { Ok(()) };
                 if result.is_ok() {
                     self.storage.stable = synced;
                 }
-                Finished { id: self.sync.take().expect("it is under way"), result, buffer: None }
+                JobResult { id: self.sync.take().expect("a sync is running"), result, buffer: None }
             }
         };
-        self.core.finished(finished);
+        self.core.on_job_done(finished);
         self.take_jobs();
-        self.hear();
+        self.collect_completions();
     }
 
-    /// The client hears what has ended, and believes it.
-    fn hear(&mut self) {
-        for Completion { tag, result } in std::mem::take(&mut self.core.done) {
-            let index = self.asked.iter().position(|(asked, _)| *asked == tag).expect("each ends once");
-            let (_, ask) = self.asked.swap_remove(index);
+    /// Updates the client's expectations from the completions.
+    fn collect_completions(&mut self) {
+        for IoCompletion { tag, result } in std::mem::take(&mut self.core.done) {
+            let index = self.pending.iter().position(|(asked, _)| *asked == tag).expect("each ends once");
+            let (_, request) = self.pending.swap_remove(index);
             let Ok(outcome) = result else {
                 self.errors += 1;
                 continue;
             };
-            match ask {
-                Ask::Write { blocks, value, durable } => {
+            match request {
+                ClientRequest::Write { blocks, value, durable } => {
                     for block in blocks {
-                        self.told[block] = Some(value);
+                        self.acked[block] = Some(value);
                         if durable {
-                            self.promised[block] = Some(value);
+                            self.persisted[block] = Some(value);
                         }
                     }
                 }
-                Ask::Flush { told, writes } => {
-                    for (block, told) in told.into_iter().enumerate() {
+                ClientRequest::Flush { acked, writes } => {
+                    for (block, acked) in acked.into_iter().enumerate() {
                         // Unless it was written again since, in which case either is right.
-                        if told.is_some() && self.writes[block] == writes[block] {
-                            self.promised[block] = told;
+                        if acked.is_some() && self.writes[block] == writes[block] {
+                            self.persisted[block] = acked;
                         }
                     }
                 }
-                Ask::Read { blocks } => {
-                    let Outcome::Read(pieces) = outcome else { panic!("a read ends in what was read") };
+                ClientRequest::Read { blocks } => {
+                    let DiskOutput::Read(pieces) = outcome else { panic!("a read returns data") };
                     let mut bytes = Vec::new();
                     for piece in pieces {
                         match piece {
-                            Piece::Data(data) => bytes.extend_from_slice(&data),
-                            Piece::Zeroes(count) => bytes.resize(bytes.len() + count as usize, 0),
+                            ReadSegment::Data(data) => bytes.extend_from_slice(&data),
+                            ReadSegment::Zeroes(count) => bytes.resize(bytes.len() + count as usize, 0),
                         }
                     }
                     for (block, chunk) in blocks.zip(bytes.chunks(BLOCK_BYTES as usize)) {
-                        if let Some(told) = self.told[block] {
-                            assert!(chunk.iter().all(|byte| *byte == told), "block {block} is not {told}");
+                        if let Some(acked) = self.acked[block] {
+                            assert!(chunk.iter().all(|byte| *byte == acked), "block {block} is not {acked}");
                         }
                     }
                 }
@@ -204,23 +204,23 @@ impl World {
         }
     }
 
-    fn settle(&mut self) {
-        while !self.under_way.is_empty() || self.sync.is_some() {
+    fn drain(&mut self) {
+        while !self.in_flight.is_empty() || self.sync.is_some() {
             self.step(0);
         }
-        self.hear();
-        assert!(self.asked.is_empty(), "something was never answered: {:?}", self.asked);
+        self.collect_completions();
+        assert!(self.pending.is_empty(), "something was never answered: {:?}", self.pending);
     }
 
-    /// Blocks whose promised content a power failure would lose now.
-    fn broken_promises(&self) -> Vec<usize> {
+    /// Blocks whose durable content a power failure would lose now.
+    fn lost_blocks(&self) -> Vec<usize> {
         (0..BLOCKS)
-            .filter(|block| self.promised[*block].is_some_and(|value| self.storage.stable[*block] != value))
+            .filter(|block| self.persisted[*block].is_some_and(|value| self.storage.stable[*block] != value))
             .collect()
     }
 
-    /// A hole that is believed in must be one; the storage's own zeros may well be data.
-    fn holes_are_holes(&self) {
+    /// Every hole in the map must read as zeros; zeros in storage may still be mapped as data.
+    fn check_holes(&self) {
         for block in 0..BLOCKS {
             let at = block as u64 * BLOCK;
             let (_, data) = self.core.map.run(at, at + BLOCK);
@@ -229,65 +229,65 @@ impl World {
     }
 }
 
-impl Storage {
-    fn perform(&mut self, job: Job) -> Finished {
-        let Job { id, work } = job;
+impl SimStorage {
+    fn perform(&mut self, job: IoJob) -> JobResult {
+        let IoJob { id, op } = job;
         let block = |offset: u64| usize::try_from(offset / BLOCK).unwrap();
         let mut buffer = None;
-        match work {
-            Work::Read { offset, buffer: mut into } => {
+        match op {
+            FileOp::Read { offset, buffer: mut into } => {
                 for (index, chunk) in into.chunks_mut(BLOCK_BYTES as usize).enumerate() {
                     chunk.fill(self.cache[block(offset) + index]);
                 }
                 buffer = Some(into);
             }
-            Work::Write { offset, data } => {
+            FileOp::Write { offset, data } => {
                 for (index, chunk) in data.chunks(BLOCK_BYTES as usize).enumerate() {
                     self.cache[block(offset) + index] = chunk[0];
                 }
             }
-            Work::Punch { offset, bytes } | Work::Zero { offset, bytes } => {
+            FileOp::Punch { offset, bytes } | FileOp::Zero { offset, bytes } => {
                 self.cache[block(offset)..block(offset + bytes)].fill(0);
             }
-            Work::Sync => unreachable!("ended elsewhere"),
+            FileOp::Sync => unreachable!("ended elsewhere"),
         }
-        Finished { id, result: Ok(()), buffer }
+        JobResult { id, result: Ok(()), buffer }
     }
 }
 
 #[derive(Debug, Clone)]
-enum Move {
+enum Action {
     Write { start: usize, blocks: usize, value: u8, durable: bool, how: u8 },
     Read { start: usize, blocks: usize },
     Flush,
     Step(usize),
 }
 
-fn moves() -> impl Strategy<Value = Vec<Move>> {
+fn any_actions() -> impl Strategy<Value = Vec<Action>> {
     let start = 0..BLOCKS;
     let one = prop_oneof![
         3 => (start.clone(), 1..6usize, 0u8..4, prop::bool::weighted(0.2), any::<u8>())
-            .prop_map(|(start, blocks, value, durable, how)| Move::Write { start, blocks, value, durable, how }),
-        1 => (start, 1..20usize).prop_map(|(start, blocks)| Move::Read { start, blocks }),
-        1 => Just(Move::Flush),
-        5 => any::<usize>().prop_map(Move::Step),
+            .prop_map(|(start, blocks, value, durable, how)| Action::Write { start, blocks, value, durable, how }),
+        1 => (start, 1..20usize).prop_map(|(start, blocks)| Action::Read { start, blocks }),
+        1 => Just(Action::Flush),
+        5 => any::<usize>().prop_map(Action::Step),
     ];
     prop::collection::vec(one, 1..120)
 }
 
-fn play(world: &mut World, moves: &[Move], mut each: impl FnMut(&World)) {
+fn play(harness: &mut CoreHarness, actions: &[Action], mut each: impl FnMut(&CoreHarness)) {
     let range = |start: usize, blocks: usize| start..(start + blocks).min(BLOCKS);
-    for step in moves {
+    for step in actions {
         match step {
-            Move::Write { start, blocks, value, durable, how } => {
-                world.write(range(*start, *blocks), *value, *durable, *how);
+            Action::Write { start, blocks, value, durable, how } => {
+                harness.write(range(*start, *blocks), *value, *durable, *how);
             }
-            Move::Read { start, blocks } => world.read(range(*start, *blocks)),
-            Move::Flush => world.flush(),
-            Move::Step(which) => world.step(*which),
+            Action::Read { start, blocks } => harness.read(range(*start, *blocks)),
+            Action::Flush => harness.flush(),
+            Action::Step(which) => harness.step(*which),
         }
-        world.hear();
-        each(world);
+        harness.collect_completions();
+        each(harness);
     }
 }
 
@@ -295,167 +295,167 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn what_was_promised_survives_a_power_failure_at_any_moment(moves in moves()) {
-        let mut world = World::new();
+    fn durable_writes_survive_power_loss_at_any_time(moves in any_actions()) {
+        let mut world = CoreHarness::new();
         play(&mut world, &moves, |world| {
-            assert_eq!(world.broken_promises(), [], "a power failure now would break promises");
-            world.holes_are_holes();
+            assert_eq!(world.lost_blocks(), [], "a power failure now would lose durable writes");
+            world.check_holes();
         });
-        world.settle();
-        assert_eq!((world.errors, world.broken_promises()), (0, vec![]));
+        world.drain();
+        assert_eq!((world.errors, world.lost_blocks()), (0, vec![]));
         for block in 0..BLOCKS {
             world.read(block..block + 1);
         }
-        world.settle();
+        world.drain();
     }
 }
 
-/// Number of stories, out of 200, that detect the fault.
-fn noticed(fault: Option<Fault>) -> usize {
+/// Number of scenarios, out of 200, that detect the fault.
+fn count_detections(fault: Option<SyncDefect>) -> usize {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let stories: Vec<_> = (0..200).map(|_| moves().new_tree(&mut runner).unwrap().current()).collect();
-    let noticed = |story: &&Vec<Move>| {
-        let mut world = World::new();
-        world.core.syncs.fault = fault;
+    let scenarios: Vec<_> = (0..200).map(|_| any_actions().new_tree(&mut runner).unwrap().current()).collect();
+    let noticed = |scenario: &&Vec<Action>| {
+        let mut harness = CoreHarness::new();
+        harness.core.syncs.fault = fault;
         let mut broken = false;
-        play(&mut world, story, |world| broken |= !world.broken_promises().is_empty());
+        play(&mut harness, scenario, |harness| broken |= !harness.lost_blocks().is_empty());
         broken
     };
-    stories.iter().filter(noticed).count()
+    scenarios.iter().filter(noticed).count()
 }
 
 #[test]
-fn a_flush_that_answers_too_early_is_noticed() {
-    assert_eq!(noticed(None), 0);
-    assert!(noticed(Some(Fault::JoinsTheRunning)) > 0, "a sync that began too early passes for enough");
-    assert!(noticed(Some(Fault::NobodyWaits)) > 0, "no sync at all passes for one");
+fn premature_flush_completion_is_detected() {
+    assert_eq!(count_detections(None), 0);
+    assert!(count_detections(Some(SyncDefect::JoinRunningSync)) > 0, "a premature sync went undetected");
+    assert!(count_detections(Some(SyncDefect::SkipSync)) > 0, "a missing sync went undetected");
 }
 
 #[test]
-fn a_failed_sync_is_the_end_for_whoever_waited_and_whoever_comes() {
-    let mut world = World::new();
-    world.write(0..1, 1, false, 3);
-    world.step(0);
-    world.storage.sync_fails = true;
-    world.flush();
-    world.write(1..2, 1, false, 3);
-    world.step(0);
-    world.flush();
-    world.settle();
-    assert_eq!(world.errors, 2, "both flushes failed");
+fn failed_sync_fails_pending_and_later_requests() {
+    let mut harness = CoreHarness::new();
+    harness.write(0..1, 1, false, 3);
+    harness.step(0);
+    harness.storage.sync_fails = true;
+    harness.flush();
+    harness.write(1..2, 1, false, 3);
+    harness.step(0);
+    harness.flush();
+    harness.drain();
+    assert_eq!(harness.errors, 2, "both flushes failed");
 
-    world.storage.sync_fails = false;
-    world.flush();
-    world.write(2..3, 1, false, 3);
-    world.read(0..1);
-    world.settle();
+    harness.storage.sync_fails = false;
+    harness.flush();
+    harness.write(2..3, 1, false, 3);
+    harness.read(0..1);
+    harness.drain();
 
-    assert_eq!(world.errors, 5, "and everything after");
-    assert_eq!(world.core.failed(), Some(Errno::IO));
+    assert_eq!(harness.errors, 5, "and everything after");
+    assert_eq!(harness.core.failed(), Some(Errno::IO));
 }
 
 #[test]
-fn flushes_that_come_together_share_one_sync() {
-    let mut world = World::new();
-    world.write(0..1, 1, false, 3);
-    world.step(0);
+fn concurrent_flushes_share_one_sync() {
+    let mut harness = CoreHarness::new();
+    harness.write(0..1, 1, false, 3);
+    harness.step(0);
     for tag in 0..10 {
-        world.core.submit(Tag(100 + tag), Operation::Flush);
+        harness.core.submit(IoTag(100 + tag), DiskOp::Flush);
     }
-    world.core.sync();
-    let syncs = world.core.todo.iter().filter(|job| matches!(job.work, Work::Sync)).count();
+    harness.core.sync();
+    let syncs = harness.core.todo.iter().filter(|job| matches!(job.op, FileOp::Sync)).count();
     assert_eq!(syncs, 1);
 }
 
 #[test]
-fn a_write_into_a_hole_that_is_being_made_is_not_forgotten() {
+fn write_during_hole_punch_stays_allocated() {
     for write_ends_first in [true, false] {
-        let mut world = World::new();
-        world.write(0..4, 7, false, 3);
-        world.settle();
-        let submit = |world: &mut World, tag, operation| {
-            world.core.submit(Tag(tag), operation);
-            world.take_jobs();
+        let mut harness = CoreHarness::new();
+        harness.write(0..4, 7, false, 3);
+        harness.drain();
+        let submit = |harness: &mut CoreHarness, tag, operation| {
+            harness.core.submit(IoTag(tag), operation);
+            harness.take_jobs();
         };
-        submit(&mut world, 100, Operation::Trim { offset: 0, bytes: 4 * BLOCK, durable: false });
-        submit(&mut world, 101, Operation::Write { offset: BLOCK, data: vec![9; 4096].into(), durable: false });
+        submit(&mut harness, 100, DiskOp::Trim { offset: 0, bytes: 4 * BLOCK, durable: false });
+        submit(&mut harness, 101, DiskOp::Write { offset: BLOCK, data: vec![9; 4096].into(), durable: false });
         for index in if write_ends_first { [1, 0] } else { [0, 0] } {
-            let job = world.under_way.remove(index);
-            let finished = world.storage.perform(job);
-            world.core.finished(finished);
+            let job = harness.in_flight.remove(index);
+            let finished = harness.storage.perform(job);
+            harness.core.on_job_done(finished);
         }
-        world.holes_are_holes();
-        assert!(world.core.map.run(BLOCK, 2 * BLOCK).1, "the block is believed to be a hole");
+        harness.check_holes();
+        assert!(harness.core.map.run(BLOCK, 2 * BLOCK).1, "the block is believed to be a hole");
     }
 }
 
 #[test]
 fn zeros_over_a_hole_are_no_work_and_stay_a_hole() {
-    let mut world = World::new();
+    let mut harness = CoreHarness::new();
     for operation in [
-        Operation::Write { offset: 0, data: vec![0; 8192].into(), durable: false },
-        Operation::WriteZeroes { offset: 0, bytes: SIZE, may_punch: true, fast_only: true, durable: false },
-        Operation::Trim { offset: 512, bytes: 8192, durable: false },
-        Operation::Read { offset: 0, bytes: 65536 },
+        DiskOp::Write { offset: 0, data: vec![0; 8192].into(), durable: false },
+        DiskOp::WriteZeroes { offset: 0, bytes: SIZE, may_punch: true, fast_only: true, durable: false },
+        DiskOp::Trim { offset: 512, bytes: 8192, durable: false },
+        DiskOp::Read { offset: 0, bytes: 65536 },
     ] {
-        world.core.submit(Tag(1), operation);
-        assert!(world.core.todo.is_empty());
-        assert!(matches!(world.core.done.pop(), Some(Completion { result: Ok(_), .. })));
+        harness.core.submit(IoTag(1), operation);
+        assert!(harness.core.todo.is_empty());
+        assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(_), .. })));
     }
     // Data with zeros in it: the zeros are left out.
     let data = [vec![1; 4096], vec![0; 8192], vec![2; 4096]].concat();
-    world.core.submit(Tag(1), Operation::Write { offset: 0, data: data.into(), durable: false });
-    let written: Vec<_> = world.core.todo.iter().map(|job| format!("{:?}", job.work).len()).collect();
+    harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: data.into(), durable: false });
+    let written: Vec<_> = harness.core.todo.iter().map(|job| format!("{:?}", job.op).len()).collect();
     assert_eq!(written.len(), 2);
-    assert_eq!(world.core.map.run(BLOCK, SIZE), (2 * BLOCK, false));
+    assert_eq!(harness.core.map.run(BLOCK, SIZE), (2 * BLOCK, false));
 }
 
 #[test]
-fn where_the_file_system_keeps_no_room_zeros_are_written_out_or_refused() {
-    let mut world = World::new();
+fn without_zero_range_zeros_are_written_or_rejected() {
+    let mut harness = CoreHarness::new();
     let zeroes =
-        |fast_only| Operation::WriteZeroes { offset: 0, bytes: SIZE, may_punch: false, fast_only, durable: false };
-    world.core.submit(Tag(1), zeroes(false));
-    let job = world.core.todo.pop_front().unwrap();
-    assert!(matches!(job.work, Work::Zero { .. }));
+        |fast_only| DiskOp::WriteZeroes { offset: 0, bytes: SIZE, may_punch: false, fast_only, durable: false };
+    harness.core.submit(IoTag(1), zeroes(false));
+    let job = harness.core.todo.pop_front().unwrap();
+    assert!(matches!(job.op, FileOp::Zero { .. }));
 
-    world.core.finished(Finished { id: job.id, result: Err(Errno::OPNOTSUPP), buffer: None });
+    harness.core.on_job_done(JobResult { id: job.id, result: Err(Errno::OPNOTSUPP), buffer: None });
 
-    let job = world.core.todo.pop_front().unwrap();
-    assert!(matches!(&job.work, Work::Write { data, .. } if data.len() as u64 == SIZE));
-    world.core.finished(Finished { id: job.id, result: Ok(()), buffer: None });
-    assert!(matches!(world.core.done.pop(), Some(Completion { result: Ok(Outcome::Done), .. })));
+    let job = harness.core.todo.pop_front().unwrap();
+    assert!(matches!(&job.op, FileOp::Write { data, .. } if data.len() as u64 == SIZE));
+    harness.core.on_job_done(JobResult { id: job.id, result: Ok(()), buffer: None });
+    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(DiskOutput::Done), .. })));
 
-    world.core.submit(Tag(2), zeroes(true));
-    assert!(matches!(world.core.done.pop(), Some(Completion { result: Err(DiskError::NotFast), .. })));
+    harness.core.submit(IoTag(2), zeroes(true));
+    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NotFast), .. })));
 }
 
 #[test]
-fn a_full_pool_is_told_and_does_not_end_the_replica() {
-    let mut world = World::new();
-    world.core.submit(Tag(1), Operation::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
-    let job = world.core.todo.pop_front().unwrap();
-    world.core.finished(Finished { id: job.id, result: Err(Errno::NOSPC), buffer: None });
-    assert!(matches!(world.core.done.pop(), Some(Completion { result: Err(DiskError::NoSpace { .. }), .. })));
-    world.core.sync();
-    assert!(world.core.todo.is_empty(), "nothing to make durable");
-    assert_eq!(world.core.failed(), None);
+fn full_pool_does_not_fail_the_replica() {
+    let mut harness = CoreHarness::new();
+    harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
+    let job = harness.core.todo.pop_front().unwrap();
+    harness.core.on_job_done(JobResult { id: job.id, result: Err(Errno::NOSPC), buffer: None });
+    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NoSpace { .. }), .. })));
+    harness.core.sync();
+    assert!(harness.core.todo.is_empty(), "nothing to make durable");
+    assert_eq!(harness.core.failed(), None);
 }
 
 #[test]
-fn what_is_outside_is_refused() {
-    let mut core = Core::new(DataMap::new(SIZE), SIZE, Buffers::default());
+fn out_of_range_operations_are_rejected() {
+    let mut core = ReplicaCore::new(AllocationMap::new(SIZE), SIZE, BufferPool::default());
     for operation in [
-        Operation::Read { offset: SIZE, bytes: 512 },
-        Operation::Read { offset: 1, bytes: 512 },
-        Operation::Read { offset: 0, bytes: 0 },
-        Operation::Write { offset: SIZE - 512, data: vec![1; 1024].into(), durable: false },
-        Operation::Trim { offset: u64::MAX - 511, bytes: 512, durable: false },
-        Operation::WriteZeroes { offset: 0, bytes: SIZE + 512, may_punch: true, fast_only: false, durable: false },
-        Operation::BlockStatus { offset: SIZE, bytes: 512, extents_max: 1 },
+        DiskOp::Read { offset: SIZE, bytes: 512 },
+        DiskOp::Read { offset: 1, bytes: 512 },
+        DiskOp::Read { offset: 0, bytes: 0 },
+        DiskOp::Write { offset: SIZE - 512, data: vec![1; 1024].into(), durable: false },
+        DiskOp::Trim { offset: u64::MAX - 511, bytes: 512, durable: false },
+        DiskOp::WriteZeroes { offset: 0, bytes: SIZE + 512, may_punch: true, fast_only: false, durable: false },
+        DiskOp::BlockStatus { offset: SIZE, bytes: 512, extents_max: 1 },
     ] {
-        core.submit(Tag(1), operation);
-        assert!(matches!(core.done.pop(), Some(Completion { result: Err(DiskError::OutOfRange { .. }), .. })));
+        core.submit(IoTag(1), operation);
+        assert!(matches!(core.done.pop(), Some(IoCompletion { result: Err(DiskError::OutOfRange { .. }), .. })));
     }
     assert!(core.todo.is_empty());
 }

@@ -9,16 +9,16 @@
 //! and asynchronous writes are combined. Direct I/O is faster if syncs follow every few writes, and slower otherwise
 //! (`docs/performance.md`); it would be an alternative for pools that need it.
 
-mod allocated;
-mod beside;
-mod cloning;
 mod core;
-mod home;
+mod errors;
+mod file_extents;
+mod location;
 mod pool;
-mod refusals;
+mod reflink;
 mod scan;
-mod shared;
-mod syncs;
+mod shared_extents;
+mod sidecar;
+mod sync_batch;
 
 use std::{
     sync::Arc,
@@ -27,73 +27,79 @@ use std::{
 
 use rustix::io::Errno;
 
+use self::{core::ReplicaCore, location::ReplicaLocation, reflink::CloneBeforeWrite};
 pub use self::{
-    beside::Beside,
-    cloning::PointInTime,
-    pool::{Found, MEMORY_KINDS, Pool, Usage, VOLUME_BYTES_MAX, is_full},
-    refusals::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    errors::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    pool::{MEMORY_FS_TYPES, Pool, PoolSpace, ReplicaFileInfo, VOLUME_BYTES_MAX, is_full},
+    reflink::PointInTimeClone,
+    sidecar::SidecarFiles,
 };
-use self::{cloning::CloneBeforeWrite, core::Core, home::Home};
 use crate::{
-    buffers::Buffers,
-    disk::{Completion, Disk, Operation, Tag},
-    engine::{self, AtOnce, DataFile, Engine, EngineKind, Finished, Job, Work, read_at_once, write_at_once},
-    faults::Faulty,
-    map::DataMap,
+    allocation_map::AllocationMap,
+    buffers::BufferPool,
+    disk::{Disk, DiskOp, IoCompletion, IoTag},
+    engine::{self, DataFile, EngineKind, FileOp, IoEngine, IoJob, JobResult, NowaitResult, read_nowait, write_nowait},
+    faults::FaultyEngine,
 };
 
 /// Maximum size of reads and writes that are first tried on the calling thread, in bytes: copying them from or to
 /// memory takes less time than passing them to another thread. Longer ones would block the runtime's thread.
-const AT_ONCE_BYTES_MAX: usize = 128 << 10;
+const NOWAIT_BYTES_MAX: usize = 128 << 10;
 
-/// An open replica. See the module's text.
+/// An open, exclusively locked replica file.
 pub struct Replica {
-    core: Core,
-    engine: Faulty,
+    core: ReplicaCore,
+    engine: FaultyEngine,
     clones: CloneBeforeWrite,
     file: Arc<DataFile>,
-    home: Home,
+    location: ReplicaLocation,
     size: u64,
     /// True unless the file system has refused to read without waiting.
-    reads_at_once: bool,
+    nowait_reads: bool,
     /// The same for writes: XFS and btrfs support it, ext4 does not.
-    writes_at_once: bool,
-    told_of_failure: bool,
-    finished: Vec<Finished>,
+    nowait_writes: bool,
+    failure_recorded: bool,
+    finished: Vec<JobResult>,
 }
 
 impl Replica {
     /// Takes over an opened file. Requires a tokio runtime with I/O.
-    fn start(home: Home, file: DataFile, size: u64, map: DataMap, kind: EngineKind) -> std::io::Result<Self> {
+    fn start(
+        location: ReplicaLocation,
+        file: DataFile,
+        size: u64,
+        map: AllocationMap,
+        kind: EngineKind,
+    ) -> std::io::Result<Self> {
         let file = Arc::new(file);
-        let engine = Faulty::new(engine::start(kind, Arc::clone(&file))?, Arc::clone(home.pool.faults()));
+        let engine = FaultyEngine::new(engine::start(kind, Arc::clone(&file))?, Arc::clone(location.pool.faults()));
         Ok(Self {
-            core: Core::new(map, size, Buffers::default()),
+            core: ReplicaCore::new(map, size, BufferPool::default()),
             engine,
-            clones: CloneBeforeWrite::of(&file.data)?,
+            clones: CloneBeforeWrite::new(&file.data)?,
             file,
-            home,
+            location,
             size,
-            reads_at_once: true,
-            writes_at_once: true,
-            told_of_failure: false,
+            nowait_reads: true,
+            nowait_writes: true,
+            failure_recorded: false,
             finished: Vec::new(),
         })
     }
 
-    /// The files that its owner keeps beside its data.
+    /// Its sidecar files.
     #[must_use]
-    pub fn beside(&self) -> Beside {
-        Beside::new(self.home.clone(), Arc::clone(&self.file))
+    pub fn sidecars(&self) -> SidecarFiles {
+        SidecarFiles::new(self.location.clone(), Arc::clone(&self.file))
     }
 
-    /// Passes the core's jobs to the engine, except those that can be done at once.
+    /// Passes the core's jobs to the engine, except those that can complete inline.
     fn start_jobs(&mut self) {
         self.core.sync();
         while let Some(job) = self.core.todo.pop_front() {
             let Some(job) = self.clones.admit(job) else { continue };
-            match self.try_at_once(job) {
-                Ok(finished) => self.core.finished(finished),
+            match self.try_nowait(job) {
+                Ok(finished) => self.core.on_job_done(finished),
                 Err(job) => self.engine.push(job),
             }
             self.core.sync();
@@ -101,45 +107,45 @@ impl Replica {
     }
 
     /// Performs a job if that needs no waiting; otherwise returns it.
-    fn try_at_once(&mut self, job: Job) -> Result<Finished, Job> {
-        if self.engine.is_on() {
+    fn try_nowait(&mut self, job: IoJob) -> Result<JobResult, IoJob> {
+        if self.engine.is_active() {
             return Err(job);
         }
-        let Job { id, mut work } = job;
-        let (tried, able) = match &mut work {
-            Work::Read { offset, buffer } if self.reads_at_once && buffer.len() <= AT_ONCE_BYTES_MAX => {
-                (read_at_once(&self.file.data, *offset, buffer), &mut self.reads_at_once)
+        let IoJob { id, mut op } = job;
+        let (tried, supported) = match &mut op {
+            FileOp::Read { offset, buffer } if self.nowait_reads && buffer.len() <= NOWAIT_BYTES_MAX => {
+                (read_nowait(&self.file.data, *offset, buffer), &mut self.nowait_reads)
             }
-            Work::Write { offset, data } if self.writes_at_once && data.len() <= AT_ONCE_BYTES_MAX => {
-                (write_at_once(&self.file.data, *offset, data), &mut self.writes_at_once)
+            FileOp::Write { offset, data } if self.nowait_writes && data.len() <= NOWAIT_BYTES_MAX => {
+                (write_nowait(&self.file.data, *offset, data), &mut self.nowait_writes)
             }
-            Work::Read { .. } | Work::Write { .. } | Work::Punch { .. } | Work::Zero { .. } | Work::Sync => {
-                return Err(Job { id, work });
+            FileOp::Read { .. } | FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => {
+                return Err(IoJob { id, op });
             }
         };
         match tried {
-            AtOnce::Done => {
-                let buffer = if let Work::Read { buffer, .. } = work { Some(buffer) } else { None };
-                return Ok(Finished { id, result: Ok(()), buffer });
+            NowaitResult::Done => {
+                let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
+                return Ok(JobResult { id, result: Ok(()), buffer });
             }
-            AtOnce::Never => *able = false,
-            AtOnce::Not => {}
+            NowaitResult::Unsupported => *supported = false,
+            NowaitResult::WouldBlock => {}
         }
-        Err(Job { id, work })
+        Err(IoJob { id, op })
     }
 
-    /// Records, once, that this replica is out of use, so that it stays so when it is opened again.
-    fn tell_of_failure(&mut self, errno: Errno) {
-        self.told_of_failure = true;
-        tracing::error!(replica = %self.home, error = %errno, "storage lost writes that it had taken; the replica is out of use");
-        let (home, file) = (self.home.clone(), Arc::clone(&self.file));
+    /// Marks this replica as failed, once, so that the failure survives a reopen.
+    fn record_failure(&mut self, errno: Errno) {
+        self.failure_recorded = true;
+        tracing::error!(replica = %self.location, error = %errno, "storage lost accepted writes; the replica has failed");
+        let (location, file) = (self.location.clone(), Arc::clone(&self.file));
         let marking = std::thread::Builder::new().name("disk-failed".to_owned()).spawn(move || {
-            if let Err(error) = home.mark_failed(&file, &format!("syncing failed: {errno}")) {
-                tracing::error!(replica = %home, %error, "cannot record the failure; it holds until this replica is closed");
+            if let Err(error) = location.mark_failed(&file, &format!("syncing failed: {errno}")) {
+                tracing::error!(replica = %location, %error, "cannot record the failure; it is remembered only until this replica is closed");
             }
         });
         if let Err(error) = marking {
-            tracing::error!(replica = %self.home, %error, "cannot record the failure; it holds until this replica is closed");
+            tracing::error!(replica = %self.location, %error, "cannot record the failure; it is remembered only until this replica is closed");
         }
     }
 }
@@ -149,10 +155,10 @@ impl Disk for Replica {
         self.size
     }
 
-    fn grown(&mut self) -> u64 {
+    fn refresh_size(&mut self) -> u64 {
         // Only [`Pool::grow`] changes the length of the file, and never makes it shorter.
         let found = rustix::fs::fstat(&self.file.data).ok().and_then(|stat| u64::try_from(stat.st_size).ok());
-        if let Some(size) = found.filter(|size| *size > self.size && home::good_size(*size)) {
+        if let Some(size) = found.filter(|size| *size > self.size && location::is_valid_size(*size)) {
             self.core.grow(size);
             self.size = size;
         }
@@ -164,11 +170,11 @@ impl Disk for Replica {
         true
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         self.core.submit(tag, operation);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         loop {
             self.start_jobs();
             if let Poll::Ready(jobs) = self.clones.poll(cx) {
@@ -177,16 +183,16 @@ impl Disk for Replica {
             }
             let polled = self.engine.poll(cx, &mut self.finished);
             for finished in self.finished.drain(..) {
-                self.core.finished(finished);
+                self.core.on_job_done(finished);
             }
             if polled.is_pending() {
                 break;
             }
         }
         if let Some(errno) = self.core.failed()
-            && !self.told_of_failure
+            && !self.failure_recorded
         {
-            self.tell_of_failure(errno);
+            self.record_failure(errno);
         }
         if self.core.done.is_empty() {
             return Poll::Pending;
@@ -198,7 +204,7 @@ impl Disk for Replica {
 
 impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replica").field("home", &self.home).field("size", &self.size).finish_non_exhaustive()
+        f.debug_struct("Replica").field("home", &self.location).field("size", &self.size).finish_non_exhaustive()
     }
 }
 
@@ -213,35 +219,34 @@ mod tests {
 
     /// Storage that accepts every write and cannot make it stable.
     #[derive(Default)]
-    struct Forgetful(VecDeque<Job>);
+    struct FailingSyncEngine(VecDeque<IoJob>);
 
-    impl Engine for Forgetful {
-        fn push(&mut self, job: Job) {
+    impl IoEngine for FailingSyncEngine {
+        fn push(&mut self, job: IoJob) {
             self.0.push_back(job);
         }
 
-        fn poll(&mut self, _: &mut Context<'_>, finished: &mut Vec<Finished>) -> Poll<()> {
-            for Job { id, work } in self.0.drain(..) {
-                let result = if matches!(work, Work::Sync) { Err(Errno::IO) } else { Ok(()) };
-                let buffer = if let Work::Read { buffer, .. } = work { Some(buffer) } else { None };
-                finished.push(Finished { id, result, buffer });
+        fn poll(&mut self, _: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+            for IoJob { id, op } in self.0.drain(..) {
+                let result = if matches!(op, FileOp::Sync) { Err(Errno::IO) } else { Ok(()) };
+                let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
+                finished.push(JobResult { id, result, buffer });
             }
             if finished.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         }
     }
 
     #[tokio::test]
-    async fn after_a_failed_sync_it_is_out_of_use_also_when_it_is_opened_again() {
+    async fn failed_sync_persists_across_reopen() {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         pool.create("v", SIZE).unwrap();
         let mut replica = pool.open_replica("v", SIZE, EngineKind::Threads).await.unwrap();
-        replica.engine = Faulty::new(Box::new(Forgetful::default()), Arc::default());
+        replica.engine = FaultyEngine::new(Box::new(FailingSyncEngine::default()), Arc::default());
 
-        let write = |durable| Operation::Write { offset: 0, data: vec![1; 4096].into(), durable };
+        let write = |durable| DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable };
         perform(&mut replica, write(false)).await.unwrap();
-        for operation in [Operation::Flush, Operation::Flush, write(false), Operation::Read { offset: 0, bytes: 4096 }]
-        {
+        for operation in [DiskOp::Flush, DiskOp::Flush, write(false), DiskOp::Read { offset: 0, bytes: 4096 }] {
             let failed = perform(&mut replica, operation).await.unwrap_err();
             assert!(matches!(failed, DiskError::Failed { source: Errno::IO }), "{failed}");
         }

@@ -1,16 +1,16 @@
-//! A pool: a directory that holds replicas, each a directory of its own.
+//! A pool: a directory with one subdirectory per replica.
 //!
 //! ```text
-//!   POOL/web-0/data       the volume's bytes: a sparse file, locked through its directory while it is open
-//!   POOL/web-0/...        what else belongs to this copy: an activity log, a bitmap
-//!   POOL/web-0/failed     there if this copy is out of use, and why
-//!   POOL/.new.web-0/      one that is being made; POOL/.gone.web-0/ one that is being removed
+//!   POOL/web-0/data       the volume's bytes: a sparse file, locked through its directory while open
+//!   POOL/web-0/...        sidecar files: an activity log, a bitmap
+//!   POOL/web-0/failed     present if the replica has failed; holds the reason
+//!   POOL/.new.web-0/      a replica being created; POOL/.gone.web-0/ one being removed
 //! ```
 //!
-//! A replica exists from the rename that gives it its name until the rename that removes it. Before the first and after
-//! the second its name begins with a dot; leftovers of a crash are removed by the next [`Pool::sweep`], or when the
-//! name is used again. Symbolic links are never followed. Everything here blocks on storage, except `async` functions:
-//! do not call it on a runtime's own threads.
+//! A replica exists from the rename that gives it its name until the rename that removes it. Before and after, its name
+//! begins with a dot; crash leftovers are removed by the next [`Pool::sweep`], or when the name is reused. Symbolic
+//! links are never followed. Everything here except `async` functions blocks on storage: do not call it on runtime
+//! threads.
 
 use std::{
     io,
@@ -28,25 +28,25 @@ use rustix::{
 };
 
 use super::{
-    PointInTime, Replica,
-    beside::write_new,
-    home::{DATA, Home, failure, good_name, good_size},
-    refusals::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    PointInTimeClone, Replica,
+    errors::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    location::{DATA, ReplicaLocation, failure_reason, is_valid_name, is_valid_size},
     scan::scan,
+    sidecar::write_new,
 };
-use crate::{disk::BLOCK_BYTES, engine::EngineKind, faults::Faults};
+use crate::{disk::BLOCK_BYTES, engine::EngineKind, faults::PoolFaultInjector};
 
 /// Size of the largest volume, in bytes. A file system may have a smaller limit for one file: for ext4 it is one block
-/// less, see [`Usage::file_max`].
+/// less, see [`PoolSpace::file_max`].
 pub const VOLUME_BYTES_MAX: u64 = 16 << 40;
 /// The kernel's magic numbers of file systems in memory: tmpfs and ramfs.
-pub const MEMORY_KINDS: [i64; 2] = [0x0102_1994, 0x8584_58F6];
+pub const MEMORY_FS_TYPES: [i64; 2] = [0x0102_1994, 0x8584_58F6];
 /// Maximum length of a replica's name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 100;
 /// Prefix of a replica's name while it is being created,
-const NEW: &str = ".new.";
+const CREATING_PREFIX: &str = ".new.";
 /// and while it is being removed.
-const GONE: &str = ".gone.";
+const DELETING_PREFIX: &str = ".gone.";
 
 /// A pool's directory. Clones share it.
 #[derive(Debug, Clone)]
@@ -54,13 +54,13 @@ pub struct Pool {
     path: Arc<Path>,
     pub(super) directory: Arc<OwnedFd>,
     file_max: u64,
-    shares: bool,
-    faults: Arc<Faults>,
+    reflinks: bool,
+    faults: Arc<PoolFaultInjector>,
 }
 
 /// Space of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct PoolSpace {
     /// Size of the file system, in bytes.
     pub capacity: u64,
     /// Free space, in bytes.
@@ -69,23 +69,23 @@ pub struct Usage {
     pub file_max: u64,
     /// True if the pool, with everything in it, is only in the host's memory.
     pub in_memory: bool,
-    /// True if copies of replicas can share their data, as on XFS and btrfs: see [`Pool::create_from`].
-    pub shares: bool,
+    /// True if the file system supports reflinks, like XFS and btrfs: see [`Pool::create_from`].
+    pub reflinks: bool,
 }
 
 /// Free space of a full pool, in bytes: less than this, and less than a hundredth of its size. File systems refuse
 /// writes before everything is used.
 const FULL_BYTES: u64 = 64 << 20;
 
-impl Usage {
-    /// True if the pool has no room for new data.
+impl PoolSpace {
+    /// True if the pool has no space for new data.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         is_full(self.capacity, self.free)
     }
 }
 
-/// True if a pool with these bytes in all, and these free, has no room for new data.
+/// True if a pool with this capacity and free space, in bytes, counts as full.
 #[must_use]
 pub const fn is_full(capacity: u64, free: u64) -> bool {
     // A file system in memory may have no limit, and reports 0.
@@ -94,25 +94,25 @@ pub const fn is_full(capacity: u64, free: u64) -> bool {
 
 /// An existing replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct ReplicaFileInfo {
     /// Its name.
     pub name: String,
     /// The volume's size, in bytes.
     pub size: u64,
     /// The space that it takes in the pool, in bytes.
     pub allocated: u64,
-    /// The reason why it is out of use, if it is.
+    /// The reason why it is marked as failed, if it is.
     pub failed: Option<String>,
 }
 
 /// A step in creating a replica, after which a crash may happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum CreateStep {
     Directory,
     File,
     Sized,
     FileSynced,
-    Beside,
+    Sidecars,
     DirectorySynced,
     Named,
 }
@@ -129,13 +129,13 @@ impl Pool {
             path: path.into(),
             directory: Arc::new(directory),
             file_max: VOLUME_BYTES_MAX,
-            shares: false,
+            reflinks: false,
             faults: Arc::default(),
         };
         if let Some(probe) = pool.probe()? {
             pool.check_holes(&probe)?;
             pool.file_max = file_max(&probe);
-            pool.shares = pool.probe()?.is_some_and(|other| ioctl_ficlone(&other, &probe).is_ok());
+            pool.reflinks = pool.probe()?.is_some_and(|other| ioctl_ficlone(&other, &probe).is_ok());
         }
         Ok(pool)
     }
@@ -146,9 +146,9 @@ impl Pool {
         &self.path
     }
 
-    /// The faults on purpose of its open replicas.
+    /// The fault injector for its open replicas.
     #[must_use]
-    pub fn faults(&self) -> &Arc<Faults> {
+    pub fn faults(&self) -> &Arc<PoolFaultInjector> {
         &self.faults
     }
 
@@ -156,28 +156,28 @@ impl Pool {
     ///
     /// # Errors
     /// If the kernel does not report them.
-    pub fn usage(&self) -> Result<Usage, PoolError> {
-        let told = fstatvfs(&*self.directory).map_err(self.failed("asking for the free space"))?;
-        let (capacity, free) = (told.f_blocks * told.f_frsize, told.f_bavail * told.f_frsize);
-        let kind = fstatfs(&*self.directory).map_err(self.failed("asking for the file system"))?.f_type;
-        let (file_max, shares, in_memory) = (self.file_max, self.shares, MEMORY_KINDS.contains(&kind));
-        Ok(Usage { capacity, free, file_max, in_memory, shares })
+    pub fn usage(&self) -> Result<PoolSpace, PoolError> {
+        let stats = fstatvfs(&*self.directory).map_err(self.io_error("querying free space"))?;
+        let (capacity, free) = (stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize);
+        let kind = fstatfs(&*self.directory).map_err(self.io_error("querying the file system type"))?.f_type;
+        let (file_max, reflinks, in_memory) = (self.file_max, self.reflinks, MEMORY_FS_TYPES.contains(&kind));
+        Ok(PoolSpace { capacity, free, file_max, in_memory, reflinks })
     }
 
     /// The existing replicas, by name.
     ///
     /// # Errors
     /// If the directory cannot be read. Entries that are not replicas are omitted.
-    pub fn list(&self) -> Result<Vec<Found>, PoolError> {
-        let mut found: Vec<Found> = self.names()?.iter().filter_map(|name| self.look_at(name)).collect();
+    pub fn list(&self) -> Result<Vec<ReplicaFileInfo>, PoolError> {
+        let mut found: Vec<ReplicaFileInfo> = self.names()?.iter().filter_map(|name| self.inspect(name)).collect();
         found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
     }
 
-    /// The replica of this name, if there is one that can be looked at.
+    /// The replica of this name, if it exists and can be inspected.
     #[must_use]
-    pub fn find(&self, name: &str) -> Option<Found> {
-        self.look_at(name)
+    pub fn find(&self, name: &str) -> Option<ReplicaFileInfo> {
+        self.inspect(name)
     }
 
     /// Removes leftovers of replicas that were being created or removed during a crash. Returns their number. Must not
@@ -186,13 +186,16 @@ impl Pool {
     /// # Errors
     /// If something cannot be removed.
     pub fn sweep(&self) -> Result<usize, PoolError> {
-        let _alone = self.alone().map_err(self.failed("locking"))?;
-        let left: Vec<_> =
-            self.names()?.into_iter().filter(|name| name.starts_with(NEW) || name.starts_with(GONE)).collect();
+        let _guard = self.lock_exclusive().map_err(self.io_error("locking"))?;
+        let left: Vec<_> = self
+            .names()?
+            .into_iter()
+            .filter(|name| name.starts_with(CREATING_PREFIX) || name.starts_with(DELETING_PREFIX))
+            .collect();
         for name in &left {
-            remove(&self.directory, name).map_err(self.failed("removing what a crash left"))?;
+            remove(&self.directory, name).map_err(self.io_error("removing crash leftovers"))?;
         }
-        fsync(&*self.directory).map_err(self.failed("syncing"))?;
+        fsync(&*self.directory).map_err(self.io_error("syncing"))?;
         Ok(left.len())
     }
 
@@ -209,123 +212,123 @@ impl Pool {
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn create_with(&self, name: &str, size: u64, beside: &[(&str, &[u8])]) -> Result<(), CreateError> {
-        self.create_by_steps(name, (None, size), beside, |_| {})
+    pub fn create_with(&self, name: &str, size: u64, sidecars: &[(&str, &[u8])]) -> Result<(), CreateError> {
+        self.create_by_steps(name, (None, size), sidecars, |_| {})
     }
 
-    /// Preserves the current content of the replica `of`, in constant time. It may be open in this process, without writes in
+    /// Preserves the current content of the replica `origin`, in constant time. It may be open in this process, without writes in
     /// flight.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub fn point_in_time(&self, of: &str) -> Result<Arc<PointInTime>, CreateError> {
+    pub fn point_in_time(&self, origin: &str) -> Result<Arc<PointInTimeClone>, CreateError> {
         let begin = || {
             let flags = OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let directory = openat(&*self.directory, of, flags | OFlags::DIRECTORY, Mode::empty())?;
+            let directory = openat(&*self.directory, origin, flags | OFlags::DIRECTORY, Mode::empty())?;
             let source = openat(&directory, DATA, flags, Mode::empty())?;
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
             let target = openat(&*self.directory, ".", flags, Mode::RUSR | Mode::WUSR)?;
             let size = rustix::fs::fstat(&source)?.st_size.cast_unsigned();
             ftruncate(&target, size)?;
-            PointInTime::begin(source.into(), target.into(), size)
+            PointInTimeClone::begin(source.into(), target.into(), size)
         };
-        begin().map_err(self.not_created(of, 0, "beginning a clone"))
+        begin().map_err(self.create_error(origin, 0, "starting a clone"))
     }
 
     /// Like [`Self::create_with`], with the data of `point`. It takes time for each extent, and space only for later
-    /// differences. It needs [`Usage::shares`], and gives up once `is_wanted` is false.
+    /// differences. It needs [`PoolSpace::reflinks`], and gives up once `is_wanted` is false.
     ///
     /// # Errors
     /// See [`CreateError`].
     pub fn create_from(
         &self,
         name: &str,
-        (point, size): (&PointInTime, u64),
-        beside: &[(&str, &[u8])],
+        (point, size): (&PointInTimeClone, u64),
+        sidecars: &[(&str, &[u8])],
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<(), CreateError> {
-        point.complete(is_wanted).map_err(self.not_created(
+        point.complete(is_wanted).map_err(self.create_error(
             name,
             size,
             "cloning its source, which needs XFS or btrfs,",
         ))?;
-        self.create_by_steps(name, (Some(point), size), beside, |_| {})
+        self.create_by_steps(name, (Some(point), size), sidecars, |_| {})
     }
 
-    fn not_created(&self, name: &str, size: u64, what: &'static str) -> impl FnOnce(Errno) -> CreateError + use<> {
+    fn create_error(&self, name: &str, size: u64, what: &'static str) -> impl FnOnce(Errno) -> CreateError + use<> {
         let (pool, name) = (self.path.to_path_buf(), name.to_owned());
         move |errno| match errno {
             Errno::NOSPC | Errno::DQUOT => CreateError::NoSpace { pool, name, size },
             Errno::EXIST => CreateError::Exists { pool, name },
-            source => CreateError::Kernel { pool, name, what, source },
+            source => CreateError::Io { pool, name, what, source },
         }
     }
 
     pub(crate) fn create_by_steps(
         &self,
         name: &str,
-        (of, size): (Option<&PointInTime>, u64),
-        beside: &[(&str, &[u8])],
-        mut passed: impl FnMut(Step),
+        (origin, size): (Option<&PointInTimeClone>, u64),
+        sidecars: &[(&str, &[u8])],
+        mut on_step: impl FnMut(CreateStep),
     ) -> Result<(), CreateError> {
-        if !good_name(name) {
+        if !is_valid_name(name) {
             return Err(CreateError::BadName { name: name.to_owned() });
         }
-        if !good_size(size) {
+        if !is_valid_size(size) {
             return Err(CreateError::BadSize { size });
         }
         if size > self.file_max {
             return Err(CreateError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
         }
-        let failed = |what| self.not_created(name, size, what);
-        let _alone = self.alone().map_err(failed("locking the pool"))?;
-        let new = format!("{NEW}{name}");
-        remove(&self.directory, &new).map_err(failed("removing what a crash left"))?;
-        mkdirat(&*self.directory, &new, Mode::RWXU).map_err(failed("making the directory"))?;
-        passed(Step::Directory);
-        let made = self.fill_new(&new, (of, size), beside, &mut passed).and_then(|()| {
+        let failed = |what| self.create_error(name, size, what);
+        let _guard = self.lock_exclusive().map_err(failed("locking the pool"))?;
+        let new = format!("{CREATING_PREFIX}{name}");
+        remove(&self.directory, &new).map_err(failed("removing crash leftovers"))?;
+        mkdirat(&*self.directory, &new, Mode::RWXU).map_err(failed("creating the directory"))?;
+        on_step(CreateStep::Directory);
+        let created = self.fill_new(&new, (origin, size), sidecars, &mut on_step).and_then(|()| {
             renameat_with(&*self.directory, &new, &*self.directory, name, RenameFlags::NOREPLACE)
-                .map_err(|errno| ("giving it its name", errno))
+                .map_err(|errno| ("renaming the directory", errno))
         });
-        if let Err((what, errno)) = made {
+        if let Err((what, errno)) = created {
             // The leftover has no valid name; otherwise the next attempt removes it.
             let _ = remove(&self.directory, &new);
             return Err(failed(what)(errno));
         }
-        passed(Step::Named);
+        on_step(CreateStep::Named);
         fsync(&*self.directory).map_err(failed("syncing the pool"))
     }
 
     fn fill_new(
         &self,
         new: &str,
-        (of, size): (Option<&PointInTime>, u64),
-        beside: &[(&str, &[u8])],
-        passed: &mut impl FnMut(Step),
+        (origin, size): (Option<&PointInTimeClone>, u64),
+        sidecars: &[(&str, &[u8])],
+        on_step: &mut impl FnMut(CreateStep),
     ) -> Result<(), (&'static str, Errno)> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory =
             openat(&*self.directory, new, flags, Mode::empty()).map_err(|errno| ("opening the directory", errno))?;
-        if let Some(point) = of {
+        if let Some(point) = origin {
             let unnamed = format!("/proc/self/fd/{}", point.target.as_raw_fd());
             linkat(rustix::fs::CWD, unnamed, &directory, DATA, AtFlags::SYMLINK_FOLLOW)
-                .map_err(|errno| ("naming the clone", errno))?;
+                .map_err(|errno| ("linking the clone", errno))?;
         }
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let data =
-            openat(&directory, DATA, flags, Mode::RUSR | Mode::WUSR).map_err(|errno| ("making the file", errno))?;
-        passed(Step::File);
+            openat(&directory, DATA, flags, Mode::RUSR | Mode::WUSR).map_err(|errno| ("creating the file", errno))?;
+        on_step(CreateStep::File);
         ftruncate(&data, size).map_err(|errno| ("sizing the file", errno))?;
-        passed(Step::Sized);
+        on_step(CreateStep::Sized);
         fsync(&data).map_err(|errno| ("syncing the file", errno))?;
-        passed(Step::FileSynced);
-        for (name, bytes) in beside {
+        on_step(CreateStep::FileSynced);
+        for (name, bytes) in sidecars {
             let errno = |error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
-            write_new(&directory, name, bytes).map_err(|error| ("writing what belongs to it", errno(error)))?;
+            write_new(&directory, name, bytes).map_err(|error| ("writing metadata files", errno(error)))?;
         }
-        passed(Step::Beside);
+        on_step(CreateStep::Sidecars);
         fsync(&directory).map_err(|errno| ("syncing the directory", errno))?;
-        passed(Step::DirectorySynced);
+        on_step(CreateStep::DirectorySynced);
         Ok(())
     }
 
@@ -335,35 +338,35 @@ impl Pool {
     /// # Errors
     /// See [`OpenError`].
     pub async fn open_replica(&self, name: &str, size: u64, kind: EngineKind) -> Result<Replica, OpenError> {
-        let home = Home { pool: self.clone(), name: name.into() };
-        let opening = home.clone();
+        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
+        let opening = location.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let (file, found) = opening.open_file()?;
             if found != size {
                 let (pool, name) = opening.names();
                 return Err(OpenError::WrongSize { pool, name, size, found });
             }
-            let map = scan(&file.data, size).map_err(opening.kernel("looking for its holes"))?;
+            let map = scan(&file.data, size).map_err(opening.io_error("scanning holes"))?;
             Ok((file, map))
         });
-        let (file, map) = opened.await.map_err(|error| home.kernel("opening")(io::Error::other(error)))??;
-        Replica::start(home.clone(), file, size, map, kind).map_err(home.kernel("starting its engine"))
+        let (file, map) = opened.await.map_err(|error| location.io_error("opening")(io::Error::other(error)))??;
+        Replica::start(location.clone(), file, size, map, kind).map_err(location.io_error("starting the I/O engine"))
     }
 
     /// Extends the replica `name` to `size` bytes; the new part is a hole. If it is open, its user finds the new size with
-    /// [`Disk::grown`](crate::Disk::grown). A replica that has this size already is left unchanged.
+    /// [`Disk::refresh_size`](crate::Disk::refresh_size). A replica that has this size already is left unchanged.
     ///
     /// # Errors
     /// See [`GrowError`].
     pub fn grow(&self, name: &str, size: u64) -> Result<(), GrowError> {
-        let home = Home { pool: self.clone(), name: name.into() };
-        let directory = home.directory()?;
-        if let Some(reason) = failure(&directory) {
+        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
+        let directory = location.open_directory()?;
+        if let Some(reason) = failure_reason(&directory) {
             return Err(OpenError::Failed { pool: self.path.to_path_buf(), name: name.to_owned(), reason }.into());
         }
-        let (data, stat) = home.data(&directory)?;
+        let (data, stat) = location.open_data(&directory)?;
         let from = u64::try_from(stat.st_size).unwrap_or_default();
-        if size < from || !good_size(size) {
+        if size < from || !is_valid_size(size) {
             return Err(GrowError::BadSize { name: name.to_owned(), from, to: size });
         }
         if size > self.file_max {
@@ -374,22 +377,22 @@ impl Pool {
         }
         ftruncate(&data, size).map_err(|errno| match errno {
             Errno::NOSPC | Errno::DQUOT => GrowError::NoSpace { name: name.to_owned(), to: size },
-            errno => home.kernel("growing")(errno.into()).into(),
+            errno => location.io_error("growing")(errno.into()).into(),
         })?;
-        fsync(&data).map_err(|errno| home.kernel("syncing")(errno.into()).into())
+        fsync(&data).map_err(|errno| location.io_error("syncing")(errno.into()).into())
     }
 
-    /// Removes the replica `name`, which must not be open; it may be out of use. The removal is durable when this
+    /// Removes the replica `name`, which may have failed but must not be open. The removal is durable when this
     /// returns.
     ///
     /// # Errors
     /// See [`DeleteError`].
     pub fn delete(&self, name: &str) -> Result<(), DeleteError> {
-        let home = Home { pool: self.clone(), name: name.into() };
-        let _lock = home.lock()?;
-        let failed = |errno: Errno| DeleteError::Kernel { name: name.to_owned(), source: errno.into() };
-        let _alone = self.alone().map_err(failed)?;
-        let gone = format!("{GONE}{name}");
+        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
+        let _lock = location.lock()?;
+        let failed = |errno: Errno| DeleteError::Io { name: name.to_owned(), source: errno.into() };
+        let _guard = self.lock_exclusive().map_err(failed)?;
+        let gone = format!("{DELETING_PREFIX}{name}");
         remove(&self.directory, &gone).map_err(failed)?;
         renameat_with(&*self.directory, name, &*self.directory, &gone, RenameFlags::NOREPLACE).map_err(failed)?;
         fsync(&*self.directory).map_err(failed)?;
@@ -397,7 +400,7 @@ impl Pool {
     }
 
     /// Prevents others from creating or removing replicas here until this is dropped.
-    fn alone(&self) -> Result<OwnedFd, Errno> {
+    fn lock_exclusive(&self) -> Result<OwnedFd, Errno> {
         // It needs an open file description of its own: locks belong to descriptions, and all clones share the other
         // one.
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -407,10 +410,10 @@ impl Pool {
     }
 
     fn names(&self) -> Result<Vec<String>, PoolError> {
-        let entries = rustix::fs::Dir::read_from(&*self.directory).map_err(self.failed("reading the directory"))?;
+        let entries = rustix::fs::Dir::read_from(&*self.directory).map_err(self.io_error("reading the directory"))?;
         let mut names = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(self.failed("reading the directory"))?;
+            let entry = entry.map_err(self.io_error("reading the directory"))?;
             // Our names are all ASCII; "." and ".." are neither valid nor ours.
             if let Ok(name) = entry.file_name().to_str() {
                 names.push(name.to_owned());
@@ -419,27 +422,27 @@ impl Pool {
         Ok(names)
     }
 
-    fn look_at(&self, name: &str) -> Option<Found> {
-        let home = Home { pool: self.clone(), name: name.into() };
-        let directory = home.directory().ok()?;
-        let (_, stat) = home.data(&directory).ok()?;
-        Some(Found {
+    fn inspect(&self, name: &str) -> Option<ReplicaFileInfo> {
+        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
+        let directory = location.open_directory().ok()?;
+        let (_, stat) = location.open_data(&directory).ok()?;
+        Some(ReplicaFileInfo {
             name: name.to_owned(),
             size: u64::try_from(stat.st_size).ok()?,
             // `st_blocks` is in units of 512 bytes on every file system.
             allocated: u64::try_from(stat.st_blocks).ok()? * 512,
-            failed: failure(&directory),
+            failed: failure_reason(&directory),
         })
     }
 
-    /// A file without a name, for tests; `None` if there is no space for one.
+    /// An anonymous file for probing the file system; `None` if there is no space for one.
     fn probe(&self) -> Result<Option<OwnedFd>, PoolError> {
         match openat(&*self.directory, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR) {
             Ok(probe) => Ok(Some(probe)),
             // A full pool is valid all the same; without support for holes there could be no replicas in it.
             Err(Errno::NOSPC | Errno::DQUOT) => Ok(None),
             Err(Errno::OPNOTSUPP | Errno::ISDIR) => Err(PoolError::NoHoles { path: self.path.to_path_buf() }),
-            Err(errno) => Err(self.failed("making a file")(errno)),
+            Err(errno) => Err(self.io_error("creating a file")(errno)),
         }
     }
 
@@ -450,12 +453,12 @@ impl Pool {
         });
         match punched {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(PoolError::NoHoles { path: self.path.to_path_buf() }),
-            other => other.map_err(self.failed("making a hole")),
+            other => other.map_err(self.io_error("punching a hole")),
         }
     }
 
-    fn failed(&self, what: &'static str) -> impl Fn(Errno) -> PoolError + use<'_> {
-        move |source| PoolError::Kernel { path: self.path.to_path_buf(), what, source }
+    fn io_error(&self, what: &'static str) -> impl Fn(Errno) -> PoolError + use<'_> {
+        move |source| PoolError::Io { path: self.path.to_path_buf(), what, source }
     }
 }
 

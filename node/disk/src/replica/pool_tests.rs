@@ -6,14 +6,21 @@ use std::{
 use super::*;
 
 const SIZE: u64 = 1 << 20;
-const STEPS: [Step; 7] =
-    [Step::Directory, Step::File, Step::Sized, Step::FileSynced, Step::Beside, Step::DirectorySynced, Step::Named];
-const BESIDE: &[(&str, &[u8])] = &[("log", b"what belongs to it")];
+const STEPS: [CreateStep; 7] = [
+    CreateStep::Directory,
+    CreateStep::File,
+    CreateStep::Sized,
+    CreateStep::FileSynced,
+    CreateStep::Sidecars,
+    CreateStep::DirectorySynced,
+    CreateStep::Named,
+];
+const SIDECARS: &[(&str, &[u8])] = &[("log", b"what belongs to it")];
 
-/// Makes a replica, and stops dead after `last`.
-fn crash_after(pool: &Pool, last: Step) {
+/// Creates a replica, and simulates a crash after `last`.
+fn crash_after(pool: &Pool, last: CreateStep) {
     let crashed = catch_unwind(AssertUnwindSafe(|| {
-        pool.create_by_steps("v", (None, SIZE), BESIDE, |step| {
+        pool.create_by_steps("v", (None, SIZE), SIDECARS, |step| {
             if step == last {
                 std::panic::resume_unwind(Box::new(()))
             }
@@ -27,38 +34,38 @@ fn names(pool: &Pool) -> Vec<String> {
 }
 
 #[test]
-fn a_crash_at_any_step_leaves_all_of_a_replica_or_nothing_that_counts() {
+fn replica_creation_is_crash_atomic() {
     for last in STEPS {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         crash_after(&pool, last);
 
         let there = names(&pool);
-        let expected: &[&str] = if last == Step::Named { &["v"] } else { &[] };
+        let expected: &[&str] = if last == CreateStep::Named { &["v"] } else { &[] };
         assert_eq!(there, expected, "after {last:?}");
-        assert_eq!(pool.sweep().unwrap(), usize::from(last != Step::Named));
+        assert_eq!(pool.sweep().unwrap(), usize::from(last != CreateStep::Named));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), there.len(), "the rest is swept away");
         if let [name] = &there[..] {
-            assert_eq!(fs::read(directory.path().join(name).join("log")).unwrap(), BESIDE[0].1);
+            assert_eq!(fs::read(directory.path().join(name).join("log")).unwrap(), SIDECARS[0].1);
         }
     }
 }
 
-/// Negative control: a replica that has its name before everything else counts, whatever it lacks.
+/// Negative control: a replica that is renamed too early is listed although incomplete.
 #[test]
-fn a_replica_that_is_named_first_counts_half_made() {
+fn early_rename_exposes_a_partial_replica() {
     let directory = tempfile::tempdir().unwrap();
     let pool = Pool::open(directory.path()).unwrap();
-    crash_after(&pool, Step::FileSynced);
-    fs::rename(directory.path().join(format!("{NEW}v")), directory.path().join("v")).unwrap();
+    crash_after(&pool, CreateStep::FileSynced);
+    fs::rename(directory.path().join(format!("{CREATING_PREFIX}v")), directory.path().join("v")).unwrap();
 
     assert_eq!((names(&pool), pool.sweep().unwrap()), (vec!["v".to_owned()], 0));
     assert!(!directory.path().join("v/log").exists(), "the control itself is broken");
 }
 
 #[test]
-fn a_name_whose_making_crashed_can_be_used_again() {
-    for last in STEPS.into_iter().filter(|step| *step != Step::Named) {
+fn name_is_reusable_after_crashed_creation() {
+    for last in STEPS.into_iter().filter(|step| *step != CreateStep::Named) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         crash_after(&pool, last);
@@ -71,12 +78,12 @@ fn a_name_whose_making_crashed_can_be_used_again() {
 }
 
 #[test]
-fn the_name_is_given_last_when_everything_is_on_stable_storage() {
+fn rename_happens_after_all_syncs() {
     let directory = tempfile::tempdir().unwrap();
     let pool = Pool::open(directory.path()).unwrap();
     let mut steps = Vec::new();
-    pool.create_by_steps("v", (None, SIZE), BESIDE, |step| {
-        assert_eq!(directory.path().join("v").exists(), step == Step::Named);
+    pool.create_by_steps("v", (None, SIZE), SIDECARS, |step| {
+        assert_eq!(directory.path().join("v").exists(), step == CreateStep::Named);
         steps.push(step);
     })
     .unwrap();
@@ -84,7 +91,7 @@ fn the_name_is_given_last_when_everything_is_on_stable_storage() {
 }
 
 #[test]
-fn one_half_removed_is_gone_and_is_swept_away() {
+fn partly_deleted_replica_is_cleaned_up() {
     let directory = tempfile::tempdir().unwrap();
     let pool = Pool::open(directory.path()).unwrap();
     pool.create("v", SIZE).unwrap();

@@ -12,12 +12,12 @@ use rustix::{
     io::Errno,
 };
 
-use super::allocated;
-use crate::map::DataMap;
+use super::file_extents;
+use crate::allocation_map::AllocationMap;
 
 /// The map of a file of `size` bytes. Takes time in proportion to the number of extents, and reads no data.
-pub(crate) fn scan(file: &File, size: u64) -> io::Result<DataMap> {
-    let mut map = DataMap::new(size);
+pub(crate) fn scan(file: &File, size: u64) -> io::Result<AllocationMap> {
+    let mut map = AllocationMap::new(size);
     let mut at = 0;
     while at < size {
         let data = match seek(file, SeekFrom::Data(at)) {
@@ -33,7 +33,7 @@ pub(crate) fn scan(file: &File, size: u64) -> io::Result<DataMap> {
         map.mark(data.min(size)..hole.min(size));
         at = hole;
     }
-    let extents = allocated::each(file, 0..size, |extent| {
+    let extents = file_extents::for_each_extent(file, 0..size, |extent| {
         map.mark(extent.logical.start.min(size)..extent.logical.end.min(size));
         ControlFlow::Continue(())
     });

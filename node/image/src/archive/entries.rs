@@ -6,8 +6,8 @@ use encoding_rs::{UTF_8, WINDOWS_1252};
 use tar::{Archive, EntryType};
 
 use crate::{
-    header::Refused,
-    part::{Part, Unusable},
+    file_slice::{FileSlice, ImageReadError},
+    header::ImageRefusal,
 };
 
 /// Maximum number of files in an archive.
@@ -21,45 +21,45 @@ const NAME_CHARS_MAX: usize = 1024;
 
 /// A regular file in an archive.
 #[derive(Debug, Clone)]
-pub(super) struct Entry {
+pub(super) struct ArchiveEntry {
     /// Its path, after [`normalise`].
     pub(super) name: String,
-    pub(super) data: Part,
+    pub(super) data: FileSlice,
 }
 
-impl Entry {
+impl ArchiveEntry {
     /// Its content as text.
-    pub(super) fn text(&self) -> Result<String, Unusable> {
+    pub(super) fn text(&self) -> Result<String, ImageReadError> {
         match usize::try_from(self.data.bytes) {
             Ok(bytes @ ..=TEXT_BYTES_MAX) => Ok(decode(&self.data.head(bytes)?)),
-            _ => Err(Refused::Archive { why: "its OVF descriptor or manifest is larger than 4 MiB" }.into()),
+            _ => Err(ImageRefusal::Archive { reason: "its OVF descriptor or manifest is larger than 4 MiB" }.into()),
         }
     }
 }
 
 /// The regular files of an archive. No two have the same name.
-pub(super) struct Entries(Vec<Entry>);
+pub(super) struct ArchiveEntries(Vec<ArchiveEntry>);
 
-impl Entries {
-    pub(super) fn list(archive: &Part) -> Result<Self, Unusable> {
-        let truncated = || Refused::Truncated { bytes: archive.bytes };
-        let broken = |error: io::Error| match (error.raw_os_error(), error.kind()) {
-            (Some(_), _) => Unusable::Read(error),
+impl ArchiveEntries {
+    pub(super) fn list(archive: &FileSlice) -> Result<Self, ImageReadError> {
+        let truncated = || ImageRefusal::Truncated { bytes: archive.bytes };
+        let map_error = |error: io::Error| match (error.raw_os_error(), error.kind()) {
+            (Some(_), _) => ImageReadError::Read(error),
             (None, io::ErrorKind::UnexpectedEof) => truncated().into(),
-            (None, OVER_BUDGET) => Refused::Archive { why: "its headers are larger than 1 MiB" }.into(),
-            _ => Refused::Archive { why: "its headers are invalid" }.into(),
+            (None, OVER_BUDGET) => ImageRefusal::Archive { reason: "its headers are larger than 1 MiB" }.into(),
+            _ => ImageRefusal::Archive { reason: "its headers are invalid" }.into(),
         };
-        let mut files: Vec<Entry> = Vec::new();
-        let mut reader = Archive::new(HeaderReader { part: archive.clone(), at: 0, budget: HEADER_BYTES_MAX });
-        for entry in reader.entries_with_seek().map_err(broken)? {
-            let mut entry = entry.map_err(broken)?;
+        let mut files: Vec<ArchiveEntry> = Vec::new();
+        let mut reader = Archive::new(HeaderReader { slice: archive.clone(), at: 0, budget: HEADER_BYTES_MAX });
+        for entry in reader.entries_with_seek().map_err(map_error)? {
+            let mut entry = entry.map_err(map_error)?;
             let kind = entry.header().entry_type();
-            if kind == EntryType::GNUSparse || is_pax_sparse(&mut entry).map_err(broken)? {
-                return Err(Refused::Archive { why: "it contains sparse files" }.into());
+            if kind == EntryType::GNUSparse || is_pax_sparse(&mut entry).map_err(map_error)? {
+                return Err(ImageRefusal::Archive { reason: "it contains sparse files" }.into());
             }
             let name = normalise(&decode(&entry.path_bytes()));
             if name.chars().count() == NAME_CHARS_MAX {
-                return Err(Refused::Archive { why: "a path in it is longer than 1,023 characters" }.into());
+                return Err(ImageRefusal::Archive { reason: "a path in it is longer than 1,023 characters" }.into());
             }
             // The tar of macOS stores each file's attributes as `._NAME`.
             let is_metadata = name.rsplit('/').next().is_some_and(|name| name.starts_with("._"));
@@ -69,29 +69,29 @@ impl Entries {
             // As when unpacking, a file that was appended replaces its earlier version.
             files.retain(|file| file.name != name);
             if files.len() == FILES_MAX {
-                return Err(Refused::Archive { why: "it contains more than 64 files" }.into());
+                return Err(ImageRefusal::Archive { reason: "it contains more than 64 files" }.into());
             }
-            let data = archive.part(entry.raw_file_position(), entry.size()).ok_or_else(truncated)?;
-            files.push(Entry { name, data });
+            let data = archive.slice(entry.raw_file_position(), entry.size()).ok_or_else(truncated)?;
+            files.push(ArchiveEntry { name, data });
         }
         Ok(Self(files))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &ArchiveEntry> {
         self.0.iter()
     }
 
     /// The file with this extension, of which there may be at most one.
-    pub(super) fn only(&self, extension: &'static str) -> Result<Option<&Entry>, Refused> {
+    pub(super) fn find_unique(&self, extension: &'static str) -> Result<Option<&ArchiveEntry>, ImageRefusal> {
         let found: Vec<_> = self.iter().filter(|entry| has_extension(&entry.name, extension)).collect();
         if found.len() > 1 {
-            return Err(Refused::Ambiguous { extension, names: names(&found) });
+            return Err(ImageRefusal::Ambiguous { extension, names: names(&found) });
         }
         Ok(found.first().copied())
     }
 
     /// The file that `from` refers to as `name`: relative to its folder, or else to the root of the archive.
-    pub(super) fn find(&self, from: &Entry, name: &str) -> Option<&Entry> {
+    pub(super) fn find(&self, from: &ArchiveEntry, name: &str) -> Option<&ArchiveEntry> {
         let folder = from.name.rsplit_once('/').map_or("", |(folder, _)| folder);
         let paths = [normalise(&format!("{folder}/{name}")), normalise(name)];
         let by = |same: fn(&str, &str) -> bool| {
@@ -101,7 +101,7 @@ impl Entries {
     }
 }
 
-pub(super) fn names(entries: &[&Entry]) -> String {
+pub(super) fn names(entries: &[&ArchiveEntry]) -> String {
     entries.iter().map(|entry| entry.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
@@ -132,14 +132,14 @@ const OVER_BUDGET: io::ErrorKind = io::ErrorKind::QuotaExceeded;
 
 /// Reads at most `budget` bytes of an archive. File data is skipped by seeking, and does not count.
 struct HeaderReader {
-    part: Part,
+    slice: FileSlice,
     at: u64,
     budget: usize,
 }
 
 impl Read for HeaderReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.part.read_at(buffer, self.at)?;
+        let bytes = self.slice.read_at(buffer, self.at)?;
         self.budget = self.budget.checked_sub(bytes).ok_or(OVER_BUDGET)?;
         self.at += bytes as u64;
         Ok(bytes)
@@ -148,12 +148,12 @@ impl Read for HeaderReader {
 
 impl Seek for HeaderReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let place = match to {
+        let position = match to {
             SeekFrom::Start(at) => Some(at),
             SeekFrom::Current(by) => self.at.checked_add_signed(by),
-            SeekFrom::End(by) => self.part.bytes.checked_add_signed(by),
+            SeekFrom::End(by) => self.slice.bytes.checked_add_signed(by),
         };
-        self.at = place.ok_or(io::ErrorKind::InvalidInput)?;
+        self.at = position.ok_or(io::ErrorKind::InvalidInput)?;
         Ok(self.at)
     }
 }

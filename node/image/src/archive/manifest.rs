@@ -6,8 +6,8 @@ use aws_lc_rs::digest::{self, Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA38
 use data_encoding::HEXLOWER_PERMISSIVE;
 use tokio_util::sync::CancellationToken;
 
-use super::entries::{Entries, Entry};
-use crate::{header::Refused, part::Unusable};
+use super::entries::{ArchiveEntries, ArchiveEntry};
+use crate::{file_slice::ImageReadError, header::ImageRefusal};
 
 /// Bytes per read.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -17,7 +17,7 @@ const ALGORITHMS: [(&str, &Algorithm); 4] =
 /// The checksum that a file must have.
 #[derive(Debug, Clone)]
 pub(crate) struct Checksum {
-    file: Entry,
+    file: ArchiveEntry,
     algorithm: &'static Algorithm,
     value: Vec<u8>,
 }
@@ -26,13 +26,13 @@ pub(crate) struct Checksum {
 pub(super) struct Manifest(Vec<Checksum>);
 
 impl Manifest {
-    pub(super) fn read(entries: &Entries, manifest: &Entry) -> Result<Self, Unusable> {
+    pub(super) fn read(entries: &ArchiveEntries, manifest: &ArchiveEntry) -> Result<Self, ImageReadError> {
         let mut checksums = Self(Vec::new());
         for (text, line) in manifest.text()?.lines().map(str::trim).zip(1..) {
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
-            let invalid = || Refused::ManifestLine { manifest: manifest.name.clone(), line };
+            let invalid = || ImageRefusal::ManifestLine { manifest: manifest.name.clone(), line };
             let (name, algorithm, value) = parse_line(text).ok_or_else(invalid)?;
             if let Some(file) = entries.find(manifest, name).filter(|file| checksums.checksum(file).is_none()) {
                 checksums.0.push(Checksum { file: file.clone(), algorithm, value });
@@ -41,7 +41,7 @@ impl Manifest {
         Ok(checksums)
     }
 
-    pub(super) fn checksum(&self, file: &Entry) -> Option<Checksum> {
+    pub(super) fn checksum(&self, file: &ArchiveEntry) -> Option<Checksum> {
         self.0.iter().find(|checksum| checksum.file.name == file.name).cloned()
     }
 }
@@ -64,7 +64,7 @@ pub(crate) fn parse_line(line: &str) -> Option<(&str, &'static Algorithm, Vec<u8
 
 impl Checksum {
     /// Reads the whole file and compares its checksum. Gives up at `stop`.
-    pub(crate) fn verify(&self, stop: &CancellationToken) -> Result<(), Unusable> {
+    pub(crate) fn verify(&self, stop: &CancellationToken) -> Result<(), ImageReadError> {
         let mut context = digest::Context::new(self.algorithm);
         let (mut buffer, mut at) = (vec![0; CHUNK_BYTES], 0);
         while let bytes @ 1.. = self.file.data.read_at(&mut buffer, at)? {
@@ -75,7 +75,7 @@ impl Checksum {
             at += bytes as u64;
         }
         if context.finish().as_ref() != self.value {
-            return Err(Refused::Checksum { name: self.file.name.clone() }.into());
+            return Err(ImageRefusal::Checksum { name: self.file.name.clone() }.into());
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Requests of the guest's device, from their arrival to the end of everything that was done for them.
+//! Guest I/O path: admission, dispatch to replicas, acknowledgement and cleanup.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -9,15 +9,15 @@ use core::ops::Range;
 use pollux_wire::id::ReplicaId;
 
 use super::{
-    Limits, Mirror, OwnFlush, Purpose,
-    standing::{Peer, Standing, Step},
+    InternalFlush, Mirror, MirrorLimits, OpPurpose,
+    membership::{JoinStep, MirrorPeer, SyncState},
 };
 use crate::{
     Millis,
-    conflict::{Spans, overlap},
-    event::Effect,
-    grains::Extents,
-    request::{Answer, Failure, Kind, Part, Request, RequestId, Tag},
+    bitmap::ExtentSet,
+    event::MirrorEffect,
+    range_locks::{ByteRangeSet, overlap},
+    request::{GuestRequest, OpTag, ReplicaFailure, ReplicaOp, RequestId, RequestKind, RequestResult},
 };
 
 /// An extent settles if nothing was written anywhere for this long, in milliseconds, so that a crash of an idle guest
@@ -26,41 +26,41 @@ const IDLE_MS: Millis = 10_000;
 /// Maximum time for which a request waits for a replica outside the set, in milliseconds.
 const STALL_MS: Millis = 20;
 /// Minimum interval between flushes that make room for hot extents, in milliseconds.
-pub(super) const FLUSH_AGAIN_MS: Millis = 20;
+pub(super) const FLUSH_INTERVAL_MS: Millis = 20;
 
 /// A request that has begun.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    pub(super) request: Request,
-    pub(super) answer: Option<Answer>,
+pub(super) struct InFlightRequest {
+    pub(super) request: GuestRequest,
+    pub(super) result: Option<RequestResult>,
     since: Millis,
-    parts: BTreeMap<ReplicaId, State>,
-    /// The replicas that matter for it: the set when it began, and those that were asked. A replica that joins later
-    /// has its data by joining.
-    concerns: BTreeSet<ReplicaId>,
+    parts: BTreeMap<ReplicaId, ReplicaOpState>,
+    /// The set when the request began, plus the replicas that it was sent to. A replica that joins later gets the data
+    /// by resync.
+    involved: BTreeSet<ReplicaId>,
     /// For a flush: the clock when it began.
     covers: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum State {
-    Asked,
+enum ReplicaOpState {
+    Pending,
     Done,
-    Failed(Failure),
+    Failed(ReplicaFailure),
 }
 
-impl InFlight {
+impl InFlightRequest {
     /// True if one of these replicas has not answered yet.
-    pub(super) fn is_asked_of(&self, replicas: &BTreeSet<ReplicaId>) -> bool {
-        self.parts.iter().any(|(id, state)| *state == State::Asked && replicas.contains(id))
+    pub(super) fn is_pending_on(&self, replicas: &BTreeSet<ReplicaId>) -> bool {
+        self.parts.iter().any(|(id, state)| *state == ReplicaOpState::Pending && replicas.contains(id))
     }
 }
 
 impl Mirror {
-    pub(super) fn request(&mut self, request: Request, fx: &mut Vec<Effect>) {
+    pub(super) fn request(&mut self, request: GuestRequest, fx: &mut Vec<MirrorEffect>) {
         if request.range.end > self.size || request.range.start > request.range.end {
-            let answer = Err(Failure::Io("the range is outside the volume".into()));
-            fx.push(Effect::Answer { request: request.id, answer });
+            let result = Err(ReplicaFailure::Io("the range is outside the volume".into()));
+            fx.push(MirrorEffect::Reply { request: request.id, result });
             return;
         }
         self.waiting.push_back((request, self.now));
@@ -68,28 +68,28 @@ impl Mirror {
 
     /// Begins every request that does not have to wait for one in flight, or an earlier one. Examines all waiting
     /// requests if something has ended, otherwise only new ones.
-    pub(super) fn admit(&mut self, fx: &mut Vec<Effect>) {
-        let looked_at = if core::mem::take(&mut self.freed) { 0 } else { core::mem::take(&mut self.looked_at) };
-        let (mut changing, mut reading) = (Spans::default(), Spans::default());
-        if looked_at < self.waiting.len() {
-            for (request, _) in self.waiting.iter().take(looked_at) {
-                let spans = if request.kind.changes() { &mut changing } else { &mut reading };
+    pub(super) fn admit(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let blocked_count = if core::mem::take(&mut self.freed) { 0 } else { core::mem::take(&mut self.blocked_count) };
+        let (mut changing, mut reading) = (ByteRangeSet::default(), ByteRangeSet::default());
+        if blocked_count < self.waiting.len() {
+            for (request, _) in self.waiting.iter().take(blocked_count) {
+                let spans = if request.kind.is_write() { &mut changing } else { &mut reading };
                 spans.insert(&request.range);
             }
         }
         let mut later = VecDeque::new();
-        for (request, since) in self.waiting.split_off(looked_at.min(self.waiting.len())) {
-            let (range, changes) = (request.range.clone(), request.kind.changes());
-            let overtakes = changing.touches(&range) || (changes && reading.touches(&range));
-            let mut conflicts = self.is_in_the_way(&range, changes);
+        for (request, since) in self.waiting.split_off(blocked_count.min(self.waiting.len())) {
+            let (range, changes) = (request.range.clone(), request.kind.is_write());
+            let overtakes = changing.overlaps(&range) || (changes && reading.overlaps(&range));
+            let mut conflicts = self.is_blocked(&range, changes);
             if conflicts
                 && self.now.saturating_sub(since) >= STALL_MS
-                && (self.give_way(&range, fx) | self.give_up_stragglers(&range, fx))
+                && (self.yield_to_guest(&range, fx) | self.abandon_stragglers(&range, fx))
             {
-                conflicts = self.is_in_the_way(&range, changes);
+                conflicts = self.is_blocked(&range, changes);
             }
             let free = !overtakes && !conflicts;
-            if free && self.is_equal(&range, fx) && (!changes || self.has_room(&range, fx)) {
+            if free && self.ensure_synced(&range, fx) && (!changes || self.admit_extents(&range, fx)) {
                 self.begin(request, since, fx);
             } else {
                 let spans = if changes { &mut changing } else { &mut reading };
@@ -98,72 +98,72 @@ impl Mirror {
             }
         }
         self.waiting.append(&mut later);
-        self.looked_at = self.waiting.len();
+        self.blocked_count = self.waiting.len();
     }
 
     /// True if a request has to wait for something in flight, or about to begin.
-    fn is_in_the_way(&self, range: &Range<u64>, changes: bool) -> bool {
-        self.ranges.conflicts(range, changes) || (changes && self.is_kept_back(range))
+    fn is_blocked(&self, range: &Range<u64>, changes: bool) -> bool {
+        self.ranges.conflicts(range, changes) || (changes && self.is_write_blocked(range))
     }
 
     /// Stops waiting for changes that have been answered and are only in flight to replicas outside the set: those lack
     /// the range from now on. True if there were any.
-    fn give_up_stragglers(&mut self, range: &Range<u64>, fx: &mut Vec<Effect>) -> bool {
-        if !self.peers.values().any(|peer| peer.standing == Standing::Catching) {
+    fn abandon_stragglers(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+        if !self.peers.values().any(|peer| peer.state == SyncState::Resyncing) {
             return false;
         }
-        let needed = self.needed();
-        let only_outside = |open: &InFlight| {
-            let mut asked = open.parts.iter().filter(|(_, state)| **state == State::Asked);
-            open.request.kind.changes() && open.answer == Some(Ok(())) && asked.all(|(id, _)| !needed.contains(id))
+        let needed = self.required_replicas();
+        let only_outside = |open: &InFlightRequest| {
+            let mut asked = open.parts.iter().filter(|(_, state)| **state == ReplicaOpState::Pending);
+            open.request.kind.is_write() && open.result == Some(Ok(())) && asked.all(|(id, _)| !needed.contains(id))
         };
         let late = self.in_flight.iter().filter(|(_, open)| overlap(&open.request.range, range) && only_outside(open));
         let late: Vec<RequestId> = late.map(|(id, _)| *id).collect();
         for id in &late {
-            let tags = self.asked.iter().filter(|(_, asked)| asked.purpose == Purpose::Request(*id));
-            let tags: Vec<(Tag, ReplicaId)> = tags.map(|(tag, asked)| (*tag, asked.replica)).collect();
+            let tags = self.pending.iter().filter(|(_, asked)| asked.purpose == OpPurpose::Request(*id));
+            let tags: Vec<(OpTag, ReplicaId)> = tags.map(|(tag, asked)| (*tag, asked.replica)).collect();
             let Some(open) = self.in_flight.get(id) else { continue };
             for (tag, replica) in tags {
                 self.stragglers.insert(tag, (replica, open.request.range.clone()));
                 if let Some(peer) = self.peers.get_mut(&replica) {
-                    peer.lacks.insert(&open.request.range);
+                    peer.missing.insert(&open.request.range);
                 }
             }
             // Its answer stands; it has ended everywhere else.
-            self.end(*id, fx);
+            self.retire(*id, fx);
         }
         !late.is_empty()
     }
 
     /// True if no replica of the set lacks data there; otherwise begins to copy it.
-    fn is_equal(&mut self, range: &Range<u64>, fx: &mut Vec<Effect>) -> bool {
-        // A replica that is to leave may still stand for the volume until the log has decided.
+    fn ensure_synced(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+        // A leaving replica may still become authoritative until its removal is committed.
         let differs = |id: &ReplicaId| {
-            let failing = |peer: &&Peer| matches!(peer.standing, Standing::Failing { .. });
-            self.peers.get(id).filter(failing).is_some_and(|peer| peer.lacks.touches(range))
+            let failing = |peer: &&MirrorPeer| matches!(peer.state, SyncState::Failing { .. });
+            self.peers.get(id).filter(failing).is_some_and(|peer| peer.missing.overlaps(range))
         };
         if self.members.iter().any(differs) {
             return false;
         }
-        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.lacks.touches(range));
-        let unequal: Vec<ReplicaId> = self.sound().into_iter().filter(lacks).collect();
-        unequal.iter().for_each(|id| self.copy_at_once(*id, range, fx));
+        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.overlaps(range));
+        let unequal: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(lacks).collect();
+        unequal.iter().for_each(|id| self.copy_now(*id, range, fx));
         unequal.is_empty()
     }
 
     /// True if the change can make its extents active; otherwise begins to settle others.
-    fn has_room(&mut self, range: &Range<u64>, fx: &mut Vec<Effect>) -> bool {
-        if self.marks_move(range) {
+    fn admit_extents(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+        if self.has_mark_update(range) {
             return false;
         }
-        let cold = self.heat.cold(range);
-        let hot = self.heat.len() + cold;
+        let cold = self.hot_extents.count_cold(range);
+        let hot = self.hot_extents.len() + cold;
         if cold == 0 || hot <= self.limits.hot_max {
             return true;
         }
-        let keep = self.keep();
-        if self.flush_may_settle(FLUSH_AGAIN_MS, keep) {
-            self.own_flush(keep, fx);
+        let keep = self.hot_target();
+        if self.flush_may_settle(FLUSH_INTERVAL_MS, keep) {
+            self.start_flush(keep, fx);
         }
         // Up to twice as many during a flush. Extents that cannot settle may exceed the limit, since stopping the guest
         // would be worse.
@@ -171,53 +171,53 @@ impl Mirror {
     }
 
     /// True if a replica is being told about extents that have settled, and the change concerns them.
-    fn marks_move(&self, range: &Range<u64>) -> bool {
-        let settles = |extents: &Extents| Extents::numbers(range).any(|extent| extents.contains(extent));
-        let unknown = |hot: &Extents| Extents::numbers(range).any(|extent| !hot.contains(extent));
-        self.settling.values().any(settles) || self.welcomes.values().any(unknown)
+    fn has_mark_update(&self, range: &Range<u64>) -> bool {
+        let settles = |extents: &ExtentSet| ExtentSet::indices(range).any(|extent| extents.contains(extent));
+        let unknown = |hot: &ExtentSet| ExtentSet::indices(range).any(|extent| !hot.contains(extent));
+        self.settling.values().any(settles) || self.join_notices.values().any(unknown)
     }
 
-    fn begin(&mut self, request: Request, since: Millis, fx: &mut Vec<Effect>) {
+    fn begin(&mut self, request: GuestRequest, since: Millis, fx: &mut Vec<MirrorEffect>) {
         let id = request.id;
         let (kind, range) = (request.kind, request.range.clone());
-        self.ranges.enter(&range, kind.changes());
-        let mut open = InFlight {
+        self.ranges.lock(&range, kind.is_write());
+        let mut open = InFlightRequest {
             request,
-            answer: None,
+            result: None,
             since,
             parts: BTreeMap::new(),
-            covers: self.heat.now(),
-            concerns: if kind == Kind::Read { BTreeSet::new() } else { self.needed() },
+            covers: self.hot_extents.now(),
+            involved: if kind == RequestKind::Read { BTreeSet::new() } else { self.required_replicas() },
         };
         match kind {
-            Kind::Read => {
+            RequestKind::Read => {
                 self.in_flight.insert(id, open);
                 self.touched.push(id);
                 return;
             }
-            Kind::Change { change, durable } => {
-                self.heat.begin(&range);
+            RequestKind::Modify { change, durable } => {
+                self.hot_extents.begin(&range);
                 let mut asked = Vec::new();
                 for (replica, peer) in &mut self.peers {
-                    if peer.listens() && !peer.lacks.touches(&range) {
+                    if peer.receives_writes() && !peer.missing.overlaps(&range) {
                         asked.push(*replica);
                     } else {
-                        peer.lacks.insert(&range);
+                        peer.missing.insert(&range);
                     }
                 }
                 for replica in asked {
-                    let part = Part::Change { change, durable };
-                    self.ask(replica, Purpose::Request(id), Some(id), part, range.clone(), fx);
-                    open.parts.insert(replica, State::Asked);
-                    open.concerns.insert(replica);
+                    let op = ReplicaOp::Modify { change, durable };
+                    self.submit(replica, OpPurpose::Request(id), Some(id), op, range.clone(), fx);
+                    open.parts.insert(replica, ReplicaOpState::Pending);
+                    open.involved.insert(replica);
                 }
             }
             // The replicas that it would reach have everything on stable storage.
-            Kind::Flush if self.is_flushed() => open.concerns.clear(),
-            Kind::Flush => {
-                for replica in self.flushing() {
-                    self.ask(replica, Purpose::Request(id), Some(id), Part::Flush, 0..0, fx);
-                    open.parts.insert(replica, State::Asked);
+            RequestKind::Flush if self.is_flushed() => open.involved.clear(),
+            RequestKind::Flush => {
+                for replica in self.flush_targets() {
+                    self.submit(replica, OpPurpose::Request(id), Some(id), ReplicaOp::Flush, 0..0, fx);
+                    open.parts.insert(replica, ReplicaOpState::Pending);
                 }
             }
         }
@@ -226,23 +226,23 @@ impl Mirror {
     }
 
     /// A replica has answered its part of a request.
-    pub(super) fn part_ended(&mut self, id: RequestId, replica: ReplicaId, outcome: Result<(), Failure>) {
+    pub(super) fn on_op_done(&mut self, id: RequestId, replica: ReplicaId, outcome: Result<(), ReplicaFailure>) {
         let Some(open) = self.in_flight.get_mut(&id) else { return };
         if outcome.is_err()
-            && open.request.kind.changes()
+            && open.request.kind.is_write()
             && let Some(peer) = self.peers.get_mut(&replica)
-            && peer.standing != Standing::Member
+            && peer.state != SyncState::Member
         {
-            peer.lacks.insert(&open.request.range);
+            peer.missing.insert(&open.request.range);
         }
         if outcome.is_ok()
-            && open.request.kind.changes()
+            && open.request.kind.is_write()
             && let Some(peer) = self.peers.get_mut(&replica)
-            && peer.standing == Standing::Catching
+            && peer.state == SyncState::Resyncing
         {
-            peer.unflushed.union(&Extents::touching(&open.request.range));
+            peer.unflushed.union(&ExtentSet::covering(&open.request.range));
         }
-        open.parts.insert(replica, outcome.map_or_else(State::Failed, |()| State::Done));
+        open.parts.insert(replica, outcome.map_or_else(ReplicaOpState::Failed, |()| ReplicaOpState::Done));
         self.touched.push(id);
     }
 
@@ -250,9 +250,9 @@ impl Mirror {
     pub(super) fn retract_acknowledgements(&mut self, replica: ReplicaId) -> bool {
         let mut in_time = true;
         for (id, open) in &mut self.in_flight {
-            if open.request.kind.changes() && open.parts.get(&replica) == Some(&State::Done) {
-                in_time &= open.answer != Some(Ok(()));
-                open.parts.insert(replica, State::Failed(Failure::Io("its host has rebooted".into())));
+            if open.request.kind.is_write() && open.parts.get(&replica) == Some(&ReplicaOpState::Done) {
+                in_time &= open.result != Some(Ok(()));
+                open.parts.insert(replica, ReplicaOpState::Failed(ReplicaFailure::Io("its host has rebooted".into())));
                 self.touched.push(*id);
             }
         }
@@ -260,164 +260,176 @@ impl Mirror {
     }
 
     /// Sends the answers that are known, and ends finished requests.
-    pub(super) fn review(&mut self, fx: &mut Vec<Effect>) {
+    pub(super) fn poll_requests(&mut self, fx: &mut Vec<MirrorEffect>) {
         let mut touched = core::mem::take(&mut self.touched);
         if core::mem::take(&mut self.review_all) {
             touched = self.in_flight.keys().copied().collect();
         }
         for id in touched {
             let Some(open) = self.in_flight.get(&id) else { continue };
-            if open.answer.is_none() {
-                let answer = if open.request.kind == Kind::Read { self.read_goes_on(id, fx) } else { self.verdict(id) };
-                if let Some(answer) = answer {
-                    self.answer(id, answer, fx);
+            if open.result.is_none() {
+                let result = if open.request.kind == RequestKind::Read {
+                    self.advance_read(id, fx)
+                } else {
+                    self.write_result(id)
+                };
+                if let Some(result) = result {
+                    self.reply(id, result, fx);
                 }
             }
             let Some(open) = self.in_flight.get(&id) else { continue };
-            if open.answer.is_some() && !open.parts.values().any(|state| *state == State::Asked) {
-                self.end(id, fx);
+            if open.result.is_some() && !open.parts.values().any(|state| *state == ReplicaOpState::Pending) {
+                self.retire(id, fx);
             }
         }
     }
 
     /// The answer to a change or a flush, once it is known (safety rule 12).
-    fn verdict(&self, id: RequestId) -> Option<Answer> {
+    fn write_result(&self, id: RequestId) -> Option<RequestResult> {
         let open = self.in_flight.get(&id)?;
-        let needed = self.needed();
-        let mut needed = open.concerns.intersection(&needed);
+        let needed = self.required_replicas();
+        let mut needed = open.involved.intersection(&needed);
         let state = |id: &ReplicaId| open.parts.get(id);
-        if needed.clone().all(|id| state(id) == Some(&State::Done)) {
+        if needed.clone().all(|id| state(id) == Some(&ReplicaOpState::Done)) {
             // First it must be on stable storage which replicas are missing.
-            return (self.notes.is_empty() && self.notes_again.is_empty()).then_some(Ok(()));
+            return (self.leave_records.is_empty() && self.leave_record_retries.is_empty()).then_some(Ok(()));
         }
-        let hopeless = |id: &ReplicaId| !matches!(state(id), Some(State::Asked | State::Done));
-        // A replica that has failed and stays: there is no other to continue with.
-        let stays = |id: &ReplicaId| matches!(state(id), Some(State::Failed(_))) && self.is_sound(*id);
-        let under_way = needed.clone().any(|id| state(id) == Some(&State::Asked));
-        if !needed.clone().all(hopeless) && (under_way || !needed.clone().any(stays)) {
+        let unavailable = |id: &ReplicaId| !matches!(state(id), Some(ReplicaOpState::Pending | ReplicaOpState::Done));
+        // A failed replica that stays because it is the last one.
+        let stays = |id: &ReplicaId| matches!(state(id), Some(ReplicaOpState::Failed(_))) && self.is_healthy(*id);
+        let pending = needed.clone().any(|id| state(id) == Some(&ReplicaOpState::Pending));
+        if !needed.clone().all(unavailable) && (pending || !needed.clone().any(stays)) {
             return None;
         }
-        let why = needed.find_map(|id| match state(id) {
-            Some(State::Failed(failure)) => Some(failure.clone()),
+        let reason = needed.find_map(|id| match state(id) {
+            Some(ReplicaOpState::Failed(failure)) => Some(failure.clone()),
             _ => None,
         });
-        Some(Err(why.unwrap_or_else(|| Failure::Io("no replica of the volume can be reached".into()))))
+        Some(Err(reason.unwrap_or_else(|| ReplicaFailure::Io("no replica of the volume can be reached".into()))))
     }
 
     /// Tries the next replica until the read succeeds.
-    fn read_goes_on(&mut self, id: RequestId, fx: &mut Vec<Effect>) -> Option<Answer> {
+    fn advance_read(&mut self, id: RequestId, fx: &mut Vec<MirrorEffect>) -> Option<RequestResult> {
         let open = self.in_flight.get(&id)?;
-        if open.parts.values().any(|state| *state == State::Done) {
+        if open.parts.values().any(|state| *state == ReplicaOpState::Done) {
             return Some(Ok(()));
         }
-        if open.parts.values().any(|state| *state == State::Asked) {
+        if open.parts.values().any(|state| *state == ReplicaOpState::Pending) {
             return None;
         }
         let range = open.request.range.clone();
         let untried = |id: &ReplicaId| !open.parts.contains_key(id);
-        let Some(next) = self.sound().into_iter().find(untried) else {
+        let Some(next) = self.healthy_replicas().into_iter().find(untried) else {
             let failures = open.parts.values().find_map(|state| match state {
-                State::Failed(failure) => Some(failure.clone()),
-                State::Asked | State::Done => None,
+                ReplicaOpState::Failed(failure) => Some(failure.clone()),
+                ReplicaOpState::Pending | ReplicaOpState::Done => None,
             });
-            return Some(Err(failures.unwrap_or_else(|| Failure::Io("no replica can be read".into()))));
+            return Some(Err(failures.unwrap_or_else(|| ReplicaFailure::Io("no replica can be read".into()))));
         };
-        self.ask(next, Purpose::Request(id), Some(id), Part::Read, range, fx);
+        self.submit(next, OpPurpose::Request(id), Some(id), ReplicaOp::Read, range, fx);
         if let Some(open) = self.in_flight.get_mut(&id) {
-            open.parts.insert(next, State::Asked);
+            open.parts.insert(next, ReplicaOpState::Pending);
         }
         None
     }
 
-    fn answer(&mut self, id: RequestId, answer: Answer, fx: &mut Vec<Effect>) {
-        let needed = self.needed();
+    fn reply(&mut self, id: RequestId, result: RequestResult, fx: &mut Vec<MirrorEffect>) {
+        let needed = self.required_replicas();
         let Some(open) = self.in_flight.get_mut(&id) else { return };
-        let all_asked = needed.is_subset(&open.concerns);
-        if answer.is_ok() && open.request.kind != Kind::Read {
-            let has =
-                |member: &ReplicaId| !open.concerns.contains(member) || open.parts.get(member) == Some(&State::Done);
+        let all_asked = needed.is_subset(&open.involved);
+        if result.is_ok() && open.request.kind != RequestKind::Read {
+            let has = |member: &ReplicaId| {
+                !open.involved.contains(member) || open.parts.get(member) == Some(&ReplicaOpState::Done)
+            };
             assert!(
                 self.members.iter().all(has),
-                "{id:?} is acknowledged, and one of the set does not have it (rule 12)"
+                "{id:?} is acknowledged, but an in-sync replica does not have it (rule 12)"
             );
         }
-        let covers = (answer.is_ok() && open.request.kind == Kind::Flush && all_asked).then_some(open.covers);
-        open.answer = Some(answer.clone());
-        fx.push(Effect::Answer { request: id, answer });
+        let covers = (result.is_ok() && open.request.kind == RequestKind::Flush && all_asked).then_some(open.covers);
+        open.result = Some(result.clone());
+        fx.push(MirrorEffect::Reply { request: id, result });
         if let Some(covers) = covers {
-            self.is_stable(covers);
+            self.mark_stable(covers);
             // The guest's own flush lets extents settle, too.
-            let keep = self.keep();
-            if self.heat.len() > keep && self.may_tell_settled() {
+            let keep = self.hot_target();
+            if self.hot_extents.len() > keep && self.can_settle() {
                 self.settle(covers, keep, fx);
             }
         }
     }
 
     /// Nothing is in flight for it any more.
-    fn end(&mut self, id: RequestId, fx: &mut Vec<Effect>) {
+    fn retire(&mut self, id: RequestId, fx: &mut Vec<MirrorEffect>) {
         let Some(open) = self.in_flight.remove(&id) else { return };
-        let changes = open.request.kind.changes();
+        let changes = open.request.kind.is_write();
         self.freed = true;
-        self.ranges.leave(&open.request.range, changes);
+        self.ranges.unlock(&open.request.range, changes);
         if changes {
-            if open.answer != Some(Ok(())) {
-                self.differs(&open, fx);
+            if open.result != Some(Ok(())) {
+                self.mark_diverged(&open, fx);
             }
-            self.heat.end(&open.request.range);
+            self.hot_extents.end(&open.request.range);
             self.changed_at = self.now;
         }
     }
 
-    /// A failed change may be on some replicas and not on others, or half done. One replica counts, preferably one with
-    /// the whole change; the others lack the range, which is copied before anybody reads there, so that a guest never
-    /// sees two different results.
-    fn differs(&mut self, open: &InFlight, fx: &mut Vec<Effect>) {
+    /// A failed write may have reached only some replicas, or be torn. One replica becomes authoritative, preferably
+    /// one with the complete write; the range is copied to the others before any read, so that a guest never sees two
+    /// different results.
+    fn mark_diverged(&mut self, open: &InFlightRequest, fx: &mut Vec<MirrorEffect>) {
         let range = &open.request.range;
-        let whole = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| !peer.lacks.touches(range));
-        let done = |id: &ReplicaId| open.parts.get(id) == Some(&State::Done);
-        let candidates: Vec<ReplicaId> = self.sound().into_iter().filter(whole).collect();
-        let counts = candidates.iter().find(|id| done(id)).or(candidates.first()).copied();
-        let same = |id: &ReplicaId| Some(*id) == counts || (counts.is_some_and(|it| done(&it)) && done(id));
+        let complete = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| !peer.missing.overlaps(range));
+        let done = |id: &ReplicaId| open.parts.get(id) == Some(&ReplicaOpState::Done);
+        let candidates: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(complete).collect();
+        let authoritative = candidates.iter().find(|id| done(id)).or(candidates.first()).copied();
+        let same =
+            |id: &ReplicaId| Some(*id) == authoritative || (authoritative.is_some_and(|it| done(&it)) && done(id));
         let mut too_late = Vec::new();
         for (id, peer) in &mut self.peers {
-            if peer.listens() && !same(id) {
-                peer.lacks.insert(range);
-                match peer.standing {
-                    Standing::Joining(Step::Draining(_) | Step::Flushing(_)) => peer.standing = Standing::Catching,
-                    // The log may take it in at any moment.
-                    Standing::Joining(Step::Proposed) => too_late.push(*id),
-                    Standing::Member
-                    | Standing::Failing { .. }
-                    | Standing::Out
-                    | Standing::Noting { .. }
-                    | Standing::Catching => {}
+            if peer.receives_writes() && !same(id) {
+                peer.missing.insert(range);
+                match peer.state {
+                    SyncState::Joining(JoinStep::Draining(_) | JoinStep::Flushing(_)) => {
+                        peer.state = SyncState::Resyncing
+                    }
+                    // Its join may be committed at any moment.
+                    SyncState::Joining(JoinStep::Proposed) => too_late.push(*id),
+                    SyncState::Member
+                    | SyncState::Failing { .. }
+                    | SyncState::Out
+                    | SyncState::Recording { .. }
+                    | SyncState::Resyncing => {}
                 }
             }
         }
         for id in too_late {
-            self.failed(id, &Failure::Io("a write failed while it was being taken in".into()), fx);
+            self.fail_replica(
+                id,
+                &ReplicaFailure::Io("a write failed while it was joining the in-sync set".into()),
+                fx,
+            );
         }
     }
 
     /// True if a member lacks data in this extent.
-    fn unequal(&self, extent: u32) -> bool {
-        let range = Extents::range_of(extent);
-        let lacks = |peer: &Peer| {
-            let counts = matches!(peer.standing, Standing::Member | Standing::Joining(_));
-            counts && !peer.lacks.is_empty() && peer.lacks.touches(&range)
+    fn is_diverged(&self, extent: u32) -> bool {
+        let range = ExtentSet::range_of(extent);
+        let lacks = |peer: &MirrorPeer| {
+            let authoritative = matches!(peer.state, SyncState::Member | SyncState::Joining(_));
+            authoritative && !peer.missing.is_empty() && peer.missing.overlaps(&range)
         };
         self.peers.values().any(lacks)
     }
 
     /// The replicas that take part in a flush: those whose answer is needed, except failed ones.
-    fn flushing(&self) -> BTreeSet<ReplicaId> {
-        let asks = |peer: &Peer| matches!(peer.standing, Standing::Member | Standing::Joining(_));
+    fn flush_targets(&self) -> BTreeSet<ReplicaId> {
+        let asks = |peer: &MirrorPeer| matches!(peer.state, SyncState::Member | SyncState::Joining(_));
         self.peers.iter().filter(|(_, peer)| asks(peer)).map(|(id, _)| *id).collect()
     }
 
     /// A flush that began at `covers` has reached every replica of the set.
-    fn is_stable(&mut self, covers: u64) {
+    fn mark_stable(&mut self, covers: u64) {
         self.stable = self.stable.max(covers);
         self.flushed = true;
     }
@@ -425,26 +437,26 @@ impl Mirror {
     /// True if nothing has changed since the beginning of the last flush that reached every replica of the set, and
     /// nothing is about to.
     fn is_flushed(&self) -> bool {
-        let changes = self.in_flight.values().any(|open| open.request.kind.changes());
-        let lacks = self.peers.iter().any(|(id, peer)| self.members.contains(id) && !peer.lacks.is_empty());
-        self.flushed && self.stable == self.heat.now() && !changes && !lacks && self.copies.is_empty()
+        let changes = self.in_flight.values().any(|open| open.request.kind.is_write());
+        let lacks = self.peers.iter().any(|(id, peer)| self.members.contains(id) && !peer.missing.is_empty());
+        self.flushed && self.stable == self.hot_extents.now() && !changes && !lacks && self.copies.is_empty()
     }
 
-    pub(super) fn own_flush(&mut self, keep: usize, fx: &mut Vec<Effect>) {
+    pub(super) fn start_flush(&mut self, keep: usize, fx: &mut Vec<MirrorEffect>) {
         self.flushed_at = Some(self.now);
-        let covers = self.heat.now();
-        let asked = self.flushing();
-        let ask = |id: &ReplicaId| self.ask(*id, Purpose::OwnFlush, None, Part::Flush, 0..0, fx);
-        let waits = asked.iter().map(ask).collect();
-        self.flush = Some(OwnFlush { covers, keep, asked, waits });
+        let covers = self.hot_extents.now();
+        let replicas = self.flush_targets();
+        let ask = |id: &ReplicaId| self.submit(*id, OpPurpose::InternalFlush, None, ReplicaOp::Flush, 0..0, fx);
+        let pending = replicas.iter().map(ask).collect();
+        self.flush = Some(InternalFlush { covers, keep, replicas, pending });
     }
 
-    pub(super) fn own_flush_ended(&mut self, tag: Tag, ok: bool, fx: &mut Vec<Effect>) {
+    pub(super) fn on_flush_done(&mut self, tag: OpTag, ok: bool, fx: &mut Vec<MirrorEffect>) {
         let Some(flush) = &mut self.flush else { return };
-        if !flush.waits.remove(&tag) || (ok && !flush.waits.is_empty()) {
+        if !flush.pending.remove(&tag) || (ok && !flush.pending.is_empty()) {
             return;
         }
-        let Some(OwnFlush { covers, keep, asked, .. }) = self.flush.take() else { return };
+        let Some(InternalFlush { covers, keep, replicas, .. }) = self.flush.take() else { return };
         self.freed = true;
         self.flush_failed = !ok;
         if !ok {
@@ -452,97 +464,99 @@ impl Mirror {
         }
         // The flush must have reached every replica that is in the set, or may be: a failed one may lack data that was
         // flushed elsewhere.
-        if !self.may_tell_settled() || !self.needed().is_subset(&asked) {
+        if !self.can_settle() || !self.required_replicas().is_subset(&replicas) {
             return;
         }
         self.flush_covered = Some((covers, keep));
-        self.is_stable(covers);
+        self.mark_stable(covers);
         self.settle(covers, keep, fx);
     }
 
     /// Number of extents that stay hot when there are too many. If all settled, a guest that writes in many places
     /// would have to wait for each to be marked again.
-    fn keep(&self) -> usize {
+    fn hot_target(&self) -> usize {
         self.limits.hot_max - self.limits.hot_max / 4
     }
 
-    fn may_tell_settled(&self) -> bool {
-        // Extents that a joining replica is told to be hot must not settle meanwhile. And notes about outside replicas
+    fn can_settle(&self) -> bool {
+        // Extents reported as hot to a joining replica must not settle meanwhile. And bitmaps of out-of-sync replicas
         // cover concurrent writes only because those extents are active.
-        self.welcomes.is_empty() && self.welcome_again.is_empty() && self.cataloguing.is_empty()
+        self.join_notices.is_empty() && self.join_notice_retries.is_empty() && self.bitmap_updates.is_empty()
     }
 
     /// Lets extents settle whose changes ended before `covers` and are on stable storage on every replica of the set.
-    fn settle(&mut self, covers: u64, keep: usize, fx: &mut Vec<Effect>) {
-        let settled = self.heat.settling(covers, keep, |extent| self.unequal(extent));
+    fn settle(&mut self, covers: u64, keep: usize, fx: &mut Vec<MirrorEffect>) {
+        let settled = self.hot_extents.settleable(covers, keep, |extent| self.is_diverged(extent));
         if settled.is_empty() {
             return;
         }
-        self.heat.settle(&settled);
-        for member in self.sound() {
-            let tag = self.ask(member, Purpose::Settling, None, Part::Settled(settled.clone()), 0..0, fx);
+        self.hot_extents.settle(&settled);
+        for member in self.healthy_replicas() {
+            let tag = self.submit(member, OpPurpose::Settling, None, ReplicaOp::Settled(settled.clone()), 0..0, fx);
             self.settling.insert(tag, settled.clone());
         }
     }
 
-    pub(super) fn tick(&mut self, fx: &mut Vec<Effect>) {
+    pub(super) fn tick(&mut self, fx: &mut Vec<MirrorEffect>) {
         // One at a time: the first replica may be the reason why another one is late.
-        if let Some((replica, waited)) = self.laggard() {
-            self.failed(replica, &Failure::Silent(waited), fx);
+        if let Some((replica, waited)) = self.slowest_replica() {
+            self.fail_replica(replica, &ReplicaFailure::Timeout(waited), fx);
         }
-        let held = |since: Millis| self.now.saturating_sub(since) >= self.limits.hold_ms;
-        let open = self.in_flight.iter().filter(|(_, open)| open.answer.is_none() && held(open.since));
+        let held = |since: Millis| self.now.saturating_sub(since) >= self.limits.io_timeout_ms;
+        let open = self.in_flight.iter().filter(|(_, open)| open.result.is_none() && held(open.since));
         let late: Vec<RequestId> = open.map(|(id, _)| *id).collect();
         for id in late {
-            self.answer(id, Err(Failure::Silent(self.limits.hold_ms)), fx);
+            self.reply(id, Err(ReplicaFailure::Timeout(self.limits.io_timeout_ms)), fx);
             self.touched.push(id);
         }
-        let hold_ms = self.limits.hold_ms;
+        let timeout_ms = self.limits.io_timeout_ms;
         self.waiting.retain(|(request, since)| {
-            let late = self.now.saturating_sub(*since) >= hold_ms;
+            let late = self.now.saturating_sub(*since) >= timeout_ms;
             if late {
-                fx.push(Effect::Answer { request: request.id, answer: Err(Failure::Silent(hold_ms)) });
+                fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaFailure::Timeout(timeout_ms)) });
             }
             !late
         });
-        self.looked_at = 0;
-        self.note_again(fx);
-        self.welcome_those_again(fx);
+        self.blocked_count = 0;
+        self.retry_records(fx);
+        self.retry_join_notices(fx);
         self.checkpoint(fx);
         self.freed = true;
         let idle = self.now.saturating_sub(self.changed_at) >= IDLE_MS;
-        if idle && self.heat.len() > 0 && self.flush_may_settle(IDLE_MS, 0) {
-            self.own_flush(0, fx);
+        if idle && self.hot_extents.len() > 0 && self.flush_may_settle(IDLE_MS, 0) {
+            self.start_flush(0, fx);
         }
     }
 
     /// True if no flush is in flight, and the last complete one covered less, or was long enough ago.
     pub(super) fn flush_may_settle(&self, pause_ms: Millis, keep: usize) -> bool {
         let paused = self.flushed_at.is_none_or(|at| self.now.saturating_sub(at) >= pause_ms);
-        let in_vain = self.flush_covered.is_some_and(|(covers, kept)| covers == self.heat.now() && kept <= keep);
-        self.flush.is_none() && paused && !in_vain && self.heat.may_settle(|extent| self.unequal(extent))
+        let redundant =
+            self.flush_covered.is_some_and(|(covers, kept)| covers == self.hot_extents.now() && kept <= keep);
+        self.flush.is_none() && paused && !redundant && self.hot_extents.may_settle(|extent| self.is_diverged(extent))
     }
 
     /// The replica that lags furthest behind another one, with the time; for those outside the set, any overdue request
     /// counts.
-    fn laggard(&self) -> Option<(ReplicaId, Millis)> {
-        let Limits { lag_ms, lockstep_lag_ms, .. } = self.limits;
-        let most = if self.now < self.lockstep_until { lockstep_lag_ms } else { lag_ms };
+    fn slowest_replica(&self) -> Option<(ReplicaId, Millis)> {
+        let MirrorLimits { lag_ms, lockstep_lag_ms, .. } = self.limits;
+        let limit = if self.now < self.lockstep_until { lockstep_lag_ms } else { lag_ms };
         let mut late: BTreeMap<ReplicaId, Millis> = BTreeMap::new();
-        for (tag, asked) in &self.asked {
+        for (tag, asked) in &self.pending {
             let waited = self.now.saturating_sub(asked.since);
-            if waited < most {
+            if waited < limit {
                 continue;
             }
-            let behind = match (asked.purpose, self.peers.get(&asked.replica).map(|peer| &peer.standing)) {
-                (_, None | Some(Standing::Failing { .. } | Standing::Out | Standing::Noting { .. })) => false,
-                (_, Some(Standing::Catching | Standing::Joining(_))) => true,
-                (Purpose::Request(id), Some(Standing::Member)) => self.in_flight.get(&id).is_some_and(|open| {
-                    open.request.kind == Kind::Read || open.parts.values().any(|state| *state == State::Done)
+            let behind = match (asked.purpose, self.peers.get(&asked.replica).map(|peer| &peer.state)) {
+                (_, None | Some(SyncState::Failing { .. } | SyncState::Out | SyncState::Recording { .. })) => false,
+                (_, Some(SyncState::Resyncing | SyncState::Joining(_))) => true,
+                (OpPurpose::Request(id), Some(SyncState::Member)) => self.in_flight.get(&id).is_some_and(|open| {
+                    open.request.kind == RequestKind::Read
+                        || open.parts.values().any(|state| *state == ReplicaOpState::Done)
                 }),
-                (Purpose::Digest, Some(Standing::Member)) => self.is_behind_with_a_digest(*tag),
+                (OpPurpose::Digest, Some(SyncState::Member)) => self.is_digest_late(*tag),
                 // There is no other replica to compare with; the guest's next request will show it.
-                (_, Some(Standing::Member)) => false,
+                (_, Some(SyncState::Member)) => false,
             };
             if behind {
                 let longest = late.entry(asked.replica).or_default();
@@ -553,17 +567,17 @@ impl Mirror {
     }
 
     /// Fails all requests.
-    pub(super) fn fail_everything(&mut self, fx: &mut Vec<Effect>) {
+    pub(super) fn fail_all(&mut self, fx: &mut Vec<MirrorEffect>) {
         let open = core::mem::take(&mut self.in_flight);
-        let begun = open.into_values().filter(|open| open.answer.is_none()).map(|open| open.request.id);
+        let begun = open.into_values().filter(|open| open.result.is_none()).map(|open| open.request.id);
         let waiting = core::mem::take(&mut self.waiting);
         for request in begun.chain(waiting.into_iter().map(|(request, _)| request.id)) {
-            fx.push(Effect::Answer { request, answer: Err(Failure::Fenced) });
+            fx.push(MirrorEffect::Reply { request, result: Err(ReplicaFailure::Fenced) });
         }
-        self.asked.clear();
+        self.pending.clear();
         self.copies.clear();
-        self.comparing = None;
-        self.notes.clear();
+        self.comparison = None;
+        self.leave_records.clear();
         self.flush = None;
     }
 }

@@ -1,9 +1,9 @@
-//! The mirror by itself. Under faults, with all it talks to: `tests/sim`, `volume`.
+//! Tests of the mirror in isolation. For faults with its peers, see `tests/sim` and `volume`.
 #![allow(missing_docs)]
 
-mod comparing;
-mod ending;
-mod heat;
-mod promises;
+mod compare;
+mod guarantees;
+mod harness;
+mod hot_extents;
 mod replicas;
-mod world;
+mod shutdown;

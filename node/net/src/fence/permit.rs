@@ -2,29 +2,29 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::ANSWER;
+use super::RESPONSE_MAX_AGE;
 
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(super) struct SendPermit {
     /// The duration of each new permission.
     pub(super) time: Duration,
     pub(super) deadline: Duration,
-    /// Open questions to the log, each with the time from which its answer is too old.
-    asked: BTreeMap<u32, Duration>,
+    /// Outstanding log requests, each with the time when its response becomes too old.
+    pending: BTreeMap<u32, Duration>,
 }
 
-impl Permit {
+impl SendPermit {
     pub(super) const fn new(time: Duration) -> Self {
-        Self { time, deadline: Duration::ZERO, asked: BTreeMap::new() }
+        Self { time, deadline: Duration::ZERO, pending: BTreeMap::new() }
     }
 
-    pub(super) fn note(&mut self, question: u32, now: Duration) {
-        self.asked.retain(|_, until| now < *until);
-        self.asked.insert(question, now + self.time.min(ANSWER));
+    pub(super) fn stamp_request(&mut self, request: u32, now: Duration) {
+        self.pending.retain(|_, until| now < *until);
+        self.pending.insert(request, now + self.time.min(RESPONSE_MAX_AGE));
     }
 
-    pub(super) fn unlock(&mut self, question: u32, now: Duration) -> bool {
-        self.asked.remove(&question).is_some_and(|until| self.extend_before(until, now))
+    pub(super) fn unlock(&mut self, request: u32, now: Duration) -> bool {
+        self.pending.remove(&request).is_some_and(|until| self.extend_before(until, now))
     }
 
     pub(super) fn renew(&mut self, now: Duration) -> bool {
@@ -47,20 +47,20 @@ mod tests {
 
     #[test]
     fn a_late_answer_or_renewal_leaves_the_deadline_unchanged() {
-        let mut permit = Permit::new(TIME);
-        permit.note(1, Duration::ZERO);
-        permit.note(2, Duration::ZERO);
-        assert!(permit.unlock(1, ANSWER / 2));
-        let deadline = ANSWER / 2 + TIME;
+        let mut permit = SendPermit::new(TIME);
+        permit.stamp_request(1, Duration::ZERO);
+        permit.stamp_request(2, Duration::ZERO);
+        assert!(permit.unlock(1, RESPONSE_MAX_AGE / 2));
+        let deadline = RESPONSE_MAX_AGE / 2 + TIME;
 
-        assert!(!permit.unlock(2, ANSWER) && !permit.renew(deadline));
+        assert!(!permit.unlock(2, RESPONSE_MAX_AGE) && !permit.renew(deadline));
         assert_eq!(permit.deadline, deadline);
     }
 
     #[test]
-    fn unanswered_questions_do_not_accumulate() {
-        let mut permit = Permit::new(TIME);
-        (0..1_000).for_each(|question| permit.note(question, ANSWER * question));
-        assert_eq!(permit.asked.len(), 1);
+    fn unanswered_requests_do_not_accumulate() {
+        let mut permit = SendPermit::new(TIME);
+        (0..1_000).for_each(|request| permit.stamp_request(request, RESPONSE_MAX_AGE * request));
+        assert_eq!(permit.pending.len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Actions on the disks, discs and network cards of a VM.
+//! Actions on a VM's disks, ISOs and NICs.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use pollux_api::{DiscView, DiskView, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
 use crate::{
-    action::{Action, Input},
-    overview::Overview,
+    action::{Action, FormInput},
+    overview::ClusterOverview,
 };
 
 /// The drives of a VM with a screen.
@@ -15,12 +15,12 @@ const DRIVES: usize = 2;
 pub(super) const VLAN: &str = "VLAN, if any";
 
 /// The bridges of all hosts.
-pub(super) fn bridges(overview: &Overview) -> BTreeSet<&String> {
+pub(super) fn bridges(overview: &ClusterOverview) -> BTreeSet<&String> {
     overview.cluster.nodes.iter().filter(|node| !node.witness).flat_map(|node| &node.bridges).collect()
 }
 
-/// The volumes that may be discs: the cluster does not know which of them came from an ISO image.
-pub(super) fn free_volumes(overview: &Overview) -> Vec<&String> {
+/// Volumes that could be inserted: the cluster does not track which came from an ISO.
+pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
     let usable = overview.volumes.iter().filter(|it| matches!(it.health, VolumeHealth::Ready | VolumeHealth::Degraded));
     usable.filter(|it| it.vm.is_none() && !it.incomplete).map(|it| &it.name).collect()
 }
@@ -33,22 +33,22 @@ pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> Action {
         format!("volume grow {volume}"),
     )
     .about("A volume never shrinks. The guest has to grow its partitions itself.")
-    .field("New size in GiB", "size_bytes", " --size ", Input::Size { unit: 1, value: Some(*size_bytes) })
+    .field("New size in GiB", "size_bytes", " --size ", FormInput::Size { unit: 1, value: Some(*size_bytes) })
 }
 
 /// `None`: its drives are full.
-pub(crate) fn insert(overview: &Overview, vm: &VmView) -> Option<Action> {
+pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<Action> {
     let (name, free) = (&vm.name, free_volumes(overview));
     let mut action = Action::new(
         "Insert",
-        format!("Insert a disc into {name}"),
+        format!("Insert an ISO into {name}"),
         format!("POST /v1/vms/{name}/insert"),
         format!("vm insert {name}"),
     )
-    .field("ISO image", "", " ", Input::File(".iso"))
+    .field("ISO image", "", " ", FormInput::File(".iso"))
     .flow("insert");
     if !free.is_empty() {
-        action = action.field("Or a disc that the cluster has", "volume", " ", Input::names(Some("—"), free));
+        action = action.field("Or an existing ISO volume", "volume", " ", FormInput::names(Some("—"), free));
     }
     (vm.discs.len() < DRIVES).then_some(action)
 }
@@ -60,24 +60,23 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &Disc
         format!("POST /v1/vms/{name}/eject"),
         format!("vm eject {name} {volume}"),
     )
-    .about("Its volume stays, for another VM.")
+    .about("Its volume is kept, for use by another VM.")
     .body(json!({ "volume": volume }))
-    .field("Also if the guest has locked the tray", "force", " --force", Input::Check)
+    .field("Even if the guest has locked the tray", "force", " --force", FormInput::Check)
 }
 
-pub(crate) fn add_card(overview: &Overview, VmView { name, .. }: &VmView) -> Action {
+pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> Action {
     Action::new(
         "Add",
-        format!("Add a network card to {name}"),
+        format!("Add a NIC to {name}"),
         format!("POST /v1/vms/{name}/nics"),
         format!("vm nic add {name}"),
     )
-    .field("Bridge", "bridge", " ", Input::names(None, bridges(overview)))
-    .field(VLAN, "vlan", ",vlan=", Input::Count(None))
+    .field("Bridge", "bridge", " ", FormInput::names(None, bridges(overview)))
+    .field(VLAN, "vlan", ",vlan=", FormInput::Count(None))
 }
 
-pub(crate) fn remove_card(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> Action {
+pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> Action {
     let (request, command) = (format!("DELETE /v1/vms/{name}/nics/{mac}"), format!("vm nic remove {name} {mac}"));
-    Action::new("Remove", format!("Remove the card {mac}"), request, command)
-        .about("A guest that runs loses it at once.")
+    Action::new("Remove", format!("Remove NIC {mac}"), request, command).about("A running guest loses it immediately.")
 }

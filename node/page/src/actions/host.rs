@@ -2,30 +2,29 @@
 
 use pollux_api::NodeView;
 
-use crate::action::{Action, Input};
+use crate::action::{Action, FormInput};
 
-/// A drain, or the end of one.
+/// Drain or undrain.
 pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> Action {
     let verb = |label, verb| {
         let request = format!("POST /v1/nodes/{name}/{verb}");
         Action::new(label, format!("{label} {name}"), request, format!("node {verb} {name}")).for_admins()
     };
     if drain.is_some() {
-        return verb("Undrain", "undrain").about("It takes VMs again. None moves back by itself.");
+        return verb("Undrain", "undrain").about("It accepts VMs again. None migrates back automatically.");
     }
     verb("Drain", "drain")
-        .about("For maintenance: its VMs move to other hosts while they run, and it takes no new ones.")
-        .field("Reason, for the others", "reason", " --reason ", Input::Text { required: false })
+        .about("For maintenance: its VMs live-migrate to other hosts, and it accepts no new ones.")
+        .field("Reason, shown to other users", "reason", " --reason ", FormInput::Text { required: false })
 }
 
 /// On one of these hosts.
 pub(crate) fn add_pool(hosts: &[&NodeView]) -> Action {
-    let path =
-        "An empty directory that you have made there, or a whole block device. On XFS and btrfs snapshots are instant.";
+    let path = "An existing empty directory, or a whole block device. On XFS and btrfs snapshots are instant.";
     Action::new("Add pool", "Add a pool".into(), "POST /v1/pools".into(), "pool add".into())
-        .about("A pool keeps disks of VMs. With pools on two hosts or more, each new disk gets two replicas.")
-        .field("Host", "node", " ", Input::names(None, hosts.iter().map(|node| &node.name)))
-        .field("Name", "name", ":", Input::Name("main".into()))
-        .explained("Path on that host", path, "path", " ", Input::Text { required: true })
+        .about("A pool stores VM disks. With pools on two or more hosts, each new disk gets two replicas.")
+        .field("Host", "node", " ", FormInput::names(None, hosts.iter().map(|node| &node.name)))
+        .field("Name", "name", ":", FormInput::Name("main".into()))
+        .field_with_hint("Path on that host", path, "path", " ", FormInput::Text { required: true })
         .for_admins()
 }

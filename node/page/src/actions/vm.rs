@@ -4,14 +4,14 @@ use pollux_api::{Desired, Phase, Protection, VmView};
 use serde_json::json;
 
 use crate::{
-    action::{Action, Input, Preset},
-    overview::Overview,
+    action::{Action, FormInput, Preset},
+    overview::ClusterOverview,
 };
 
-const FORCE: &str = "Cut the power. What the guest has not written yet is lost";
+const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
 /// The kinds of protection, the strongest first, with their labels and their names in commands.
 pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
-    (Protection::Lockstep, "Lockstep: it goes on, with memory and connections", "lockstep"),
+    (Protection::Lockstep, "Lockstep: it keeps running, with memory and connections", "lockstep"),
     (Protection::Restart, "Restart: it boots again on another host", "restart"),
     (Protection::None, "No protection: it stays down", "none"),
 ];
@@ -22,28 +22,28 @@ fn verb(vm: &VmView, label: &'static str, verb: &str) -> Action {
     Action::new(label, format!("{label} {name}"), format!("POST /v1/vms/{name}/{verb}"), format!("vm {verb} {name}"))
 }
 
-/// Those that make sense in its state.
-pub(crate) fn all(overview: &Overview, vm: &VmView) -> Vec<Action> {
+/// The actions that apply in the VM's current state.
+pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<Action> {
     let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == Phase::Stopped);
     let others: Vec<&String> = overview
-        .open_hosts()
+        .schedulable_hosts()
         .map(|node| &node.name)
         .filter(|node| *node != vm.node.as_ref().unwrap_or(&vm.home))
         .collect();
     let start = || {
-        let hosts = Input::names(Some(&vm.home), others.iter().copied());
+        let hosts = FormInput::names(Some(&vm.home), others.iter().copied());
         verb(vm, "Start", "start").field("Host", "node", " --node ", hosts).primary()
     };
     let stop = || {
         let about =
             "Presses the power button, and the guest shuts down. An installer may ignore it: then cut the power.";
-        verb(vm, "Stop", "stop").about(about).field(FORCE, "force", " --force", Input::Check)
+        verb(vm, "Stop", "stop").about(about).field(FORCE, "force", " --force", FormInput::Check)
     };
     let restart = || {
         let about = "The guest shuts down, and boots again with its pending changes.";
-        verb(vm, "Restart", "restart").about(about).field(FORCE, "force", " --force", Input::Check)
+        verb(vm, "Restart", "restart").about(about).field(FORCE, "force", " --force", FormInput::Check)
     };
-    let can_fail_over = vm.secondary.as_ref().is_some_and(|second| second.protects);
+    let can_fail_over = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
     let actions = [
         (!is_wanted && is_off).then(start),
         (is_wanted || !is_off).then(stop),
@@ -59,10 +59,15 @@ pub(crate) fn all(overview: &Overview, vm: &VmView) -> Vec<Action> {
 
 fn migrate(vm: &VmView, others: &[&String]) -> Action {
     let about = if vm.phase == Phase::Stopped { "It starts there from now on." } else { "The guest keeps running." };
-    verb(vm, "Move", "migrate")
+    verb(vm, "Migrate", "migrate")
         .about(format!("{about} Disks that the target lacks are copied first."))
-        .field("To", "to", " --to ", Input::names(None, others.iter().copied()))
-        .field("Slow the guest down if it writes memory too fast", "allow_throttle", " --allow-throttle", Input::Check)
+        .field("To", "to", " --to ", FormInput::names(None, others.iter().copied()))
+        .field(
+            "Throttle the guest if it writes memory too fast",
+            "allow_throttle",
+            " --allow-throttle",
+            FormInput::Check,
+        )
         .flow("move")
 }
 
@@ -75,27 +80,27 @@ fn protect(vm: &VmView) -> Action {
         others.map(|(kind, label, name)| Preset::new(label, format!(" {name}"), json!({ "protection": kind })));
     verb(vm, "Protect", "protect")
         .about("Its disks need replicas on two hosts. Lockstep costs the guest some speed, and delays its output by some milliseconds.")
-        .submit("Apply").field("If its host dies", "", "", Input::Preset(presets.collect()))
+        .submit("Apply").field("If its host dies", "", "", FormInput::Preset(presets.collect()))
 }
 
 fn fail_over(vm: &VmView) -> Action {
     let name = &vm.name;
     let (request, command) = (format!("POST /v1/vms/{name}/failover"), format!("vm failover {name}"));
     Action::new("Test failover", format!("Test the failover of {name}"), request, command)
-        .about("Its second host takes over in a planned handover, and the guest keeps running. The command with `--hard` tests a death of the first.")
+        .about("Its secondary takes over in a planned handover, and the guest keeps running. The command with `--hard` tests a crash of the primary.")
 }
 
 fn change(vm: &VmView) -> Action {
     let next = vm.next.as_deref().cloned().unwrap_or_default();
     let (vcpus, memory) = (next.vcpus.unwrap_or(vm.vcpus), next.memory_mib.unwrap_or(vm.memory_mib));
     let action = verb(vm, "Change", "set")
-        .about("The guest gets this at its next start.")
-        .field("Processors", "vcpus", " --vcpus ", Input::Count(Some(vcpus.into())))
-        .field("Memory in GiB", "memory_mib", " --memory ", Input::Size { unit: 1 << 20, value: Some(memory) });
+        .about("The changes apply at the next start.")
+        .field("vCPUs", "vcpus", " --vcpus ", FormInput::Count(Some(vcpus.into())))
+        .field("Memory in GiB", "memory_mib", " --memory ", FormInput::Size { unit: 1 << 20, value: Some(memory) });
     if next.screen.unwrap_or(vm.screen) {
         return action;
     }
-    action.field("Give it a screen, and drives for discs", "screen", " --screen yes", Input::Check)
+    action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInput::Check)
 }
 
 fn delete(vm: &VmView) -> Action {
@@ -108,7 +113,7 @@ fn delete(vm: &VmView) -> Action {
     };
     Action::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
         .about(format!("{with}. This cannot be undone. To keep the volumes, use `pollux vm delete {name}`."))
-        .destroys(name)
+        .destructive(name)
         .flow("leave")
 }
 
@@ -122,7 +127,7 @@ pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> Action {
 pub(crate) fn type_text(VmView { name, .. }: &VmView) -> Action {
     Action::new("Type", format!("Type on {name}"), format!("GET /v1/vms/{name}/screen"), format!("vm screen {name}"))
         .about("For pasting, and for phones. The keys are those of a US keyboard.")
-        .field("Text", "text", " --type ", Input::Text { required: false })
-        .field("Press Enter after it", "enter", " --keys enter", Input::Check)
+        .field("Text", "text", " --type ", FormInput::Text { required: false })
+        .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
         .flow("type")
 }

@@ -1,4 +1,4 @@
-//! The API as programs use it: typed, and byte by byte.
+//! The API, through the typed client and as raw HTTP.
 
 use std::{
     fs,
@@ -9,12 +9,12 @@ use std::{
 use pollux_api::{
     BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, Phase, Runtime, StartVm, StopVm, TakeBack, WAIT_MS_MAX,
 };
-use pollux_http::client::Age;
+use pollux_http::client::DataAge;
 
-use crate::cluster::{Cluster, reason, until};
+use crate::harness::{TestCluster, reason, wait_for};
 
 /// Far longer than anything here takes, and shorter than the longest wait.
-const PATIENCE: Duration = Duration::from_millis(WAIT_MS_MAX / 2);
+const POLL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX / 2);
 
 fn vm(name: &str) -> CreateVm {
     let request = format!(r#"{{"name":"{name}","kernel":"/boot/vmlinuz","start":false}}"#);
@@ -27,49 +27,50 @@ fn reason_in(response: &str) -> String {
 }
 
 #[test]
-fn a_vm_lives_through_the_api() {
-    let cluster = Cluster::of(1);
+fn vm_lifecycle_works_through_the_api() {
+    let cluster = TestCluster::new(1);
     let client = cluster.client("n1");
 
-    let created = cluster.wait(client.create_vm(&vm("web"))).unwrap();
+    let created = cluster.block_on(client.create_vm(&vm("web"))).unwrap();
     assert_eq!((created.phase, created.desired, created.memory_mib), (Phase::Stopped, Desired::Stopped, 256));
-    let first = cluster.wait(client.vm_after("web", None, PATIENCE)).unwrap();
-    assert_eq!(first.view.phase, Phase::Stopped, "whoever has seen nothing is answered at once");
-    let quiet = cluster.wait(client.vm_after("web", Some(&first), Duration::from_millis(50))).unwrap();
+    let first = cluster.block_on(client.vm_after("web", None, POLL_TIMEOUT)).unwrap();
+    assert_eq!(first.view.phase, Phase::Stopped, "the first poll returns immediately");
+    let quiet = cluster.block_on(client.vm_after("web", Some(&first), Duration::from_millis(50))).unwrap();
     assert_eq!(quiet, first, "nothing changed");
 
-    let begun = Instant::now();
+    let start = Instant::now();
     let starts = StartVm::default();
-    let (mut seen, started) = cluster
-        .wait(async { tokio::join!(client.vm_after("web", Some(&first), PATIENCE), client.start_vm("web", &starts)) });
+    let (mut seen, started) = cluster.block_on(async {
+        tokio::join!(client.vm_after("web", Some(&first), POLL_TIMEOUT), client.start_vm("web", &starts))
+    });
     assert_eq!(started.unwrap().desired, Desired::Running);
     while seen.as_ref().unwrap().view.runtime != Runtime::Running {
         let last = seen.unwrap();
-        seen = cluster.wait(client.vm_after("web", Some(&last), PATIENCE));
-        assert_ne!(seen.as_ref().unwrap(), &last, "a wait that ends has news");
+        seen = cluster.block_on(client.vm_after("web", Some(&last), POLL_TIMEOUT));
+        assert_ne!(seen.as_ref().unwrap(), &last, "a long poll returns on a change");
     }
-    assert!(begun.elapsed() < PATIENCE);
-    assert_eq!(cluster.wait(client.vms()).unwrap(), [seen.unwrap().view]);
+    assert!(start.elapsed() < POLL_TIMEOUT);
+    assert_eq!(cluster.block_on(client.vms()).unwrap(), [seen.unwrap().view]);
 
     let takes_back = TakeBack { operator: "me".into(), generation: 77 };
-    assert_eq!(cluster.wait(client.take_back_vm("web", &takes_back)).unwrap_err().kind, ErrorKind::Conflict);
-    let running = cluster.wait(client.delete_vm("web")).unwrap_err();
+    assert_eq!(cluster.block_on(client.take_back_vm("web", &takes_back)).unwrap_err().kind, ErrorKind::Conflict);
+    let running = cluster.block_on(client.delete_vm("web")).unwrap_err();
     assert_eq!((running.kind, running.code), (ErrorKind::Conflict, ErrorCode::InvalidVmState));
     assert_eq!(running.subjects.vms, ["web"]);
-    assert_eq!(cluster.wait(client.create_vm(&vm("web"))).unwrap_err().code, ErrorCode::AlreadyExists);
-    cluster.wait(client.stop_vm("web", &StopVm { force: true })).unwrap();
-    until("the VM to be stopped", || {
-        let vm = cluster.wait(client.vm("web")).unwrap();
+    assert_eq!(cluster.block_on(client.create_vm(&vm("web"))).unwrap_err().code, ErrorCode::AlreadyExists);
+    cluster.block_on(client.stop_vm("web", &StopVm { force: true })).unwrap();
+    wait_for("the VM to be stopped", || {
+        let vm = cluster.block_on(client.vm("web")).unwrap();
         if vm.phase == Phase::Stopped { Ok(()) } else { Err(format!("{vm:?}")) }
     });
-    cluster.wait(client.delete_vm("web")).unwrap();
-    assert_eq!(cluster.wait(client.vm("web")).unwrap_err().kind, ErrorKind::NotFound);
+    cluster.block_on(client.delete_vm("web")).unwrap();
+    assert_eq!(cluster.block_on(client.vm("web")).unwrap_err().kind, ErrorKind::NotFound);
 }
 
 #[test]
-fn bad_requests_are_told_what_is_wrong_with_them() {
-    let cluster = Cluster::of(1);
-    for (head, body, status, told) in [
+fn bad_requests_get_specific_errors() {
+    let cluster = TestCluster::new(1);
+    for (head, body, status, message) in [
         ("POST /v1/vms", r#"{"name":"web","kernel":"/k","cores":2}"#, 400, "unknown field `cores`"),
         ("POST /v1/vms", r#"{"name":"web","kernel":"/k","vcpus":65}"#, 400, "vcpus"),
         ("GET /v2/vms", "", 404, "version 1 of the API"),
@@ -78,8 +79,11 @@ fn bad_requests_are_told_what_is_wrong_with_them() {
         ("GET /v1/vms/web", "", 404, "web"),
         ("GET /v1/vms/web/console", "", 400, "Upgrade: pollux-console"),
     ] {
-        let answer = cluster.raw(head, body);
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(told), "{head}: {answer}");
+        let response = cluster.raw(head, body);
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(message),
+            "{head}: {response}"
+        );
     }
     for (head, expected) in [
         ("DELETE /v1/cluster", "invalid_argument"),
@@ -94,27 +98,27 @@ fn bad_requests_are_told_what_is_wrong_with_them() {
 
     let client = cluster.client("n1");
     let long = CreateVm { append: "x".repeat(BODY_BYTES_MAX), ..vm("web") };
-    assert_eq!(cluster.wait(client.create_vm(&long)).unwrap_err().kind, ErrorKind::Invalid);
-    assert!(cluster.wait(client.vms()).unwrap().is_empty(), "nothing was made of any of them");
+    assert_eq!(cluster.block_on(client.create_vm(&long)).unwrap_err().kind, ErrorKind::Invalid);
+    assert!(cluster.block_on(client.vms()).unwrap().is_empty(), "no VM was created");
 
     // A name cannot become another path.
     for name in ["../cluster", "web?wait_ms=1", "a b", "ä", "%2e%2e", ".", ""] {
-        let error = cluster.wait(client.vm(name)).unwrap_err();
+        let error = cluster.block_on(client.vm(name)).unwrap_err();
         assert_eq!(error.kind, ErrorKind::NotFound, "{name}: {error:?}");
     }
-    assert!(cluster.wait(client.vm("a b")).unwrap_err().message.contains("a b"));
+    assert!(cluster.block_on(client.vm("a b")).unwrap_err().message.contains("a b"));
 }
 
 #[test]
-fn a_delete_ignores_what_it_does_not_know_in_its_query() {
-    let cluster = Cluster::of(1);
+fn delete_ignores_unknown_query_parameters() {
+    let cluster = TestCluster::new(1);
     ["fast", "slow"].iter().for_each(|pool| drop(cluster.pool("n1", pool)));
-    cluster.run("volume create logs --size 1M --pool n1:fast --pool n1:slow").done();
-    cluster.run("volume create data --size 1M --pool n1:fast").done();
-    cluster.run("vm create web --kernel /boot/vmlinuz --nic br0,mac=52:54:00:00:00:0a --no-start").done();
+    cluster.run("volume create logs --size 1M --pool n1:fast --pool n1:slow").success();
+    cluster.run("volume create data --size 1M --pool n1:fast").success();
+    cluster.run("vm create web --kernel /boot/vmlinuz --nic br0,mac=52:54:00:00:00:0a --no-start").success();
     for path in ["vms/web/nics/52:54:00:00:00:0a", "vms/web", "volumes/logs/replicas/n1:slow", "pools/n1:slow"] {
-        let answer = cluster.raw(&format!("DELETE /v1/{path}?_=1700000000&force=true"), "");
-        assert!(answer.starts_with("HTTP/1.1 20"), "{path}: {answer}");
+        let response = cluster.raw(&format!("DELETE /v1/{path}?_=1700000000&force=true"), "");
+        assert!(response.starts_with("HTTP/1.1 20"), "{path}: {response}");
     }
 
     let delete = |query: &str, body: &str| cluster.raw(&format!("DELETE /v1/volumes/data?_=1700000000{query}"), body);
@@ -124,7 +128,7 @@ fn a_delete_ignores_what_it_does_not_know_in_its_query() {
     assert!(stale.starts_with("HTTP/1.1 409"), "{stale}");
     assert_eq!(reason_in(&stale), "concurrent_modification volumes=data");
     assert_eq!(reason_in(&cluster.raw("DELETE /v1/pools/n1:fast", "")), "pool_in_use pools=n1:fast");
-    // What stands in the body counts, whatever the query says.
+    // The body overrides the query.
     let seen = format!(r#"{{"generation":{}}}"#, cluster.json("volume show data")["generation"]);
     let gone = delete("&generation=99", &seen);
     assert!(gone.starts_with("HTTP/1.1 200"), "{gone}");
@@ -132,26 +136,26 @@ fn a_delete_ignores_what_it_does_not_know_in_its_query() {
 }
 
 #[test]
-fn metrics_are_served_as_prometheus_reads_them_and_nothing_else_is_over_tcp() {
-    let cluster = Cluster::of(1);
-    // A cluster of one is well before its daemon has examined the host.
-    until("the versions of this node", || {
-        let metrics = cluster.scraped("GET /metrics");
+fn metrics_port_serves_only_prometheus_metrics() {
+    let cluster = TestCluster::new(1);
+    // A single-node cluster is healthy before its daemon has examined the host.
+    wait_for("the versions of this node", || {
+        let metrics = cluster.scrape("GET /metrics");
         if metrics.contains("\npollux_build_info{") { Ok(()) } else { Err(metrics) }
     });
-    for metrics in [cluster.scraped("GET /metrics"), cluster.raw("GET /metrics", "")] {
+    for metrics in [cluster.scrape("GET /metrics"), cluster.raw("GET /metrics", "")] {
         assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("\npollux_build_info{"), "{metrics}");
         assert!(metrics.contains("content-type: text/plain; version=0.0.4"), "{metrics}");
     }
     for head in ["GET /v1/vms", "GET /v1/vms/web/console"] {
-        let answer = cluster.scraped(head);
-        assert!(answer.starts_with("HTTP/1.1 404") && answer.contains("only /metrics"), "{answer}");
+        let response = cluster.scrape(head);
+        assert!(response.starts_with("HTTP/1.1 404") && response.contains("only /metrics"), "{response}");
     }
 }
 
 #[test]
-fn the_socket_is_for_owner_and_group_and_goes_with_the_daemon() {
-    let mut cluster = Cluster::with_web();
+fn socket_is_restricted_and_removed_on_exit() {
+    let mut cluster = TestCluster::with_web();
     let socket = cluster.socket("n1");
     let meta = fs::symlink_metadata(&socket).unwrap();
     assert!(meta.file_type().is_socket());
@@ -159,59 +163,59 @@ fn the_socket_is_for_owner_and_group_and_goes_with_the_daemon() {
     let beside = fs::read_dir(cluster.dir()).unwrap().map(|file| file.unwrap().file_name());
     assert_eq!(beside.collect::<std::collections::BTreeSet<_>>().len(), 2, "only the state directory is beside it");
 
-    // A request that waits does not keep the daemon from ending.
+    // A pending long poll does not block the shutdown.
     let client = cluster.client("n1");
-    let first = cluster.wait(client.vm_after("web", None, PATIENCE)).unwrap();
+    let first = cluster.block_on(client.vm_after("web", None, POLL_TIMEOUT)).unwrap();
     let waits = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(client.vm_after("web", Some(&first), PATIENCE))
+        runtime.block_on(client.vm_after("web", Some(&first), POLL_TIMEOUT))
     });
-    let begun = Instant::now();
+    let start = Instant::now();
     cluster.stop("n1");
-    assert!(begun.elapsed() < PATIENCE);
-    // It is answered with what there is, or the daemon is gone.
+    assert!(start.elapsed() < POLL_TIMEOUT);
+    // It either gets the current state, or the daemon is gone.
     let _ = waits.join().unwrap();
     assert!(!socket.exists());
 }
 
 #[test]
-fn events_are_waited_for_from_a_cursor_on() {
-    let cluster = Cluster::with_web();
+fn events_long_poll_from_a_cursor() {
+    let cluster = TestCluster::with_web();
     let client = cluster.client("n1");
-    let first = cluster.wait(client.events(None, Duration::ZERO)).unwrap();
+    let first = cluster.block_on(client.events(None, Duration::ZERO)).unwrap();
     assert!(first.cursor > 0 && !first.events.is_empty(), "{first:?}");
 
-    let (next, stopped) = cluster.wait(async {
-        tokio::join!(client.events(Some(first.cursor), PATIENCE), client.stop_vm("web", &StopVm { force: true }))
+    let (next, stopped) = cluster.block_on(async {
+        tokio::join!(client.events(Some(first.cursor), POLL_TIMEOUT), client.stop_vm("web", &StopVm { force: true }))
     });
     stopped.unwrap();
     let next = next.unwrap();
     assert!(next.cursor > first.cursor && next.missed == 0 && !next.events.is_empty(), "{next:?}");
 
-    let unknown = cluster.wait(client.events(Some(next.cursor + 1000), PATIENCE)).unwrap_err();
+    let unknown = cluster.block_on(client.events(Some(next.cursor + 1000), POLL_TIMEOUT)).unwrap_err();
     assert_eq!(unknown.kind, ErrorKind::Conflict, "a cursor of another cluster");
 }
 
 #[test]
-fn without_a_quorum_a_read_fails_unless_the_client_is_content_with_what_was() {
-    let mut cluster = Cluster::of(3);
+fn only_stale_reads_work_without_quorum() {
+    let mut cluster = TestCluster::new(3);
     let client = cluster.client("n1");
-    cluster.wait(client.create_vm(&vm("web"))).unwrap();
+    cluster.block_on(client.create_vm(&vm("web"))).unwrap();
     cluster.stop("n2");
     cluster.stop("n3");
 
-    let refused = cluster.wait(client.vms()).unwrap_err();
+    let refused = cluster.block_on(client.vms()).unwrap_err();
     assert_eq!((refused.kind, refused.code), (ErrorKind::Unavailable, ErrorCode::NoQuorum));
     assert_eq!(refused.subjects.nodes, ["n1"]);
     let stale = client.clone().stale();
-    assert_eq!(cluster.wait(stale.vms()).unwrap().len(), 1);
-    assert!(matches!(stale.age(), Some(Age::Ms(_))), "{:?}", stale.age());
+    assert_eq!(cluster.block_on(stale.vms()).unwrap().len(), 1);
+    assert!(matches!(stale.age(), Some(DataAge::Ms(_))), "{:?}", stale.age());
     assert_eq!(client.age(), None);
     cluster.run("vm list").failed(5, &["no quorum", "--stale"]);
-    assert!(cluster.run("vm list --stale").done().out.contains("web"));
-    let aged: serde_json::Value = cluster.run("vm show web --stale -o json").done().json();
+    assert!(cluster.run("vm list --stale").success().out.contains("web"));
+    let aged: serde_json::Value = cluster.run("vm show web --stale -o json").success().json();
     assert!(aged["age_ms"].is_u64(), "{aged}");
 
     cluster.start("n2");
-    until("a quorum", || cluster.wait(client.vms()).map_err(|error| error.to_string()));
+    wait_for("a quorum", || cluster.block_on(client.vms()).map_err(|error| error.to_string()));
 }

@@ -1,15 +1,15 @@
-//! Mistakes of users: each has its exit code and a message that names the object, and changes nothing.
+//! User errors: each has its exit code and a message that names the object, and changes nothing.
 
 use pollux_api::Obstacle;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, reason, until};
+use crate::harness::{TestCluster, reason, wait_for};
 
 #[test]
-fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
-    let cluster = Cluster::of(3);
-    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").done();
-    cluster.run("vm create idle --kernel /boot/vmlinuz --node n2 --no-start").done();
+fn user_errors_have_exit_code_and_subject() {
+    let cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
+    cluster.run("vm create idle --kernel /boot/vmlinuz --node n2 --no-start").success();
 
     let table: &[(&str, i32, &[&str])] = &[
         // Creating.
@@ -20,7 +20,7 @@ fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
         ("vm create a --kernel /boot/vmlinuz --vcpus 0", 2, &["vcpus"]),
         ("vm create a --kernel /boot/vmlinuz --nic a/b", 2, &["a/b"]),
         ("vm create a --file /nowhere/vm.toml", 2, &["/nowhere/vm.toml"]),
-        // What is not there.
+        // Missing objects.
         ("vm show nobody", 3, &["nobody"]),
         ("vm start nobody", 3, &["nobody"]),
         ("vm stop nobody", 3, &["nobody"]),
@@ -30,7 +30,7 @@ fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
         ("node show n9", 3, &["n9"]),
         ("op show ffffffff", 3, &["ffffffff"]),
         ("op cancel ffffffff", 3, &["ffffffff"]),
-        // Moving.
+        // Migration.
         ("vm migrate web --to n9", 3, &["n9"]),
         ("vm migrate web --to n1", 4, &["web", "n1"]),
         ("vm migrate idle --to n2", 4, &["idle", "there already"]),
@@ -41,8 +41,8 @@ fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
         ("vm takeback web --operator me --yes", 4, &["web"]),
     ];
     for node in ["n1", "n3"] {
-        for (words, code, told) in table {
-            cluster.on(node, &words.split(' ').collect::<Vec<_>>()).failed(*code, told);
+        for (words, code, mentions) in table {
+            cluster.on(node, &words.split(' ').collect::<Vec<_>>()).failed(*code, mentions);
         }
     }
 
@@ -62,51 +62,51 @@ fn every_mistake_has_its_exit_code_and_names_what_it_is_about() {
         ("vm create a --nic br0,vlan=0", 2, "invalid_argument"),
         ("--socket /nowhere/api.sock vm list", 5, "daemon_unreachable"),
     ] {
-        let said =
+        let output =
             cluster.run(&format!("{words} -o json")).failed(exit, &[r#""error":"#, r#""todo":"#, r#""exit_code":"#]);
-        assert_eq!(reason(said.err.lines().last().unwrap()), expected, "{words}");
+        assert_eq!(reason(output.err.lines().last().unwrap()), expected, "{words}");
     }
 
-    // Nothing came of any of it.
-    let vms: Vec<Value> = cluster.on("n2", &["vm", "list", "-o", "json"]).done().json();
+    // None of it had any effect.
+    let vms: Vec<Value> = cluster.on("n2", &["vm", "list", "-o", "json"]).success().json();
     let names: Vec<&Value> = vms.iter().map(|vm| &vm["name"]).collect();
     assert_eq!(names, ["idle", "web"]);
-    assert_eq!(cluster.json("op list"), Value::Array(Vec::new()), "no move was begun");
+    assert_eq!(cluster.json("op list"), Value::Array(Vec::new()), "no migration was started");
     let web = &vms[1];
     assert_eq!((&web["node"], &web["runtime"], &web["generation"]), (&"n1".into(), &"running".into(), &1.into()));
-    assert_eq!(cluster.seen().boots["web"], 1);
+    assert_eq!(cluster.fake_state().boots["web"], 1);
 
-    // Nobody answers where there is no daemon.
+    // No daemon on this socket.
     cluster.run("--socket /nowhere/api.sock vm list").failed(5, &["/nowhere/api.sock"]);
 }
 
 #[test]
-fn a_vm_that_cannot_start_says_why_and_is_tried_again_later() {
-    let cluster = Cluster::of(3);
+fn failed_start_is_explained_and_retried() {
+    let cluster = TestCluster::new(3);
     let missing = "/nowhere/vmlinuz cannot be read there";
-    cluster.machines(|rules| {
-        rules.lacks.insert("n2".into(), vec![Obstacle::new("files", missing)]);
-        rules.broken.insert("n2".into(), missing.into());
+    cluster.set_fakes(|rules| {
+        rules.blockers.insert("n2".into(), vec![Obstacle::new("files", missing)]);
+        rules.start_errors.insert("n2".into(), missing.into());
     });
 
-    // What is missing is found where the VM is to start, not where it was asked for.
-    let created = cluster.run("vm create web --node n2 --kernel /nowhere/vmlinuz").done();
-    assert!(created.err.contains("waits on n2") && created.err.contains(missing), "{created:?}");
+    // Prerequisites are checked on the VM's node, not on the one that got the request.
+    let created = cluster.run("vm create web --node n2 --kernel /nowhere/vmlinuz").success();
+    assert!(created.err.contains("is waiting on n2") && created.err.contains(missing), "{created:?}");
     cluster.run("vm start web --wait").failed(7, &["web", missing]);
-    let show = || cluster.on("n3", &["vm", "show", "web", "-o", "json"]).done().json::<Value>();
-    until("a second attempt", || {
+    let show = || cluster.on("n3", &["vm", "show", "web", "-o", "json"]).success().json::<Value>();
+    wait_for("a second attempt", || {
         let vm = show();
         if vm["failed_starts"].as_u64() >= Some(2) { Ok(()) } else { Err(vm.to_string()) }
     });
-    until("the cause between two attempts", || {
+    wait_for("the cause between two attempts", || {
         let vm = show();
-        let told = vm["stop_cause"].as_str().is_some_and(|cause| cause.contains(missing));
-        if vm["phase"] == "stopped" && told { Ok(()) } else { Err(vm.to_string()) }
+        let mentions = vm["stop_cause"].as_str().is_some_and(|cause| cause.contains(missing));
+        if vm["phase"] == "stopped" && mentions { Ok(()) } else { Err(vm.to_string()) }
     });
 
-    // Wanted stopped, it is left alone.
-    let vm: Value = cluster.on("n3", &["vm", "stop", "web", "-o", "json"]).done().json();
+    // Once stopped, it is no longer retried.
+    let vm: Value = cluster.on("n3", &["vm", "stop", "web", "-o", "json"]).success().json();
     assert_eq!((&vm["phase"], &vm["desired"]), (&"stopped".into(), &"stopped".into()));
-    cluster.on("n3", &["vm", "delete", "web"]).done();
-    cluster.is_well();
+    cluster.on("n3", &["vm", "delete", "web"]).success();
+    cluster.wait_healthy();
 }

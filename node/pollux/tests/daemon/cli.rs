@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use crate::cluster::{Cluster, Said, command};
+use crate::harness::{CliOutput, TestCluster, command};
 
 #[test]
 fn a_typo_gets_a_suggestion() {
-    let cluster = Cluster::with_web();
+    let cluster = TestCluster::with_web();
     cluster.pool("n1", "fast");
-    cluster.run("volume create data --size 1M --pool n1:fast").done();
+    cluster.run("volume create data --size 1M --pool n1:fast").success();
     for (words, advice) in [
         ("vm show wbe", "did you mean web? See `pollux vm list`"),
         ("vm why wbe", "did you mean web? See `pollux vm list`"),
@@ -33,33 +33,33 @@ fn a_typo_gets_a_suggestion() {
 }
 
 #[test]
-fn a_refusal_has_a_code_of_its_own_and_changes_nothing() {
-    let cluster = Cluster::with_web();
+fn refusal_has_exit_code_and_changes_nothing() {
+    let cluster = TestCluster::with_web();
     cluster.run("vm delete web").failed(4, &["web"]);
     cluster.run("vm create web --kernel /boot/vmlinuz").failed(4, &["web"]);
     cluster.run("vm create db --kernel /boot/vmlinuz --vcpus 65").failed(2, &["vcpus"]);
     cluster.run("vm takeback web --operator me --yes").failed(4, &["web"]);
-    let vms: Vec<serde_json::Value> = cluster.run("vm list -o json").done().json();
+    let vms: Vec<serde_json::Value> = cluster.run("vm list -o json").success().json();
     assert!(matches!(&vms[..], [web] if web["runtime"] == "running"), "{vms:?}");
 }
 
 #[test]
-fn without_a_daemon_every_verb_that_needs_one_says_so() {
+fn commands_report_a_missing_daemon() {
     for words in ["cluster status", "node list", "vm list", "pool list", "volume list", "op list", "vm show web"] {
         let words: Vec<&str> = words.split(' ').collect();
-        Said::by(command(Path::new("/nonexistent/api.sock"), &words))
+        CliOutput::capture(command(Path::new("/nonexistent/api.sock"), &words))
             .failed(5, &["/nonexistent/api.sock", "pollux node run"]);
     }
 }
 
 #[test]
-fn a_vm_that_does_not_start_is_told_with_why() {
-    let cluster = Cluster::of(1);
-    cluster.machines(|rules| {
-        rules.broken.insert("n1".into(), "no kernel at /boot/none".into());
+fn failed_start_reports_its_cause() {
+    let cluster = TestCluster::new(1);
+    cluster.set_fakes(|rules| {
+        rules.start_errors.insert("n1".into(), "no kernel at /boot/none".into());
     });
     cluster.run("vm create web --kernel /boot/none --wait").failed(7, &["no kernel at /boot/none"]);
-    // The cluster keeps trying, so that mending the cause is all there is to do.
-    cluster.machines(|rules| rules.broken.clear());
-    cluster.run("vm start web --wait").done();
+    // The cluster keeps retrying, so fixing the cause is enough.
+    cluster.set_fakes(|rules| rules.start_errors.clear());
+    cluster.run("vm start web --wait").success();
 }

@@ -3,13 +3,13 @@
 use pollux_api::{ApplyVm, CreateVm, ErrorCode, Protection, SetVm};
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::harness::TestCluster;
 
 #[test]
 fn dry_runs_report_effects_and_errors_but_change_nothing() {
-    let cluster = Cluster::with_web();
+    let cluster = TestCluster::with_web();
     cluster.pool("n1", "fast");
-    cluster.run("volume create root --size 1M --pool n1:fast").done();
+    cluster.run("volume create root --size 1M --pool n1:fast").success();
 
     let plan = cluster.json("vm create win --windows --volume root --no-start --dry-run");
     assert_eq!(plan["spec"]["memory_mib"], 4096);
@@ -26,7 +26,7 @@ fn dry_runs_report_effects_and_errors_but_change_nothing() {
     }
     let client = cluster.client("n1");
     let request = json!({ "vm": { "name": "win", "windows": true, "protection": "lockstep" }, "new_disk": true });
-    let error = cluster.wait(client.plan_vm(&serde_json::from_value(request).unwrap())).unwrap_err();
+    let error = cluster.block_on(client.plan_vm(&serde_json::from_value(request).unwrap())).unwrap_err();
     assert!(error.message.contains("TPM"), "{error:?}");
     for list in ["vm list", "volume list"] {
         assert_eq!(cluster.json(list).as_array().unwrap().len(), 1, "{list}");
@@ -38,21 +38,23 @@ fn dry_runs_report_effects_and_errors_but_change_nothing() {
     cluster.run("vm set web --volume root --dry-run").failed(4, &["web"]);
     let revision = plan["revision"].as_str().unwrap();
     assert_eq!(cluster.json("vm place web --only-on n1 --dry-run")["revision"], revision);
-    cluster.run(&format!("vm place web --only-on n1 --if-revision {revision}")).done();
+    cluster.run(&format!("vm place web --only-on n1 --if-revision {revision}")).success();
     cluster.run(&format!("vm set web --vcpus 2 --if-revision {revision}")).failed(4, &["modified"]);
 }
 
 #[test]
 fn definition_is_applied_idempotently_and_only_one_concurrent_writer_wins() {
-    let cluster = Cluster::of(3);
-    cluster.run("vm create web --kernel /k --nic br0 --priority high --no-start").done();
+    let cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /k --nic br0 --priority high --no-start").success();
     let clients = ["n1", "n2"].map(|node| cluster.client(node));
-    let read = || cluster.wait(clients[0].vm_definition("web")).unwrap();
+    let read = || cluster.block_on(clients[0].vm_definition("web")).unwrap();
     let apply = |spec: &CreateVm| {
-        cluster.wait(clients[0].apply_vm("web", &ApplyVm { spec: Some(spec.clone()), ..ApplyVm::default() })).unwrap()
+        cluster
+            .block_on(clients[0].apply_vm("web", &ApplyVm { spec: Some(spec.clone()), ..ApplyVm::default() }))
+            .unwrap()
     };
     let created = read();
-    cluster.run("vm start web").done();
+    cluster.run("vm start web").success();
     assert_eq!(apply(&created.spec).changes, []);
     assert_eq!(read(), created);
 
@@ -69,7 +71,7 @@ fn definition_is_applied_idempotently_and_only_one_concurrent_writer_wins() {
         ..ApplyVm::default()
     });
     let race = async { tokio::join!(clients[0].apply_vm("web", &two), clients[1].apply_vm("web", &three)) };
-    match cluster.wait(Box::pin(race)) {
+    match cluster.block_on(Box::pin(race)) {
         (Ok(winner), Err(loser)) | (Err(loser), Ok(winner)) => {
             assert_eq!((winner.spec, loser.code), (read().spec, ErrorCode::ConcurrentModification));
         }

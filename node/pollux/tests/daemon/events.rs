@@ -1,4 +1,4 @@
-//! A follower of the events misses none, also when the daemon that is asked is killed and comes back.
+//! An event follower misses nothing, even if its daemon is killed and restarted.
 
 use std::{
     io::{BufRead, BufReader},
@@ -10,43 +10,43 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, LONG, command, until},
-    process::Process,
+    harness::{TIMEOUT, TestCluster, command, wait_for},
+    process::DaemonProcess,
 };
 
-/// Events that may wait to be heard; the program waits then.
+/// Buffered events before the follower blocks.
 const EVENTS_MAX: usize = 1024;
 
-/// `pollux events --follow`, listened to until this is dropped.
-struct Follower {
+/// A running `pollux events --follow`, killed on drop.
+struct EventFollower {
     program: Child,
-    told: Receiver<Value>,
+    events: Receiver<Value>,
 }
 
-impl Follower {
-    fn of(cluster: &Cluster, node: &str, after: u64) -> Self {
+impl EventFollower {
+    fn spawn(cluster: &TestCluster, node: &str, after: u64) -> Self {
         let after = after.to_string();
         let words = ["events", "--follow", "--after", &after, "-o", "json"];
         let mut program = command(&cluster.socket(node), &words).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(program.stdout.take().unwrap()).lines();
-        let (tell, told) = sync_channel(EVENTS_MAX);
+        let (sender, events) = sync_channel(EVENTS_MAX);
         thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 let event = serde_json::from_str(&line).expect("each line is one event");
-                if tell.send(event).is_err() {
+                if sender.send(event).is_err() {
                     return;
                 }
             }
         });
-        Self { program, told }
+        Self { program, events }
     }
 
     fn next(&self) -> Value {
-        self.told.recv_timeout(LONG).unwrap()
+        self.events.recv_timeout(TIMEOUT).unwrap()
     }
 }
 
-impl Drop for Follower {
+impl Drop for EventFollower {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.program.kill();
@@ -54,39 +54,39 @@ impl Drop for Follower {
     }
 }
 
-fn says(event: &Value, words: &str) -> bool {
+fn mentions(event: &Value, words: &str) -> bool {
     event["text"].as_str().is_some_and(|text| text.contains(words))
 }
 
 #[test]
-fn a_follower_hears_every_event_once_although_its_daemon_is_restarted() {
-    let cluster = Cluster::of(2);
+fn follower_gets_each_event_once_across_daemon_restart() {
+    let cluster = TestCluster::new(2);
     cluster.join("w3", &["--witness"]);
-    let asked = Process::start(&cluster, "w3");
-    cluster.is_well_for("w3");
-    let before: Value = cluster.on("w3", &["events", "-o", "json"]).done().json();
+    let daemon = DaemonProcess::start(&cluster, "w3");
+    cluster.wait_healthy_on("w3");
+    let before: Value = cluster.on("w3", &["events", "-o", "json"]).success().json();
     let before = before["cursor"].as_u64().unwrap();
-    let follower = Follower::of(&cluster, "w3", before);
+    let follower = EventFollower::spawn(&cluster, "w3", before);
 
-    cluster.run("cluster token --node n7").done();
-    let mut heard = vec![follower.next()];
-    assert!(says(&heard[0], "n7"), "{heard:?}");
+    cluster.run("cluster token --node n7").success();
+    let mut received = vec![follower.next()];
+    assert!(mentions(&received[0], "n7"), "{received:?}");
 
-    // What happens while its daemon is dead, and that it lives again.
-    drop(asked);
-    cluster.run("cluster token --node n8").done();
-    let _asked = Process::start(&cluster, "w3");
-    while !heard.last().is_some_and(|event| says(event, "the daemon of w3 started again")) {
-        heard.push(follower.next());
+    // It gets the events from while its daemon was down, and the restart itself.
+    drop(daemon);
+    cluster.run("cluster token --node n8").success();
+    let _daemon = DaemonProcess::start(&cluster, "w3");
+    while !received.last().is_some_and(|event| mentions(event, "the daemon of w3 started again")) {
+        received.push(follower.next());
     }
-    assert!(heard.iter().any(|event| says(event, "n8")), "{heard:?}");
-    let numbers: Vec<u64> = heard.iter().filter_map(|event| event["number"].as_u64()).collect();
-    let gapless: Vec<u64> = (before + 1..).take(heard.len()).collect();
+    assert!(received.iter().any(|event| mentions(event, "n8")), "{received:?}");
+    let numbers: Vec<u64> = received.iter().filter_map(|event| event["number"].as_u64()).collect();
+    let gapless: Vec<u64> = (before + 1..).take(received.len()).collect();
     assert_eq!(numbers, gapless, "each once, in order");
 
-    // A later reader goes on where this one was, at another node.
+    // Another reader resumes from the same cursor on another node.
     let last = numbers[numbers.len() - 1];
-    until("another node to have them all", || {
+    wait_for("another node to have them all", || {
         let found = cluster.json(&format!("events --after {before}"));
         if found["cursor"].as_u64() >= Some(last) { Ok(()) } else { Err(found.to_string()) }
     });
@@ -99,9 +99,9 @@ fn a_follower_hears_every_event_once_although_its_daemon_is_restarted() {
 
 #[test]
 fn a_failed_host_and_a_lost_quorum_are_recorded() {
-    let mut cluster = Cluster::of(3);
-    let has = |cluster: &Cluster, text: &str| {
-        crate::cluster::until(text, || {
+    let mut cluster = TestCluster::new(3);
+    let has = |cluster: &TestCluster, text: &str| {
+        crate::harness::wait_for(text, || {
             let events = cluster.run("events").out;
             if events.matches(text).count() == 1 { Ok(()) } else { Err(events) }
         });
@@ -109,7 +109,7 @@ fn a_failed_host_and_a_lost_quorum_are_recorded() {
     cluster.stop("n3");
     has(&cluster, "node n3 is down");
     cluster.kill("n2");
-    crate::cluster::until("six seconds without a quorum", || {
+    crate::harness::wait_for("six seconds without a quorum", || {
         let status: serde_json::Value = cluster.run("cluster status -o json").json();
         if status["touched_ms"].as_u64() > Some(6_000) { Ok(()) } else { Err(status.to_string()) }
     });

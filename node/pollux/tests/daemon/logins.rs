@@ -1,16 +1,16 @@
-//! `vm create --image` refuses what would lock everybody out of the new VM, before anything is made.
+//! `vm create --image` rejects input that would lock everyone out of the new VM, before creating anything.
 
 use std::fs;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Said};
+use crate::harness::{CliOutput, TestCluster};
 
-/// A public key whose private half is nowhere.
+/// A public key whose private key was discarded.
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIENEO3g8Ufs9qUS06L2KMlhLLE+88JbRb3mZVldkr10Z me@desk\n";
 
 /// `vm create web` from a small image, with these options. In them, `DIR` is the directory of `files`.
-fn create(cluster: &Cluster, files: &[(&str, &str)], words: &str) -> Said {
+fn create(cluster: &TestCluster, files: &[(&str, &str)], words: &str) -> CliOutput {
     let dir = cluster.dir();
     fs::write(dir.join("image"), vec![0x5a_u8; 1 << 20]).unwrap();
     files.iter().for_each(|(name, text)| fs::write(dir.join(name), text).unwrap());
@@ -19,8 +19,8 @@ fn create(cluster: &Cluster, files: &[(&str, &str)], words: &str) -> Said {
 }
 
 #[test]
-fn a_key_or_name_that_would_not_do_is_refused_and_nothing_is_made() {
-    let cluster = Cluster::of(1);
+fn bad_key_or_hostname_creates_nothing() {
+    let cluster = TestCluster::new(1);
     cluster.pool("n1", "fast");
     let known_hosts = format!("web.example.com {KEY}");
     let files = [
@@ -30,37 +30,37 @@ fn a_key_or_name_that_would_not_do_is_refused_and_nothing_is_made() {
         ("users", "#cloud-config\nusers: [{name: bob}]\n"),
         ("broken", "#cloud-config\nusers: [\n"),
     ];
-    for (words, told) in [
+    for (words, expected) in [
         ("--ssh-key DIR/cut.pub", ["cut.pub: line 1", "cut off"]),
-        ("--ssh-key DIR/id.pub --ssh-key DIR/known_hosts", ["known_hosts: line 1", "keys of hosts"]),
+        ("--ssh-key DIR/id.pub --ssh-key DIR/known_hosts", ["known_hosts: line 1", "holds host keys"]),
         ("--ssh-key DIR/id.pub --cloud-init DIR/users", ["users: the key", "- default"]),
         ("--ssh-key DIR/id.pub --cloud-init DIR/broken", ["broken: it is", "no YAML"]),
         ("--ssh-key DIR/id.pub --hostname my..server", ["my..server", "such as web-1"]),
     ] {
-        create(&cluster, &files, words).failed(2, &told);
+        create(&cluster, &files, words).failed(2, &expected);
     }
-    assert!(cluster.run("volume list -o json").done().json::<Vec<Value>>().is_empty());
+    assert!(cluster.run("volume list -o json").success().json::<Vec<Value>>().is_empty());
 
-    let made = create(&cluster, &files, "--ssh-key DIR/id.pub --hostname my_server.example.").done();
-    assert!(!made.err.contains("nobody"), "{made:?}");
+    let created = create(&cluster, &files, "--ssh-key DIR/id.pub --hostname my_server.example.").success();
+    assert!(!created.err.contains("nobody"), "{created:?}");
 }
 
 #[test]
-fn a_vm_without_any_key_is_made_with_a_word_about_that() {
-    let cluster = Cluster::of(1);
+fn vm_without_key_is_created_with_warning() {
+    let cluster = TestCluster::new(1);
     cluster.pool("n1", "fast");
-    let made = create(&cluster, &[], "").done();
-    assert!(made.err.contains("nobody can log in (see --ssh-key)"), "{made:?}");
+    let created = create(&cluster, &[], "").success();
+    assert!(created.err.contains("nobody can log in (see --ssh-key)"), "{created:?}");
 }
 
 #[test]
-fn of_several_keys_those_are_taken_that_open_the_vm_and_the_others_are_named() {
-    let cluster = Cluster::of(1);
+fn unusable_keys_are_skipped_and_reported() {
+    let cluster = TestCluster::new(1);
     cluster.pool("n1", "fast");
     let keys = format!("web.example.com {KEY}{KEY}{}\n", &KEY[..60]);
-    let made = create(&cluster, &[("keys", &keys)], "--ssh-key DIR/keys").done();
-    for told in ["keys: line 1 is left out: ", "keys: line 3 is left out: "] {
-        assert!(made.err.contains(told), "{made:?}");
+    let created = create(&cluster, &[("keys", &keys)], "--ssh-key DIR/keys").success();
+    for expected in ["keys: line 1 is skipped: ", "keys: line 3 is skipped: "] {
+        assert!(created.err.contains(expected), "{created:?}");
     }
-    assert!(!made.err.contains("line 2") && !made.err.contains("nobody can log in"), "{made:?}");
+    assert!(!created.err.contains("line 2") && !created.err.contains("nobody can log in"), "{created:?}");
 }

@@ -1,35 +1,35 @@
-//! A host whose log is gone is not the same node any more (safety rule 19).
+//! A host that has lost its log is no longer the same node (safety rule 19).
 
 use std::fs;
 
-use crate::cluster::Cluster;
+use crate::harness::TestCluster;
 
 #[test]
-fn a_node_whose_log_is_gone_does_not_take_part_under_its_old_name() {
-    let mut cluster = Cluster::of(2);
+fn node_without_its_log_cannot_rejoin() {
+    let mut cluster = TestCluster::new(2);
     cluster.admit("w3", &["--witness"]);
-    cluster.is_well();
-    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").done();
-    let dir = cluster.state_of("w3");
+    cluster.wait_healthy();
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
+    let dir = cluster.state_dir("w3");
     cluster.stop("w3");
     let (log, aside) = (dir.join("log"), dir.join("log.aside"));
     fs::rename(&log, &aside).unwrap();
 
-    // Its program says so, and ends.
-    let told = ["raft.redb", "put the right one back", "join as a new node"];
-    cluster.on("w3", &["node", "run", "--dir", dir.to_str().unwrap()]).failed(1, &told);
-    assert!(!log.join("raft.redb").exists(), "it was given no empty one in its place");
+    // Its daemon reports that and exits.
+    let expected = ["raft.redb", "put the right one back", "join as a new node"];
+    cluster.on("w3", &["node", "run", "--dir", dir.to_str().unwrap()]).failed(1, &expected);
+    assert!(!log.join("raft.redb").exists(), "no empty log was created");
 
-    // The others go on, with the guest and without it.
+    // The other nodes and the guest continue without it.
     assert_eq!(cluster.json("vm show web")["runtime"], "running");
-    assert_eq!(cluster.seen().boots["web"], 1);
-    cluster.on("n2", &["vm", "stop", "web", "--force"]).done();
+    assert_eq!(cluster.fake_state().boots["web"], 1);
+    cluster.on("n2", &["vm", "stop", "web", "--force"]).success();
 
-    // With its own log it is itself again.
+    // With its log restored, it rejoins.
     if log.exists() {
         fs::remove_dir(&log).expect("it is empty");
     }
     fs::rename(&aside, &log).unwrap();
     cluster.start("w3");
-    cluster.is_well();
+    cluster.wait_healthy();
 }

@@ -1,37 +1,37 @@
-//! The daemon, its API and the command line together: whole clusters in this process, whose guests need no QEMU.
+//! Integration tests of the daemon, its API and the CLI, with whole clusters in this process and no QEMU.
 //!
-//! Everything is the product's, from the program `pollux` down to the log on disk, except for the machines
-//! ([`machines`]). So a cluster is there in a second, and what takes a failing host or a stubborn guest elsewhere is a switch.
+//! Everything is real, from the `pollux` binary to the log on disk, except the guests ([`fake_hosts`]). A cluster
+//! starts in a second, and a failing host or an uncooperative guest is just a flag.
 
 mod api;
 mod bad_input;
-mod care;
 mod chaos;
 mod cli;
-mod cluster;
+mod cloud_image;
 mod console;
-mod creating;
 mod dead_host;
 mod definitions;
-mod deleting;
-mod drained;
+mod drain;
 mod events;
-mod explained;
-mod first_vm;
-mod left;
+mod fake_hosts;
+mod harness;
+mod json_compat;
+mod kept_guests;
 mod logins;
 mod lost_log;
-mod machines;
-mod many_fail;
-mod moves;
-mod new_addresses;
+mod mass_failure;
+mod migration;
+mod missing_address;
 mod process;
-mod promises;
-mod shown;
+mod readdress;
 mod stale;
-mod stopping;
 mod storage;
 mod tokens;
+mod usability;
 mod users;
-mod waiting;
+mod vm_create;
+mod vm_delete;
+mod vm_stop;
+mod vm_why;
+mod watchdog_priority;
 mod witness;

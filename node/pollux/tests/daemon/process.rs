@@ -1,38 +1,39 @@
-//! Daemons in processes of their own, which can be killed and started again. Those of witnesses, for they need nothing of their hosts.
+//! Daemons in separate processes, which can be killed and restarted. Used for witnesses, which need nothing from their
+//! host.
 
 use std::{fs, process::Child};
 
-use crate::cluster::{Cluster, command, until};
+use crate::harness::{TestCluster, command, wait_for};
 
-/// The daemon of a node. It is killed with this.
-pub(crate) struct Process(Child);
+/// A node's daemon, killed on drop.
+pub(crate) struct DaemonProcess(Child);
 
-impl Process {
+impl DaemonProcess {
     /// Starts it, and waits until it answers.
-    pub(crate) fn start(cluster: &Cluster, node: &str) -> Self {
-        let dir = cluster.state_of(node).display().to_string();
+    pub(crate) fn start(cluster: &TestCluster, node: &str) -> Self {
+        let dir = cluster.state_dir(node).display().to_string();
         let mut process = Self(command(&cluster.socket(node), &["node", "run", "--dir", &dir]).spawn().unwrap());
         let client = cluster.client(node);
-        until("the daemon to answer", || {
+        wait_for("the daemon to answer", || {
             assert!(process.0.try_wait().unwrap().is_none(), "{node} does not start");
-            cluster.wait(client.metrics()).map_err(|error| error.to_string())
+            cluster.block_on(client.metrics()).map_err(|error| error.to_string())
         });
         process
     }
 
-    /// The letter by which the kernel tells its state: `T` if it is stopped.
+    /// The kernel's process state letter: `T` if it is stopped.
     pub(crate) fn state(&self) -> char {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap();
         stat.rsplit(") ").next().and_then(|rest| rest.chars().next()).unwrap()
     }
 
-    /// Waits until it has ended.
-    pub(crate) fn ends(mut self) {
-        until("the daemon to end", || self.0.try_wait().unwrap().map(drop).ok_or_else(|| "it runs".to_owned()));
+    /// Waits for it to exit.
+    pub(crate) fn wait_exit(mut self) {
+        wait_for("the daemon to exit", || self.0.try_wait().unwrap().map(drop).ok_or_else(|| "it runs".to_owned()));
     }
 }
 
-impl Drop for Process {
+impl Drop for DaemonProcess {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.0.kill();

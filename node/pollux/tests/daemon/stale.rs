@@ -2,24 +2,24 @@
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, until};
+use crate::harness::{TestCluster, wait_for};
 
 #[test]
-fn without_a_quorum_only_stale_reads_answer_and_say_how_old_they_are() {
-    let mut cluster = Cluster::of(3);
-    let on_n3 = |cluster: &Cluster, words: &str| cluster.on("n3", &words.split(' ').collect::<Vec<_>>());
-    let fresh: Vec<Value> = on_n3(&cluster, "node list -o json").done().json();
+fn stale_reads_report_their_age_without_quorum() {
+    let mut cluster = TestCluster::new(3);
+    let on_n3 = |cluster: &TestCluster, words: &str| cluster.on("n3", &words.split(' ').collect::<Vec<_>>());
+    let fresh: Vec<Value> = on_n3(&cluster, "node list -o json").success().json();
     assert!(fresh.iter().all(|node| node.get("age_ms").is_none()), "{fresh:?}");
     cluster.pool("n3", "small");
-    on_n3(&cluster, "volume create data --size 1M --pool n3:small").done();
+    on_n3(&cluster, "volume create data --size 1M --pool n3:small").success();
 
     cluster.kill("n1");
     cluster.kill("n2");
-    // The one screen that always answers.
-    let status = until("n3 to have heard nobody for a while", || {
-        let status: Value = on_n3(&cluster, "cluster status -o json").done().json();
-        let silent = status["touched_ms"].as_u64().is_some_and(|ms| ms >= 3_000);
-        if silent { Ok(status) } else { Err(status.to_string()) }
+    // `cluster status` always responds.
+    let status = wait_for("n3 to be isolated for a while", || {
+        let status: Value = on_n3(&cluster, "cluster status -o json").success().json();
+        let isolated = status["touched_ms"].as_u64().is_some_and(|ms| ms >= 3_000);
+        if isolated { Ok(status) } else { Err(status.to_string()) }
     });
     assert_eq!((&status["quorum"], &status["healthy"]), (&Value::Bool(false), &Value::Bool(false)));
 
@@ -29,24 +29,24 @@ fn without_a_quorum_only_stale_reads_answer_and_say_how_old_they_are() {
         ("vm list", &["no quorum", "n3"]),
         ("op list", &["no quorum", "n3"]),
         ("vm why web", &["no quorum", "n3"]),
-        // These need a right to the volume, and do not wait for ever.
+        // These need a hold on the volume, and must not wait forever.
         (export.as_str(), &["no quorum"]),
         ("volume verify data", &["no quorum"]),
         ("snapshot create --volume data", &["no quorum"]),
     ];
-    // Each waits a while for a quorum: all at once.
-    let asked = refused.map(|(words, told)| (cluster.begin_on("n3", words), told));
-    for (said, told) in asked {
-        said.join().unwrap().failed(5, told);
+    // Each waits a while for a quorum, so run them in parallel.
+    let pending = refused.map(|(words, expected)| (cluster.spawn_on("n3", words), expected));
+    for (command, expected) in pending {
+        command.join().unwrap().failed(5, expected);
     }
 
-    let old: Vec<Value> = on_n3(&cluster, "node list --stale -o json").done().json();
+    let old: Vec<Value> = on_n3(&cluster, "node list --stale -o json").success().json();
     assert_eq!(old.len(), 3);
     for node in &old {
         let age = node["age_ms"].as_u64().unwrap_or_else(|| panic!("it says no age: {node}"));
         assert!((3_000..60_000).contains(&age), "{node}");
     }
-    let table = on_n3(&cluster, "node list --stale").done();
+    let table = on_n3(&cluster, "node list --stale").success();
     assert!(table.out.starts_with("as of "), "{table:?}");
     on_n3(&cluster, "vm stop web --stale").failed(2, &["--stale"]);
 }

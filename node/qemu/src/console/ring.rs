@@ -1,4 +1,4 @@
-//! The end of a guest's output.
+//! A ring buffer of a guest's most recent console output.
 
 use std::collections::VecDeque;
 
@@ -6,17 +6,17 @@ use std::collections::VecDeque;
 pub const CONSOLE_RING_BYTES: usize = 64 * 1024;
 
 /// The largest position that another node may report; a guest cannot write that much, and the sum cannot overflow.
-const PLACE_MAX: u64 = u64::MAX / 2;
+const POSITION_MAX: u64 = u64::MAX / 2;
 
 /// The last [`CONSOLE_RING_BYTES`] of the output.
 #[derive(Debug, Default)]
-pub(crate) struct Ring {
+pub(crate) struct ConsoleRing {
     bytes: VecDeque<u8>,
     /// Length of the whole output, in bytes.
     pub(crate) written: u64,
 }
 
-impl Ring {
+impl ConsoleRing {
     pub(crate) fn add(&mut self, bytes: &[u8]) {
         self.bytes.extend(bytes);
         self.written += bytes.len() as u64;
@@ -26,8 +26,8 @@ impl Ring {
 
     /// Continues the output of another node: `bytes`, from `position` on. If they do not continue the stored output,
     /// they replace it. An impossible position counts as 0.
-    pub(crate) fn remember(&mut self, position: u64, bytes: &[u8]) {
-        let position = if position > PLACE_MAX { 0 } else { position };
+    pub(crate) fn restore(&mut self, position: u64, bytes: &[u8]) {
+        let position = if position > POSITION_MAX { 0 } else { position };
         if self.written != position {
             self.bytes.clear();
             self.written = position;
@@ -39,7 +39,8 @@ impl Ring {
     pub(crate) fn between(&self, from: u64, to: u64) -> (u64, Vec<u8>) {
         let first = self.written - self.bytes.len() as u64;
         let start = from.max(first).min(to.max(first));
-        let at = |place: u64| usize::try_from(place.saturating_sub(first)).unwrap_or(usize::MAX).min(self.bytes.len());
+        let at =
+            |position: u64| usize::try_from(position.saturating_sub(first)).unwrap_or(usize::MAX).min(self.bytes.len());
         (start, self.bytes.range(at(start)..at(to).max(at(start))).copied().collect())
     }
 }
@@ -48,16 +49,16 @@ impl Ring {
 mod tests {
     use super::*;
 
-    impl Ring {
-        fn placed(&self) -> (u64, Vec<u8>) {
+    impl ConsoleRing {
+        fn contents(&self) -> (u64, Vec<u8>) {
             self.between(0, self.written)
         }
     }
 
     #[test]
-    fn a_part_of_it_is_what_is_kept_of_that() {
-        let mut ring = Ring::default();
-        ring.remember(100, b"GRUB loading");
+    fn range_is_clamped_to_stored_bytes() {
+        let mut ring = ConsoleRing::default();
+        ring.restore(100, b"GRUB loading");
         assert_eq!(ring.between(0, 104), (100, b"GRUB".to_vec()));
         assert_eq!(ring.between(105, 112), (105, b"loading".to_vec()));
         assert_eq!(ring.between(112, 112), (112, Vec::new()));
@@ -66,22 +67,22 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_on_is_appended_and_anything_else_begins_anew() {
-        let mut ring = Ring::default();
-        ring.remember(100, b"GRUB");
-        ring.remember(104, b" loading");
-        assert_eq!(ring.placed(), (100, b"GRUB loading".to_vec()));
-        ring.remember(500, b"login: ");
-        assert_eq!(ring.placed(), (500, b"login: ".to_vec()));
+    fn restore_appends_if_contiguous_else_replaces() {
+        let mut ring = ConsoleRing::default();
+        ring.restore(100, b"GRUB");
+        ring.restore(104, b" loading");
+        assert_eq!(ring.contents(), (100, b"GRUB loading".to_vec()));
+        ring.restore(500, b"login: ");
+        assert_eq!(ring.contents(), (500, b"login: ".to_vec()));
     }
 
     #[test]
-    fn a_place_that_cannot_be_is_the_beginning() {
-        for place in [u64::MAX, u64::MAX - 3, PLACE_MAX + 1] {
-            let mut ring = Ring::default();
-            ring.remember(place, b"hello");
+    fn impossible_position_counts_as_zero() {
+        for position in [u64::MAX, u64::MAX - 3, POSITION_MAX + 1] {
+            let mut ring = ConsoleRing::default();
+            ring.restore(position, b"hello");
             ring.add(b" world");
-            assert_eq!(ring.placed(), (0, b"hello world".to_vec()), "{place}");
+            assert_eq!(ring.contents(), (0, b"hello world".to_vec()), "{position}");
         }
     }
 }

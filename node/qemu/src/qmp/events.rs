@@ -1,7 +1,7 @@
 //! Queues events for the machine's owner: bounded, and the reader of the socket never waits.
 //!
 //! A full queue first drops an event that does not concern the machine's state; if there is none, the oldest that a
-//! later one of the same name supersedes. So the last of each name in [`STATES`] is never lost.
+//! later one of the same name supersedes. So the last of each name in [`STATE_EVENTS`] is never lost.
 //! MIGRATION does not pass through the queue: its latest status is watched.
 
 use std::{
@@ -17,11 +17,11 @@ use tokio::sync::{Notify, watch};
 const EVENTS_MAX: usize = 256;
 
 /// Events that report the machine's state.
-const STATES: [&str; 6] = ["STOP", "RESUME", "SHUTDOWN", "RESET", "GUEST_PANICKED", "WATCHDOG"];
+const STATE_EVENTS: [&str; 6] = ["STOP", "RESUME", "SHUTDOWN", "RESET", "GUEST_PANICKED", "WATCHDOG"];
 
 /// An event that QEMU sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub struct QmpEvent {
     /// QEMU's name for it.
     pub name: String,
     /// Its arguments; null if it has none.
@@ -30,12 +30,12 @@ pub struct Event {
     pub at: Option<Duration>,
 }
 
-/// The guest's standstill, by the times of STOP and RESUME. They are more precise than a caller of `stop` and `cont`, who
-/// waits for the answers, too.
+/// The guest's pause, from the STOP and RESUME timestamps. They are more precise than timing `stop` and `cont`, which
+/// includes the replies.
 #[derive(Debug, Default)]
-struct Standstill {
+struct LastPause {
     since: Option<Duration>,
-    lasted: Option<Duration>,
+    duration: Option<Duration>,
 }
 
 /// A migration did not complete.
@@ -58,7 +58,7 @@ pub(crate) struct MigrationRun {
 
 impl MigrationRun {
     /// The outcome: `Ok` if it completed, or else its last status; `None` while it runs.
-    pub(crate) fn ended(&self) -> Option<Result<(), MigrationError>> {
+    pub(crate) fn outcome(&self) -> Option<Result<(), MigrationError>> {
         match self.status.as_str() {
             "completed" => Some(Ok(())),
             "failed" | "cancelled" | "cancelling" => Some(Err(MigrationError::Status(self.status.clone()))),
@@ -69,21 +69,21 @@ impl MigrationRun {
 
 #[derive(Debug)]
 pub(crate) struct EventQueue {
-    queue: Mutex<(VecDeque<Event>, bool)>,
+    queue: Mutex<(VecDeque<QmpEvent>, bool)>,
     arrived: Notify,
     migration: watch::Sender<MigrationRun>,
-    standstill: Mutex<Standstill>,
+    pause: Mutex<LastPause>,
 }
 
 impl Default for EventQueue {
     fn default() -> Self {
         let migration = watch::Sender::new(MigrationRun::default());
-        Self { queue: Mutex::default(), arrived: Notify::new(), migration, standstill: Mutex::default() }
+        Self { queue: Mutex::default(), arrived: Notify::new(), migration, pause: Mutex::default() }
     }
 }
 
 impl EventQueue {
-    pub(crate) fn push(&self, event: Event) {
+    pub(crate) fn push(&self, event: QmpEvent) {
         if event.name == "MIGRATION" {
             let status = event.data["status"].as_str().unwrap_or_default().to_owned();
             self.migration.send_modify(|migration| {
@@ -93,11 +93,11 @@ impl EventQueue {
             return;
         }
         match event.name.as_str() {
-            "STOP" => *self.standstill() = Standstill { since: event.at, lasted: None },
+            "STOP" => *self.pause() = LastPause { since: event.at, duration: None },
             "RESUME" => {
-                let mut standstill = self.standstill();
-                let lasted = event.at.zip(standstill.since.take());
-                standstill.lasted = lasted.and_then(|(now, since)| now.checked_sub(since));
+                let mut pause = self.pause();
+                let lasted = event.at.zip(pause.since.take());
+                pause.duration = lasted.and_then(|(now, since)| now.checked_sub(since));
             }
             _ => {}
         }
@@ -116,7 +116,7 @@ impl EventQueue {
         self.arrived.notify_one();
     }
 
-    pub(crate) async fn next(&self) -> Option<Event> {
+    pub(crate) async fn next(&self) -> Option<QmpEvent> {
         loop {
             {
                 let mut queue = self.queue.lock().expect("no holder panics");
@@ -138,20 +138,20 @@ impl EventQueue {
         self.migration.subscribe()
     }
 
-    fn standstill(&self) -> MutexGuard<'_, Standstill> {
-        self.standstill.lock().expect("no holder panics")
+    fn pause(&self) -> MutexGuard<'_, LastPause> {
+        self.pause.lock().expect("no holder panics")
     }
 
-    /// The duration of the guest's last standstill. `None`: it stands still now, never did, or the host's time of day was
-    /// set back meanwhile.
-    pub(crate) fn stood(&self) -> Option<Duration> {
-        self.standstill().lasted
+    /// The duration of the last pause. `None` if the guest is paused now, never was, or the host's wall clock was set
+    /// back meanwhile.
+    pub(crate) fn pause_duration(&self) -> Option<Duration> {
+        self.pause().duration
     }
 }
 
 /// The position of the event that a full queue drops.
-fn victim(queue: &VecDeque<Event>) -> usize {
-    let idle = queue.iter().position(|event| !STATES.contains(&event.name.as_str()));
+fn victim(queue: &VecDeque<QmpEvent>) -> usize {
+    let idle = queue.iter().position(|event| !STATE_EVENTS.contains(&event.name.as_str()));
     let superseded =
         || (0..queue.len()).find(|&at| queue.iter().skip(at + 1).any(|later| later.name == queue[at].name));
     idle.or_else(superseded).expect("more events than names of states")
@@ -161,8 +161,8 @@ fn victim(queue: &VecDeque<Event>) -> usize {
 mod tests {
     use super::*;
 
-    fn event(name: &str) -> Event {
-        Event { name: name.to_owned(), data: Value::Null, at: None }
+    fn event(name: &str) -> QmpEvent {
+        QmpEvent { name: name.to_owned(), data: Value::Null, at: None }
     }
 
     #[tokio::test]
@@ -188,31 +188,31 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_lasts_from_stop_to_resume() {
+    fn pause_lasts_from_stop_to_resume() {
         let queue = EventQueue::default();
-        let tell = |name: &str, at: u64| queue.push(Event { at: Some(Duration::from_millis(at)), ..event(name) });
-        tell("RESUME", 1_000);
-        assert_eq!(queue.stood(), None, "it never ran before");
+        let emit = |name: &str, at: u64| queue.push(QmpEvent { at: Some(Duration::from_millis(at)), ..event(name) });
+        emit("RESUME", 1_000);
+        assert_eq!(queue.pause_duration(), None, "it never ran before");
         for set_back in [false, true] {
-            tell("STOP", 5_000);
-            assert_eq!(queue.stood(), None);
-            tell("RESUME", if set_back { 4_000 } else { 5_007 });
-            assert_eq!(queue.stood(), (!set_back).then_some(Duration::from_millis(7)));
+            emit("STOP", 5_000);
+            assert_eq!(queue.pause_duration(), None);
+            emit("RESUME", if set_back { 4_000 } else { 5_007 });
+            assert_eq!(queue.pause_duration(), (!set_back).then_some(Duration::from_millis(7)));
         }
     }
 
     #[test]
     fn a_migration_is_counted_when_it_begins() {
         let queue = EventQueue::default();
-        let told = |status: &str| {
+        let emit = |status: &str| {
             let data = serde_json::json!({ "status": status });
-            queue.push(Event { name: "MIGRATION".to_owned(), data, at: None });
+            queue.push(QmpEvent { name: "MIGRATION".to_owned(), data, at: None });
             queue.migration().borrow().clone()
         };
-        assert_eq!(told("setup").ended(), None);
-        assert_eq!((told("completed").run, told("completed").ended()), (1, Some(Ok(()))));
+        assert_eq!(emit("setup").outcome(), None);
+        assert_eq!((emit("completed").run, emit("completed").outcome()), (1, Some(Ok(()))));
         assert_eq!(
-            (told("setup").run, told("failed").ended()),
+            (emit("setup").run, emit("failed").outcome()),
             (2, Some(Err(MigrationError::Status("failed".into()))))
         );
     }

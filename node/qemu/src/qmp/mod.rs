@@ -5,7 +5,7 @@
 //! queue ([`events`]). A late reply is no error of QEMU's: the command stays outstanding until its reply comes.
 //!
 //! QEMU reads commands byte by byte, and needs some microseconds for each. A command that must take effect at once is
-//! therefore sent ahead, all but its end ([`Qmp::expect`]).
+//! therefore sent ahead, all but its end ([`Qmp::send_ahead`]).
 
 mod events;
 mod outbox;
@@ -28,9 +28,9 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-pub use events::{Event, MigrationError};
 pub(crate) use events::{EventQueue, MigrationRun};
-use outbox::Outbox;
+pub use events::{MigrationError, QmpEvent};
+use outbox::QmpOutbox;
 
 /// Maximum number of commands without a reply.
 const OUTSTANDING_MAX: usize = 64;
@@ -41,7 +41,7 @@ const END: &[u8] = b"}\n";
 const WITHDRAWN: &[u8] = b",\"withdrawn\":1}\n";
 
 /// Time for the greeting, which includes the initialisation of the machine.
-const GREETING_DEADLINE: Duration = Duration::from_secs(60);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command did not get its reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ pub enum QmpError {
     Rejected {
         /// The command.
         command: String,
-        /// QEMU's word for the kind of error.
+        /// QEMU's error class.
         class: String,
         /// QEMU's reason.
         description: String,
@@ -80,25 +80,25 @@ pub enum QmpError {
     },
 }
 
-type Outcome = Result<Value, (String, String)>;
+type QmpResult = Result<Value, (String, String)>;
 
 #[derive(Debug)]
-struct Waiting {
+struct ReplyWaiter {
     command: &'static str,
     /// `None`: it was withdrawn.
-    reply: Option<oneshot::Sender<Outcome>>,
+    reply: Option<oneshot::Sender<QmpResult>>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    waiting: Mutex<HashMap<u64, Waiting>>,
+struct QmpShared {
+    waiting: Mutex<HashMap<u64, ReplyWaiter>>,
     events: EventQueue,
     late: AtomicU64,
 }
 
 /// A command that lacks only its end.
 #[derive(Debug)]
-struct Ahead {
+struct PartialCommand {
     id: u64,
     command: &'static str,
     arguments: Value,
@@ -106,30 +106,30 @@ struct Ahead {
 
 /// The sending side. Locked before the table of outstanding commands.
 #[derive(Debug)]
-struct Sending {
-    outbox: Outbox,
+struct SendState {
+    outbox: QmpOutbox,
     last_id: u64,
-    ahead: Option<Ahead>,
+    ahead: Option<PartialCommand>,
 }
 
 /// A connection to a QEMU whose capabilities are negotiated.
 #[derive(Debug)]
 pub struct Qmp {
-    shared: Arc<Shared>,
-    /// Lock order: this, `Shared::waiting`, `closed`.
-    sending: Mutex<Sending>,
+    shared: Arc<QmpShared>,
+    /// Lock order: this, `QmpShared::waiting`, `closed`.
+    sending: Mutex<SendState>,
     closed: watch::Receiver<Option<String>>,
 }
 
 /// An outstanding command. Dropping it does not cancel the command.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingReply {
     command: &'static str,
-    reply: oneshot::Receiver<Outcome>,
+    reply: oneshot::Receiver<QmpResult>,
     closed: watch::Receiver<Option<String>>,
 }
 
-impl Pending {
+impl PendingReply {
     /// Waits for the reply. After [`QmpError::Slow`] the caller may call it again, because the reply may still come;
     /// after any other result it must not.
     ///
@@ -165,19 +165,20 @@ impl Qmp {
         let (closing, closed_why) = watch::channel(None);
         let (greeted, greeting) = oneshot::channel();
         let shared =
-            Arc::new(Shared { waiting: Mutex::default(), events: EventQueue::default(), late: AtomicU64::new(0) });
+            Arc::new(QmpShared { waiting: Mutex::default(), events: EventQueue::default(), late: AtomicU64::new(0) });
 
-        let reader = wire::Reader::new(Arc::clone(&socket));
+        let reader = wire::QmpReader::new(Arc::clone(&socket));
         tasks.spawn(read(reader, Arc::clone(&shared), greeted, closing));
         // A command is sent in two parts at most, and one more may be ahead.
-        let outbox = Outbox::start(socket, 2 * (OUTSTANDING_MAX + 1), closed_why.clone(), tasks);
-        let qmp = Self { shared, sending: Mutex::new(Sending { outbox, last_id: 0, ahead: None }), closed: closed_why };
-        match tokio::time::timeout(GREETING_DEADLINE, greeting).await {
+        let outbox = QmpOutbox::start(socket, 2 * (OUTSTANDING_MAX + 1), closed_why.clone(), tasks);
+        let qmp =
+            Self { shared, sending: Mutex::new(SendState { outbox, last_id: 0, ahead: None }), closed: closed_why };
+        match tokio::time::timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(closed(GREETING.to_owned(), &qmp.closed)),
-            Err(_) => return Err(QmpError::Slow { command: GREETING.to_owned(), waited: GREETING_DEADLINE }),
+            Err(_) => return Err(QmpError::Slow { command: GREETING.to_owned(), waited: GREETING_TIMEOUT }),
         }
-        qmp.execute("qmp_capabilities", json!({}), GREETING_DEADLINE).await?;
+        qmp.execute("qmp_capabilities", json!({}), GREETING_TIMEOUT).await?;
         Ok(qmp)
     }
 
@@ -204,7 +205,7 @@ impl Qmp {
         command: &'static str,
         arguments: Value,
         descriptor: Option<OwnedFd>,
-    ) -> Result<Pending, QmpError> {
+    ) -> Result<PendingReply, QmpError> {
         let mut sending = self.sending.lock().expect("no holder panics");
         if self.is_busy() {
             return Err(QmpError::Busy { command: command.to_owned() });
@@ -214,28 +215,28 @@ impl Qmp {
             Some(ahead) => (ahead.id, Vec::new()),
             None => {
                 self.withdraw(&mut sending);
-                sending.beginning(command, &arguments)
+                sending.encode_prefix(command, &arguments)
             }
         };
         rest.extend(END);
         let (reply, receiver) = oneshot::channel();
-        self.await_reply(id, Waiting { command, reply: Some(reply) });
+        self.register_waiter(id, ReplyWaiter { command, reply: Some(reply) });
         if !sending.outbox.send(rest, descriptor) {
             return Err(closed(command.to_owned(), &self.closed));
         }
-        Ok(Pending { command, reply: receiver, closed: self.closed.clone() })
+        Ok(PendingReply { command, reply: receiver, closed: self.closed.clone() })
     }
 
     /// Sends all but the end of a command that is likely to be the next one. It has no effect until [`Self::begin`] is
     /// called for it, and none at all if another command comes first.
-    pub fn expect(&self, command: &'static str, arguments: Value) {
+    pub fn send_ahead(&self, command: &'static str, arguments: Value) {
         let mut sending = self.sending.lock().expect("no holder panics");
         if sending.has_ahead(command, &arguments) || self.is_busy() {
             return;
         }
         self.withdraw(&mut sending);
-        let (id, beginning) = sending.beginning(command, &arguments);
-        sending.ahead = sending.outbox.send(beginning, None).then_some(Ahead { id, command, arguments });
+        let (id, prefix) = sending.encode_prefix(command, &arguments);
+        sending.ahead = sending.outbox.send(prefix, None).then_some(PartialCommand { id, command, arguments });
     }
 
     fn is_busy(&self) -> bool {
@@ -243,15 +244,15 @@ impl Qmp {
     }
 
     /// Has QEMU refuse the command that was sent ahead, if there is one.
-    fn withdraw(&self, sending: &mut Sending) {
-        let Some(Ahead { id, command, .. }) = sending.ahead.take() else { return };
-        self.await_reply(id, Waiting { command, reply: None });
+    fn withdraw(&self, sending: &mut SendState) {
+        let Some(PartialCommand { id, command, .. }) = sending.ahead.take() else { return };
+        self.register_waiter(id, ReplyWaiter { command, reply: None });
         // If the connection has ended, the next command finds that out.
         let _ = sending.outbox.send(WITHDRAWN.to_vec(), None);
     }
 
     /// Call this before the end of a command is sent, so that the reader finds the entry.
-    fn await_reply(&self, id: u64, entry: Waiting) {
+    fn register_waiter(&self, id: u64, entry: ReplyWaiter) {
         let mut waiting = self.shared.waiting.lock().expect("no holder panics");
         // The reader clears the table once, when it ends. A later entry would wait for ever.
         if self.closed.borrow().is_none() {
@@ -261,15 +262,15 @@ impl Qmp {
 
     /// Returns the next event, or `None` after the last one if the connection has ended. One consumer at a time: each
     /// event goes to one caller. Cancelling it loses nothing.
-    pub async fn next_event(&self) -> Option<Event> {
+    pub async fn next_event(&self) -> Option<QmpEvent> {
         self.shared.events.next().await
     }
 
-    /// The duration of the guest's last standstill. `None`: it stands still now, never did, or the host's time of day was
-    /// set back meanwhile.
+    /// The duration of the last pause. `None` if the guest is paused now, never was, or the host's wall clock was set
+    /// back meanwhile.
     #[must_use]
-    pub fn stood(&self) -> Option<Duration> {
-        self.shared.events.stood()
+    pub fn pause_duration(&self) -> Option<Duration> {
+        self.shared.events.pause_duration()
     }
 
     /// Number of replies that came after their caller had stopped waiting.
@@ -290,7 +291,7 @@ impl Qmp {
     /// QEMU's last status of a migration that did not complete.
     pub async fn migration_ended(&self) -> Result<(), MigrationError> {
         let mut migration = self.migration();
-        let ended = migration.wait_for(|now| now.ended().is_some()).await.ok().and_then(|run| run.ended());
+        let ended = migration.wait_for(|now| now.outcome().is_some()).await.ok().and_then(|run| run.outcome());
         ended.unwrap_or(Err(MigrationError::ConnectionLost))
     }
 
@@ -299,13 +300,13 @@ impl Qmp {
     }
 }
 
-impl Sending {
+impl SendState {
     fn has_ahead(&self, command: &str, arguments: &Value) -> bool {
         self.ahead.as_ref().is_some_and(|ahead| ahead.command == command && ahead.arguments == *arguments)
     }
 
     /// The id of a new command, and its text without the [`END`].
-    fn beginning(&mut self, command: &str, arguments: &Value) -> (u64, Vec<u8>) {
+    fn encode_prefix(&mut self, command: &str, arguments: &Value) -> (u64, Vec<u8>) {
         self.last_id += 1;
         let mut request = json!({ "execute": command, "id": self.last_id });
         // Each byte takes time.
@@ -320,8 +321,8 @@ impl Sending {
 
 /// Reads replies and events from the socket; ends when it closes, or when QEMU sends something that is not QMP.
 async fn read(
-    mut reader: wire::Reader,
-    shared: Arc<Shared>,
+    mut reader: wire::QmpReader,
+    shared: Arc<QmpShared>,
     greeted: oneshot::Sender<()>,
     closing: watch::Sender<Option<String>>,
 ) {
@@ -332,13 +333,13 @@ async fn read(
             Err(reason) => break reason,
         };
         match message {
-            wire::Message::Greeting => {
+            wire::QmpMessage::Greeting => {
                 greeted.take().map(|greeted| greeted.send(()));
             }
-            wire::Message::Event(event) => shared.events.push(event),
-            wire::Message::Reply { id, outcome } => {
+            wire::QmpMessage::Event(event) => shared.events.push(event),
+            wire::QmpMessage::Reply { id, outcome } => {
                 let waiting = shared.waiting.lock().expect("no holder panics").remove(&id);
-                let Some(Waiting { command, reply }) = waiting else {
+                let Some(ReplyWaiter { command, reply }) = waiting else {
                     break wire::ReadError::UnexpectedReply(id);
                 };
                 if let Some(Err(outcome)) = reply.map(|reply| reply.send(outcome)) {
@@ -346,7 +347,7 @@ async fn read(
                     tracing::debug!(command, ?outcome, "QMP: a late reply");
                 }
             }
-            wire::Message::Other(text) => tracing::debug!(text, "QMP: a message of an unknown kind"),
+            wire::QmpMessage::Other(text) => tracing::debug!(text, "QMP: a message of an unknown kind"),
         }
     };
     tracing::debug!(%reason, "QMP: the connection ended");

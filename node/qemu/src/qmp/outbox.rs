@@ -1,4 +1,4 @@
-//! Writes text to QEMU in order: at once if the socket takes it, otherwise by a task that waits for room.
+//! Writes to QEMU in order: immediately if the socket has space, otherwise from a background task.
 
 use std::{
     os::fd::OwnedFd,
@@ -17,21 +17,21 @@ use tokio_util::task::TaskTracker;
 
 use super::wire;
 
-/// See the module's text. Dropping it ends the connection.
+/// The write side of a QMP socket. Dropping it closes the connection.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(super) struct QmpOutbox {
     socket: Arc<UnixStream>,
-    queue: mpsc::Sender<Outgoing>,
+    queue: mpsc::Sender<QueuedWrite>,
     /// Number of texts that the task has not written to their end.
     queued: Arc<AtomicUsize>,
 }
 
-struct Outgoing {
+struct QueuedWrite {
     text: Vec<u8>,
     descriptor: Option<OwnedFd>,
 }
 
-impl Outbox {
+impl QmpOutbox {
     /// Starts the task, which ends with this or when `closed` has a reason. The caller never has more than `queued_max`
     /// texts under way.
     pub(super) fn start(
@@ -48,7 +48,7 @@ impl Outbox {
 
     /// Sends a text, and the descriptor with its first byte. `false`: the connection has ended.
     pub(super) fn send(&mut self, mut text: Vec<u8>, descriptor: Option<OwnedFd>) -> bool {
-        // The task would run only when the caller waits next, which may be a millisecond of a guest's standstill later.
+        // The task would only run at the caller's next await, which could add a millisecond to the guest's pause.
         if descriptor.is_none() && self.queued.load(Ordering::Acquire) == 0 {
             // The task finds any error again.
             let sent = rustix::net::send(&*self.socket, &text, SendFlags::NOSIGNAL | SendFlags::DONTWAIT).unwrap_or(0);
@@ -58,13 +58,13 @@ impl Outbox {
             return true;
         }
         self.queued.fetch_add(1, Ordering::AcqRel);
-        self.queue.try_send(Outgoing { text, descriptor }).is_ok()
+        self.queue.try_send(QueuedWrite { text, descriptor }).is_ok()
     }
 }
 
 async fn write(
     socket: Arc<UnixStream>,
-    mut outgoing: mpsc::Receiver<Outgoing>,
+    mut outgoing: mpsc::Receiver<QueuedWrite>,
     queued: Arc<AtomicUsize>,
     mut closed: watch::Receiver<Option<String>>,
 ) {
@@ -73,7 +73,7 @@ async fn write(
             next = outgoing.recv() => next,
             _ = closed.wait_for(Option::is_some) => None,
         };
-        let Some(Outgoing { text, descriptor }) = next else { break };
+        let Some(QueuedWrite { text, descriptor }) = next else { break };
         if let Err(error) = wire::send(&socket, &text, descriptor).await {
             tracing::debug!(%error, "QMP: cannot send a command");
             break;

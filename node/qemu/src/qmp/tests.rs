@@ -1,4 +1,4 @@
-//! The client against a QEMU played by the test, which may misbehave as no real one does.
+//! Tests the client against a fake QEMU, which can misbehave in ways a real one does not.
 
 use std::{io, os::fd::AsFd};
 
@@ -6,44 +6,44 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::*;
 
-const SOON: Duration = Duration::from_millis(20);
+const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(10);
 
 /// The other end: reads commands, says whatever a test wants.
-struct Fake {
+struct FakeQemu {
     lines: BufReader<tokio::net::UnixStream>,
 }
 
-impl Fake {
-    async fn say(&mut self, text: &str) {
+impl FakeQemu {
+    async fn send(&mut self, text: &str) {
         // A client that hung up is a test's expectation, not a failure.
         let _ = self.lines.get_mut().write_all(text.as_bytes()).await;
     }
 
     /// The next command: its number and its name.
-    async fn heard(&mut self) -> Option<(u64, String)> {
+    async fn next_command(&mut self) -> Option<(u64, String)> {
         let mut line = String::new();
         self.lines.read_line(&mut line).await.ok().filter(|length| *length > 0)?;
         let command: Value = serde_json::from_str(&line).unwrap();
         Some((command["id"].as_u64().unwrap(), command["execute"].as_str().unwrap().to_owned()))
     }
 
-    async fn answer(&mut self, id: u64) {
-        self.say(&format!("{{\"return\": {{\"number\": {id}}}, \"id\": {id}}}\r\n")).await;
+    async fn reply(&mut self, id: u64) {
+        self.send(&format!("{{\"return\": {{\"number\": {id}}}, \"id\": {id}}}\r\n")).await;
     }
 }
 
 /// A negotiated client and its counterpart.
-async fn pair() -> (Qmp, Fake, TaskTracker) {
+async fn pair() -> (Qmp, FakeQemu, TaskTracker) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     theirs.set_nonblocking(true).unwrap();
-    let mut fake = Fake { lines: BufReader::new(tokio::net::UnixStream::from_std(theirs).unwrap()) };
+    let mut fake = FakeQemu { lines: BufReader::new(tokio::net::UnixStream::from_std(theirs).unwrap()) };
     let tasks = TaskTracker::new();
     let greet = async {
-        fake.say("{\"QMP\": {\"version\": {}, \"capabilities\": [\"oob\"]}}\r\n").await;
-        let (id, name) = fake.heard().await.unwrap();
+        fake.send("{\"QMP\": {\"version\": {}, \"capabilities\": [\"oob\"]}}\r\n").await;
+        let (id, name) = fake.next_command().await.unwrap();
         assert_eq!(name, "qmp_capabilities");
-        fake.answer(id).await;
+        fake.reply(id).await;
     };
     let (qmp, ()) = tokio::join!(Qmp::connect(ours, &tasks), greet);
     (qmp.unwrap(), fake, tasks)
@@ -54,10 +54,10 @@ async fn replies_find_their_commands_in_any_order() {
     let (qmp, mut fake, _tasks) = pair().await;
     let mut first = qmp.begin("one", json!({}), None).unwrap();
     let mut second = qmp.begin("two", json!({}), None).unwrap();
-    let (one, _) = fake.heard().await.unwrap();
-    let (two, _) = fake.heard().await.unwrap();
-    fake.answer(two).await;
-    fake.say(&format!("{{\"error\": {{\"class\": \"GenericError\", \"desc\": \"no\"}}, \"id\": {one}}}\n")).await;
+    let (one, _) = fake.next_command().await.unwrap();
+    let (two, _) = fake.next_command().await.unwrap();
+    fake.reply(two).await;
+    fake.send(&format!("{{\"error\": {{\"class\": \"GenericError\", \"desc\": \"no\"}}, \"id\": {one}}}\n")).await;
 
     assert_eq!(second.wait(LONG).await.unwrap()["number"], two);
     let refused = first.wait(LONG).await;
@@ -68,18 +68,18 @@ async fn replies_find_their_commands_in_any_order() {
 async fn a_slow_reply_is_not_a_failure() {
     let (qmp, mut fake, _tasks) = pair().await;
     let mut stop = qmp.begin("stop", json!({}), None).unwrap();
-    let forgotten = qmp.execute("cont", json!({}), SOON).await;
+    let forgotten = qmp.execute("cont", json!({}), SHORT).await;
     assert!(matches!(forgotten, Err(QmpError::Slow { .. })));
-    assert!(matches!(stop.wait(SOON).await, Err(QmpError::Slow { .. })));
+    assert!(matches!(stop.wait(SHORT).await, Err(QmpError::Slow { .. })));
 
     for _ in 0..2 {
-        let (id, _) = fake.heard().await.unwrap();
-        fake.answer(id).await;
+        let (id, _) = fake.next_command().await.unwrap();
+        fake.reply(id).await;
     }
     assert!(stop.wait(LONG).await.is_ok(), "it can still be waited for");
     let mut next = qmp.begin("query-status", json!({}), None).unwrap();
-    let (id, _) = fake.heard().await.unwrap();
-    fake.answer(id).await;
+    let (id, _) = fake.next_command().await.unwrap();
+    fake.reply(id).await;
     assert_eq!(next.wait(LONG).await.unwrap()["number"], id, "a late reply is nobody else's");
     assert_eq!(qmp.late_replies(), 1);
 }
@@ -91,8 +91,8 @@ async fn too_many_commands_without_a_reply_are_refused() {
     assert!(matches!(qmp.begin("stop", json!({}), None), Err(QmpError::Busy { .. })));
 
     drop(pending);
-    let (id, _) = fake.heard().await.unwrap();
-    fake.answer(id).await;
+    let (id, _) = fake.next_command().await.unwrap();
+    fake.reply(id).await;
     while qmp.late_replies() == 0 {
         tokio::task::yield_now().await;
     }
@@ -100,15 +100,15 @@ async fn too_many_commands_without_a_reply_are_refused() {
 }
 
 #[tokio::test]
-async fn what_is_not_qmp_ends_the_connection_and_every_wait() {
+async fn invalid_qmp_closes_connection_and_fails_waiters() {
     let long = format!("\"{}", "x".repeat(3 << 20));
     let unasked = "{\"return\": {}, \"id\": 4711}\n";
-    for (said, reason) in [("\u{0}\u{1}\n", "not QMP"), (long.as_str(), "longer than"), (unasked, "never sent")] {
+    for (sent, reason) in [("\u{0}\u{1}\n", "not QMP"), (long.as_str(), "longer than"), (unasked, "never sent")] {
         let (qmp, mut fake, tasks) = pair().await;
         let mut waiting = qmp.begin("stop", json!({}), None).unwrap();
-        let (waited, ()) = tokio::join!(waiting.wait(LONG), fake.say(said));
+        let (waited, ()) = tokio::join!(waiting.wait(LONG), fake.send(sent));
         match waited {
-            Err(QmpError::Closed { reason: told, .. }) => assert!(told.contains(reason), "{told}"),
+            Err(QmpError::Closed { reason: actual, .. }) => assert!(actual.contains(reason), "{actual}"),
             other => panic!("{reason}: {other:?}"),
         }
         assert_eq!(qmp.next_event().await, None);
@@ -120,9 +120,9 @@ async fn what_is_not_qmp_ends_the_connection_and_every_wait() {
 }
 
 #[tokio::test]
-async fn the_end_of_qemu_ends_every_wait_but_loses_no_event() {
+async fn qemu_exit_fails_waiters_but_keeps_events() {
     let (qmp, mut fake, _tasks) = pair().await;
-    fake.say("{\"event\": \"FROM_THE_FUTURE\", \"data\": {\"x\": 1}}\n{\"event\": \"SHUTDOWN\"}\n").await;
+    fake.send("{\"event\": \"FROM_THE_FUTURE\", \"data\": {\"x\": 1}}\n{\"event\": \"SHUTDOWN\"}\n").await;
     drop(fake);
     assert!(matches!(qmp.execute("stop", json!({}), LONG).await, Err(QmpError::Closed { .. })));
     assert_eq!(qmp.next_event().await.unwrap().name, "FROM_THE_FUTURE");
@@ -131,10 +131,10 @@ async fn the_end_of_qemu_ends_every_wait_but_loses_no_event() {
 }
 
 #[tokio::test]
-async fn lines_may_come_in_pieces_and_several_at_once() {
+async fn split_and_batched_lines_are_parsed() {
     let (qmp, mut fake, _tasks) = pair().await;
     for piece in ["{\"event\": ", "\"A\"}\n{\"event\":\"B\"}", "\n{\"ev", "ent\":\"C\"}\n"] {
-        fake.say(piece).await;
+        fake.send(piece).await;
         tokio::task::yield_now().await;
     }
     for name in ["A", "B", "C"] {

@@ -1,4 +1,4 @@
-//! Reads and writes lines of the socket: their maximum length, their kinds, and the descriptors sent with them.
+//! QMP framing: line length limit, message kinds, and descriptor passing.
 
 use std::{
     io::{self, IoSlice},
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::{io::Interest, net::UnixStream};
 
-use super::Event;
+use super::QmpEvent;
 
 /// Maximum length of a line from QEMU, in bytes.
 const LINE_BYTES_MAX: usize = 1 << 20;
@@ -39,19 +39,19 @@ pub(super) enum ReadError {
 
 /// One line from QEMU.
 #[derive(Debug)]
-pub(super) enum Message {
+pub(super) enum QmpMessage {
     Greeting,
-    Event(Event),
+    Event(QmpEvent),
     Reply {
         id: u64,
-        outcome: super::Outcome,
+        outcome: super::QmpResult,
     },
     /// Valid JSON of an unknown kind, from a newer QEMU.
     Other(String),
 }
 
 #[derive(Deserialize)]
-struct Line {
+struct RawQmpMessage {
     #[serde(rename = "QMP")]
     greeting: Option<Value>,
     event: Option<String>,
@@ -61,7 +61,7 @@ struct Line {
     id: Option<u64>,
     #[serde(rename = "return")]
     result: Option<Value>,
-    error: Option<Refusal>,
+    error: Option<QmpErrorReply>,
 }
 
 /// The host's time of day; both are negative if QEMU could not read it.
@@ -73,33 +73,33 @@ struct Timestamp {
 }
 
 impl Timestamp {
-    fn since_1970(&self) -> Option<Duration> {
+    fn unix_time(&self) -> Option<Duration> {
         let (seconds, micros) = (u64::try_from(self.seconds).ok()?, u64::try_from(self.microseconds).ok()?);
         Some(Duration::from_secs(seconds) + Duration::from_micros(micros))
     }
 }
 
 #[derive(Deserialize)]
-struct Refusal {
+struct QmpErrorReply {
     class: String,
     desc: String,
 }
 
 /// Splits the stream into messages.
-pub(super) struct Reader {
+pub(super) struct QmpReader {
     socket: Arc<UnixStream>,
     buffer: BytesMut,
     /// Length of the part of the buffer that contains no end of a line.
     searched: usize,
 }
 
-impl Reader {
+impl QmpReader {
     pub(super) fn new(socket: Arc<UnixStream>) -> Self {
         Self { socket, buffer: BytesMut::new(), searched: 0 }
     }
 
     /// Returns the next message; the error is the reason why no more will come.
-    pub(super) async fn next(&mut self) -> Result<Message, ReadError> {
+    pub(super) async fn next(&mut self) -> Result<QmpMessage, ReadError> {
         loop {
             if let Some(at) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(self.searched + at);
@@ -123,20 +123,20 @@ impl Reader {
     }
 }
 
-pub(super) fn parse(line: &[u8]) -> Result<Message, ReadError> {
+pub(super) fn parse(line: &[u8]) -> Result<QmpMessage, ReadError> {
     let shown = || String::from_utf8_lossy(&line[..line.len().min(120)]).into_owned();
-    let parsed: Line = serde_json::from_slice(line).map_err(|error| ReadError::Malformed(shown(), error))?;
+    let parsed: RawQmpMessage = serde_json::from_slice(line).map_err(|error| ReadError::Malformed(shown(), error))?;
     Ok(match parsed {
-        Line { greeting: Some(_), .. } => Message::Greeting,
-        Line { event: Some(name), data, timestamp, .. } => {
-            let at = timestamp.and_then(|timestamp| timestamp.since_1970());
-            Message::Event(Event { name, data, at })
+        RawQmpMessage { greeting: Some(_), .. } => QmpMessage::Greeting,
+        RawQmpMessage { event: Some(name), data, timestamp, .. } => {
+            let at = timestamp.and_then(|timestamp| timestamp.unix_time());
+            QmpMessage::Event(QmpEvent { name, data, at })
         }
-        Line { id: Some(id), error: Some(Refusal { class, desc }), .. } => {
-            Message::Reply { id, outcome: Err((class, desc)) }
+        RawQmpMessage { id: Some(id), error: Some(QmpErrorReply { class, desc }), .. } => {
+            QmpMessage::Reply { id, outcome: Err((class, desc)) }
         }
-        Line { id: Some(id), result: Some(value), .. } => Message::Reply { id, outcome: Ok(value) },
-        Line { .. } => Message::Other(shown()),
+        RawQmpMessage { id: Some(id), result: Some(value), .. } => QmpMessage::Reply { id, outcome: Ok(value) },
+        RawQmpMessage { .. } => QmpMessage::Other(shown()),
     })
 }
 
@@ -168,17 +168,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_line_is_told_apart() {
+    fn each_message_kind_is_parsed() {
         let kind = |line: &str| parse(line.as_bytes());
-        assert!(matches!(kind(r#"{"QMP": {"version": {}, "capabilities": []}}"#), Ok(Message::Greeting)));
-        assert!(matches!(kind(r#"{"return": {}, "id": 7}"#), Ok(Message::Reply { id: 7, outcome: Ok(_) })));
+        assert!(matches!(kind(r#"{"QMP": {"version": {}, "capabilities": []}}"#), Ok(QmpMessage::Greeting)));
+        assert!(matches!(kind(r#"{"return": {}, "id": 7}"#), Ok(QmpMessage::Reply { id: 7, outcome: Ok(_) })));
         assert!(
-            matches!(kind(r#"{"event": "STOP", "timestamp": {}}"#), Ok(Message::Event(Event { name, .. })) if name == "STOP")
+            matches!(kind(r#"{"event": "STOP", "timestamp": {}}"#), Ok(QmpMessage::Event(QmpEvent { name, .. })) if name == "STOP")
         );
         assert!(
-            matches!(kind(r#"{"error": {"class": "GenericError", "desc": "no"}, "id": 8}"#), Ok(Message::Reply { id: 8, outcome: Err((_, why)) }) if why == "no")
+            matches!(kind(r#"{"error": {"class": "GenericError", "desc": "no"}, "id": 8}"#), Ok(QmpMessage::Reply { id: 8, outcome: Err((_, why)) }) if why == "no")
         );
-        assert!(matches!(kind(r#"{"future": 1}"#), Ok(Message::Other(_))));
+        assert!(matches!(kind(r#"{"future": 1}"#), Ok(QmpMessage::Other(_))));
         for garbage in ["", "{", "[1]", "\u{1}", r#"{"id": "text", "return": {}}"#] {
             assert!(parse(garbage.as_bytes()).is_err(), "{garbage}");
         }

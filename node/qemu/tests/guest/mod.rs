@@ -9,14 +9,17 @@ use std::{
 
 use pollux_memory::GuestMemory;
 use pollux_net::{OFFLOAD_BYTES, Wire};
-use pollux_qemu::{Accelerator, Boot, Identity, Launch, Machine, NicFd, Role, Spawner, TrackingWish, VirtioOptions};
+use pollux_qemu::{
+    Accelerator, BootSource, MachineConfig, MachineRole, NicFd, ProcessUser, QemuMachine, QemuSpawner, TrackingMode,
+    VirtioOptions,
+};
 
 pub const MIB: u64 = 1 << 20;
 pub const MEMORY_BYTES: u64 = 32 * MIB;
 /// Nobody and nogroup.
-pub const NOBODY: Identity = Identity { uid: 65534, gid: 65534 };
+pub const NOBODY: ProcessUser = ProcessUser { uid: 65534, gid: 65534 };
 /// Longest wait for anything, in any test.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pages the guest writes once per round; it writes no other.
 pub const PAGES_WRITTEN: std::ops::Range<u64> = 0x20..0x80;
@@ -51,31 +54,31 @@ pub fn qemu() -> PathBuf {
 
 /// The kind of file that holds the guest.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Disguise {
+pub enum BootFormat {
     /// The first sector of a disk.
     Sector,
     /// A Linux kernel, of which the boot loader starts the real-mode part: the way real guests boot.
     Kernel,
 }
 
-/// The world of one test: a spawner and a place for files.
-pub struct World {
-    pub spawner: Spawner,
+/// One test's spawner and temporary directory.
+pub struct QemuFixture {
+    pub spawner: QemuSpawner,
     directory: tempfile::TempDir,
 }
 
-impl World {
+impl QemuFixture {
     pub fn new() -> Self {
-        Self { spawner: Spawner::start().unwrap(), directory: tempfile::tempdir().unwrap() }
+        Self { spawner: QemuSpawner::start().unwrap(), directory: tempfile::tempdir().unwrap() }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// The launch of the guest on `memory`.
-    pub fn launch(&self, name: &str, memory: &GuestMemory, disguise: Disguise, role: Role) -> Launch {
-        Launch {
+    /// The configuration for running the guest on `memory`.
+    pub fn config(&self, name: &str, memory: &GuestMemory, format: BootFormat, role: MachineRole) -> MachineConfig {
+        MachineConfig {
             name: name.to_owned(),
             binary: qemu(),
             accelerator: Accelerator::Tcg,
@@ -84,12 +87,12 @@ impl World {
             vcpus: 1,
             memory_bytes: memory.bytes(),
             memory: memory.fd().try_clone_to_owned().unwrap(),
-            boot: disguise.boot(self.directory.path()),
+            boot: format.boot(self.directory.path()),
             ports: false,
             uuid: None,
             watchdog: false,
             screen: false,
-            discs: Vec::new(),
+            cdroms: Vec::new(),
             virtio: VirtioOptions::default(),
             nics: Vec::new(),
             disks: Vec::new(),
@@ -100,25 +103,25 @@ impl World {
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,
-            tracking: TrackingWish::Required,
+            tracking: TrackingMode::Required,
         }
     }
 
-    /// The same where the processor executes the guest. One in real mode runs even where `/dev/kvm` opens and the processor shows no
-    /// virtualisation.
-    pub fn launch_kvm(&self, name: &str, memory: &GuestMemory, role: Role) -> Launch {
-        Launch {
+    /// The same under KVM. A real-mode guest runs wherever `/dev/kvm` opens, even if the CPU shows no virtualisation
+    /// flag.
+    pub fn kvm_config(&self, name: &str, memory: &GuestMemory, role: MachineRole) -> MachineConfig {
+        MachineConfig {
             accelerator: Accelerator::Kvm,
             machine: "pc-i440fx-7.2".to_owned(),
             cpu: "max,-arch-capabilities".to_owned(),
             // Not the unprivileged user, who may not open the device here.
             identity: None,
-            ..self.launch(name, memory, Disguise::Sector, role)
+            ..self.config(name, memory, BootFormat::Sector, role)
         }
     }
 
-    pub async fn start(&self, name: &str, memory: &GuestMemory, disguise: Disguise, role: Role) -> Machine {
-        Machine::start(&self.spawner, self.launch(name, memory, disguise, role)).await.unwrap()
+    pub async fn start(&self, name: &str, memory: &GuestMemory, format: BootFormat, role: MachineRole) -> QemuMachine {
+        QemuMachine::start(&self.spawner, self.config(name, memory, format, role)).await.unwrap()
     }
 }
 
@@ -135,28 +138,28 @@ pub fn memory() -> GuestMemory {
     GuestMemory::create("pollux-test", MEMORY_BYTES).unwrap()
 }
 
-impl Disguise {
-    fn boot(self, directory: &Path) -> Boot {
+impl BootFormat {
+    fn boot(self, directory: &Path) -> BootSource {
         match self {
             Self::Sector => sector(&directory.join("sector"), &PROGRAM),
             Self::Kernel => {
                 let (kernel, initrd) = (directory.join("kernel"), directory.join("initrd"));
                 fs::write(&kernel, bzimage()).unwrap();
                 fs::write(&initrd, [0x5a; 5000]).unwrap();
-                Boot::Kernel { kernel, initrd: Some(initrd), append: "quiet, \"x\"=y".to_owned() }
+                BootSource::Kernel { kernel, initrd: Some(initrd), append: "quiet, \"x\"=y".to_owned() }
             }
         }
     }
 }
 
 /// A disk whose first sector is a program.
-pub fn sector(path: &Path, program: &[u8]) -> Boot {
+pub fn sector(path: &Path, program: &[u8]) -> BootSource {
     // The firmware reads no disk of a single sector.
     let mut disk = vec![0; 1 << 20];
     disk[..program.len()].copy_from_slice(program);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     fs::write(path, disk).unwrap();
-    Boot::Sector(path.to_owned())
+    BootSource::Sector(path.to_owned())
 }
 
 /// A file with the header of a Linux kernel (boot protocol 2.6) whose real-mode part is the program.
@@ -180,24 +183,24 @@ fn bzimage() -> Vec<u8> {
 /// The numbers the guest has printed, whole lines only.
 pub fn numbers(log: &[u8]) -> Vec<u32> {
     let text = String::from_utf8_lossy(log);
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
+    let complete = text.rfind('\n').map_or("", |end| &text[..end]);
     // The log's first line may be the end of one.
-    whole.lines().filter(|line| line.len() == 8).filter_map(|line| u32::from_str_radix(line, 16).ok()).collect()
+    complete.lines().filter(|line| line.len() == 8).filter_map(|line| u32::from_str_radix(line, 16).ok()).collect()
 }
 
-/// Waits until `condition` holds, looking every few milliseconds.
-pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+/// Polls every few milliseconds until `condition` holds.
+pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("waited {PATIENCE:?} for {what}"));
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited {TIMEOUT:?} for {what}"));
 }
 
 /// Waits until the guest has written each of its pages at least once more, as its memory itself tells. (What it prints
 /// may have waited in a socket for long.)
-pub async fn writes_all(memory: &GuestMemory) {
+pub async fn wait_for_writes(memory: &GuestMemory) {
     let rounds = || {
         let mut page = [0; 4096];
         memory.read_page(PAGES_WRITTEN.end - 1, &mut page);
@@ -205,41 +208,41 @@ pub async fn writes_all(memory: &GuestMemory) {
     };
     let before = rounds();
     // The round that is under way may be past some pages; the one after it is whole.
-    until("the guest to write", || rounds().wrapping_sub(before) >= 2).await;
+    wait_until("the guest to write", || rounds().wrapping_sub(before) >= 2).await;
 }
 
 /// Waits until the guest has printed `more` further numbers.
-pub async fn counts_on(machine: &Machine, more: usize) {
-    let before = machine.console().placed_log();
+pub async fn wait_for_count(machine: &QemuMachine, more: usize) {
+    let before = machine.console().log_with_offset();
     let seen = before.0 + before.1.len() as u64;
-    until("the guest to count", || {
-        let (start, log) = machine.console().placed_log();
+    wait_until("the guest to count", || {
+        let (start, log) = machine.console().log_with_offset();
         start + log.len() as u64 >= seen + 9 * more as u64
     })
     .await;
 }
 
-/// Brings all of a paused guest's memory to a machine that waits for it.
-pub fn copy(here: &GuestMemory, there: &GuestMemory) {
+/// Copies a paused guest's memory to an incoming machine.
+pub fn copy_memory(source: &GuestMemory, target: &GuestMemory) {
     let mut page = [0; 4096];
-    // What the waiting machine's own start put into its memory has no place in this guest.
-    there.zero_range(0..there.pages()).unwrap();
-    for number in here.data_ranges().unwrap().into_iter().flatten() {
-        here.read_page(number, &mut page);
-        there.write_page(number, &page);
+    // Clear anything that the incoming machine wrote at startup.
+    target.zero_range(0..target.pages()).unwrap();
+    for number in source.data_ranges().unwrap().into_iter().flatten() {
+        source.read_page(number, &mut page);
+        target.write_page(number, &page);
     }
 }
 
-/// Is the process there, be it as a zombie?
+/// True if the process exists, even as a zombie.
 pub fn exists(pid: i32) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
-/// A network card and the other end of its wire.
+/// A NIC and the other end of its wire.
 pub async fn nic(number: u8, offloads: bool) -> (NicFd, Wire) {
     let (wire, tap) = Wire::open(offloads).await.unwrap();
-    let at = usize::from(number) - 1;
-    (NicFd { at, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
+    let slot = usize::from(number) - 1;
+    (NicFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
 }
 
 /// The next frame on a wire, if one comes within this time.

@@ -1,64 +1,65 @@
-//! The beginning of a first copy to a node that has a remnant of the guest: finds the pages that it lacks (safety rule 26).
+//! Incremental resync: finds the pages missing on a node with retained memory, at the start of its initial copy (safety
+//! rule 26).
 //!
 //! ```text
-//!   both know the pair of the remnant:  written here + written there | digests, for a moment | the rest is compared beside the epochs
-//!   otherwise, or after a surprise:     digests of all pages
+//!   both have a trace of that pair:      dirty here + dirty there | brief digest sample | the rest is verified during epochs
+//!   otherwise, or on an untracked page:  digests of all pages
 //! ```
-//! The guest runs meanwhile. A page that it writes after its digest was taken is found by the reader, which began before.
+//! The guest keeps running. The reader, which started earlier, catches pages written after their digest was taken.
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_hooks::fault_points::{self, Place};
+use pollux_hooks::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
 use pollux_state::id::OpId;
 use pollux_vm::message::ToTarget;
 use tokio::{sync::watch, time::Instant};
 
-use super::Session;
+use super::PrimarySession;
 use crate::{
     ReplicationError, Result,
-    comparing::{self, Compared, SLICE_PAGES},
-    readers::Reader,
+    dirty_readers::DirtyPageReader,
+    verify::{self, SLICE_PAGES, VerifyProgress},
 };
 
-/// Time for which a remnant whose differences are known is compared all the same.
+/// Time spent spot-checking retained memory whose differences are known.
 const SAMPLE: Duration = Duration::from_millis(150);
 /// Slices that are compared however long it takes, 256 MiB: a busy host can spend all of [`SAMPLE`] waiting for a CPU.
 const SAMPLE_SLICES_MIN: usize = 64;
-/// Slices that are on their way at once, so that both nodes work.
-const UNANSWERED_MAX: u64 = 4;
+/// Slices in flight at a time, to keep both nodes busy.
+const IN_FLIGHT_MAX: u64 = 4;
 
-/// The secondary's words about its remnant. `None`: it has none.
-pub(super) type Told = watch::Sender<Option<Offer>>;
+/// The secondary's report of its retained memory, if it has any.
+pub(super) type RetainedOfferWatch = watch::Sender<Option<RetainedOffer>>;
 
-/// See [`Told`].
-pub(super) struct Offer {
-    of: Option<OpId>,
+/// What is known so far about the secondary's retained memory.
+pub(super) struct RetainedOffer {
+    pair: Option<OpId>,
     /// Pages that were written there.
     written: PageSet,
     /// Pages whose digests differ.
     differ: PageSet,
     /// Number of slices that it has compared.
-    answers: u64,
+    replies: u64,
 }
 
-/// The time at which the pages of a remnant are compared that no trace names.
+/// When retained pages outside any trace are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Proof {
+pub(super) enum ResyncVerification {
     /// Before the copy counts: the VM has a secondary meanwhile.
-    Before,
-    /// Most of them beside the epochs: the VM is alone until then.
-    Beside,
+    Upfront,
+    /// Mostly during epochs, because the VM is unprotected until they start.
+    Background,
 }
 
 /// The pages that a first copy begins with.
-pub(super) struct Lacking {
+pub(super) struct MissingPages {
     pub(super) pages: PageSet,
     /// The secondary has other pages that were not compared.
-    pub(super) is_unproven: bool,
+    pub(super) is_unverified: bool,
 }
 
-/// The first pages of all slices of a memory, in an order whose every beginning is spread over all of it.
+/// The first page of every slice, ordered so that any prefix is spread across all memory.
 fn spread(pages: u64) -> impl Iterator<Item = u64> {
     let slices = pages.div_ceil(SLICE_PAGES).next_power_of_two();
     let reversed = move |number: u64| number.reverse_bits().checked_shr(u64::BITS - slices.ilog2()).unwrap_or(0);
@@ -70,79 +71,84 @@ fn sample(slices: &mut impl Iterator<Item = u64>, deadline: Instant) -> impl Ite
     (0..).take_while(move |taken| *taken < SAMPLE_SLICES_MIN || Instant::now() < deadline).map_while(|_| slices.next())
 }
 
-impl Session {
-    /// The secondary has a remnant, and has written these pages.
-    pub(super) fn hears_of_remnant(&self, of: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<()> {
-        let (none, mut fit) = (|| PageSet::empty(self.greeting.pages), false);
-        self.remnant.send_modify(|offer| {
-            let offer = offer.get_or_insert_with(|| Offer { of, written: none(), differ: none(), answers: 0 });
+impl PrimarySession {
+    /// The secondary has retained memory, and wrote these pages.
+    pub(super) fn on_retained_offer(&self, pair: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<()> {
+        let (none, mut fit) = (|| PageSet::empty(self.header.pages), false);
+        self.retained.send_modify(|offer| {
+            let offer =
+                offer.get_or_insert_with(|| RetainedOffer { pair, written: none(), differ: none(), replies: 0 });
             fit = offer.written.insert_runs(runs);
         });
         if fit { Ok(()) } else { Err(ReplicationError::ResyncOutOfRange) }
     }
 
-    /// The secondary has compared a slice of its remnant.
-    pub(super) fn hears_of_digests(&self, pages: Vec<u64>) {
-        self.remnant.send_modify(|offer| {
+    /// The secondary has compared a slice of its retained memory.
+    pub(super) fn on_digest_reply(&self, pages: Vec<u64>) {
+        self.retained.send_modify(|offer| {
             let Some(offer) = offer else { return };
-            pages.into_iter().filter(|page| *page < self.greeting.pages).for_each(|page| offer.differ.insert(page));
-            offer.answers += 1;
+            pages.into_iter().filter(|page| *page < self.header.pages).for_each(|page| offer.differ.insert(page));
+            offer.replies += 1;
         });
     }
 
-    /// The pages that a secondary lacks which is ready, besides those that `reader` will find.
-    pub(super) async fn lacking(self: &Arc<Self>, reader: &Reader, proof: Proof) -> Result<Lacking> {
-        let offer = self.remnant.borrow().as_ref().map(|offer| (offer.of, offer.written.clone()));
-        let Some((of, mut pages)) = offer else {
-            return Ok(Lacking { pages: self.guest.populated().await?, is_unproven: false });
+    /// The pages that a ready secondary lacks, besides those that `reader` will find.
+    pub(super) async fn missing_pages(
+        self: &Arc<Self>,
+        reader: &DirtyPageReader,
+        verify: ResyncVerification,
+    ) -> Result<MissingPages> {
+        let offer = self.retained.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
+        let Some((offered_pair, mut pages)) = offer else {
+            return Ok(MissingPages { pages: self.guest.populated().await?, is_unverified: false });
         };
         let traces = self.guest.traces();
-        let trace = traces.iter().find(|(pair, _)| Some(*pair) == of).map(|(_, trace)| trace);
-        let mut slices = spread(self.greeting.pages).peekable();
+        let trace = traces.iter().find(|(pair, _)| Some(*pair) == offered_pair).map(|(_, trace)| trace);
+        let mut slices = spread(self.header.pages).peekable();
         let mut is_traced = false;
         if let Some(trace) = trace {
             let mut deadline = Instant::now();
-            if !fault_points::once(Place::ForgetTrace) {
+            if !failpoints::once(Failpoint::ForgetTrace) {
                 trace.unconfirmed(&mut pages);
                 deadline += SAMPLE;
             }
             let differ = self.compare_digests(sample(&mut slices, deadline)).await?;
             self.guest.scan(reader, &mut pages).await.map_err(ReplicationError::Tracking)?;
-            let surprises = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
-            is_traced = surprises == 0;
+            let untracked = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
+            is_traced = untracked == 0;
             if !is_traced {
-                // This copy may fail after it has mended just the pages that the next one would look at.
-                trace.doubt();
-                self.guest.compared(Compared { pages: 0, of: 0, differed: surprises });
+                // This copy may fail after repairing exactly the pages that the next one would sample.
+                trace.invalidate();
+                self.guest.record_verify(VerifyProgress { pages: 0, total: 0, differed: untracked });
                 tracing::error!(
-                    pages = surprises,
-                    "pages of a remnant differ that nobody has written; comparing all of it"
+                    pages = untracked,
+                    "retained memory differs in pages with no tracked write; comparing all of it"
                 );
             }
         }
-        if !is_traced || proof == Proof::Before {
+        if !is_traced || verify == ResyncVerification::Upfront {
             pages.union_with(&self.compare_digests(&mut slices).await?);
         }
         let is_unproven = slices.peek().is_some();
-        tracing::info!(lacks = pages.len(), is_traced, is_unproven, "the second node goes on from its remnant");
-        Ok(Lacking { pages, is_unproven })
+        tracing::info!(lacks = pages.len(), is_traced, is_unproven, "the secondary resyncs from its retained memory");
+        Ok(MissingPages { pages, is_unverified: is_unproven })
     }
 
     /// Has the slices with these first pages compared. Returns all pages that have differed so far.
     async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
-        let mut told = self.remnant.subscribe();
-        let answers = |offer: &Option<Offer>| offer.as_ref().map_or(0, |offer| offer.answers);
-        let mut asked = answers(&told.borrow());
+        let mut offers = self.retained.subscribe();
+        let replies = |offer: &Option<RetainedOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
+        let mut sent = replies(&offers.borrow());
         for first in slices {
-            let pages = SLICE_PAGES.min(self.greeting.pages - first);
-            let digests = comparing::sums(&*self.guest.memory(), first, pages, comparing::digest(self.greeting.op));
+            let pages = SLICE_PAGES.min(self.header.pages - first);
+            let digests = verify::page_checksums(&*self.guest.memory(), first, pages, verify::digest(self.header.op));
             tokio::task::yield_now().await;
             // The sender lives as long as this.
-            let _ = told.wait_for(|offer| answers(offer) + UNANSWERED_MAX > asked).await;
-            self.say(&ToTarget::Digests { first, digests }).await?;
-            asked += 1;
+            let _ = offers.wait_for(|offer| replies(offer) + IN_FLIGHT_MAX > sent).await;
+            self.send_control(&ToTarget::Digests { first, digests }).await?;
+            sent += 1;
         }
-        let all = told.wait_for(|offer| answers(offer) >= asked).await?;
+        let all = offers.wait_for(|offer| replies(offer) >= sent).await?;
         all.as_ref().map(|offer| offer.differ.clone()).ok_or(ReplicationError::NoRetainedMemory)
     }
 }
@@ -152,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_slice_is_compared_once_and_the_first_ones_lie_far_apart() {
+    fn slice_order_is_complete_and_spread_out() {
         for pages in [1, SLICE_PAGES, SLICE_PAGES + 1, 37 * SLICE_PAGES - 5, 64 * SLICE_PAGES] {
             let mut all: Vec<u64> = spread(pages).collect();
             all.sort_unstable();

@@ -1,48 +1,49 @@
-//! The copy to a successor: a [first copy](super::copy) beside the epochs, and its rest while the guest stands.
+//! The copy to a successor: an [initial copy](super::copy) alongside the epochs, then the remainder while the guest is
+//! paused.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use pollux_link::To;
-use pollux_state::{operation::MoveReport, vm::Terms};
+use pollux_link::PeerAddress;
+use pollux_state::{operation::MigrationReport, vm::LockstepPolicy};
 use pollux_vm::{
-    Event,
-    event::{MovePhase, Progress, RoundReport},
-    message::{Greeting, ToTarget},
+    VmEvent,
+    event::{MigrationProgress, MigrationStage, RoundReport},
+    message::{ControlStreamHeader, ToTarget},
 };
 use pollux_wire::limits::PAGE_BYTES;
 use tokio::{sync::mpsc, time::sleep};
 
-use super::{Epochs, Rounds, Session, copy::Copied, regroup::Regrouping};
-use crate::{Budget, GuestState, ReplicationError, Result, Services, pages::Tally};
+use super::{CopyRounds, EpochLimiter, PrimarySession, initial_copy::InitialCopy, pair_change::PairChangeState};
+use crate::{BandwidthBudget, GuestState, ReplicationError, ReplicationServices, Result, page_stream::RoundCounters};
 
 /// Interval at which the progress is reported.
-const PROGRESS: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The session with a node that is to take a place in the pair. Cheap to clone.
 #[derive(Clone)]
-pub struct Successor {
-    session: Arc<Session>,
-    copied: Arc<Mutex<Option<Copied>>>,
+pub struct SuccessorSession {
+    session: Arc<PrimarySession>,
+    copied: Arc<Mutex<Option<InitialCopy>>>,
 }
 
-impl Successor {
+impl SuccessorSession {
     /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `Prepared` or `SuccessorLost`.
     #[must_use]
     pub fn start(
-        services: Services,
+        services: ReplicationServices,
         guest: Arc<dyn GuestState>,
-        (greeting, to): (Greeting, To),
-        events: mpsc::Sender<Event>,
-        (terms, bandwidth): (Terms, Option<u64>),
+        (header, to): (ControlStreamHeader, PeerAddress),
+        events: mpsc::Sender<VmEvent>,
+        (limits, bandwidth): (LockstepPolicy, Option<u64>),
     ) -> Self {
-        let mut regrouping = Regrouping::default();
-        regrouping.is_successors = true;
-        let session = Session::new(services, guest, greeting, to, events);
-        let session = Arc::new(Session { budget: Budget::new(bandwidth), regrouping, ..session });
-        session.terms.send_replace(terms);
+        let mut pair_change = PairChangeState::default();
+        pair_change.to_successor = true;
+        let session = PrimarySession::new(services, guest, header, to, events);
+        let session = Arc::new(PrimarySession { budget: BandwidthBudget::new(bandwidth), pair_change, ..session });
+        session.limits.send_replace(limits);
         let successor = Self { session, copied: Arc::default() };
         successor.session.services.spawn(successor.clone().copy());
         successor
@@ -52,87 +53,87 @@ impl Successor {
         let session = &self.session;
         let reporting = async {
             loop {
-                sleep(PROGRESS).await;
-                // The next one will do.
-                let _ = session.events.try_send(Event::Preparing(session.progress()));
+                sleep(PROGRESS_INTERVAL).await;
+                // A dropped report is replaced by the next.
+                let _ = session.events.try_send(VmEvent::Preparing(session.progress()));
             }
         };
         let copied = tokio::select! {
             biased;
-            copied = session.unless_lost(session.copy(super::resync::Proof::Before)) => copied,
+            copied = session.unless_lost(session.copy(super::resync::ResyncVerification::Upfront)) => copied,
             never = reporting => never,
         };
         match copied {
             Ok(copied) => {
                 *self.copied.lock().unwrap_or_else(PoisonError::into_inner) = Some(copied);
-                let _ = session.events.send(Event::Prepared { op: session.greeting.op }).await;
+                let _ = session.events.send(VmEvent::Prepared { op: session.header.op }).await;
             }
-            Err(why) => session.give_up(Event::SessionLost(why.to_string())),
+            Err(error) => session.report_loss(VmEvent::SessionLost(error.to_string())),
         }
     }
 
-    pub(super) fn session(&self) -> &Arc<Session> {
+    pub(super) fn session(&self) -> &Arc<PrimarySession> {
         &self.session
     }
 
-    /// Sends the pages that it still lacks of a guest that stands. Returns the totals.
-    pub(super) async fn send_rest(&self) -> Result<MoveReport> {
+    /// Sends the paused guest's remaining pages. Returns the totals.
+    pub(super) async fn send_rest(&self) -> Result<MigrationReport> {
         let session = &self.session;
         let copied = self.copied.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Copied { reader, mut pending, brake, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
-        let throttle_percent = brake.map_or(0, |brake| brake.percent());
+        let InitialCopy { reader, mut pending, throttle, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
+        let throttle_percent = throttle.map_or(0, |throttle| throttle.percent());
         session.guest.scan(&reader, &mut pending).await.map_err(ReplicationError::Tracking)?;
-        let (memory, at_once) = (session.guest.memory(), Arc::new(Epochs(session.clone())));
-        session.unless_lost(session.send_counted(0, pending, memory, at_once, session.next_round())).await?;
-        let (rounds, RoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds().all();
-        Ok(MoveReport { rounds, wire_bytes, pages, zero_pages, throttle_percent, ..MoveReport::default() })
+        let (memory, limiter) = (session.guest.memory(), Arc::new(EpochLimiter(session.clone())));
+        session.unless_lost(session.send_counted(0, pending, memory, limiter, session.next_round())).await?;
+        let (rounds, RoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds().totals();
+        Ok(MigrationReport { rounds, wire_bytes, pages, zero_pages, throttle_percent, ..MigrationReport::default() })
     }
 
-    /// Ends the session. `reason`: it has not taken its place, because of this.
+    /// Ends the session. `reason` is set if the succession failed.
     pub fn end(self, reason: Option<&str>) {
-        // That releases the brake.
+        // This lifts the throttle.
         self.copied.lock().unwrap_or_else(PoisonError::into_inner).take();
-        self.session.part(reason.map_or(ToTarget::Regrouped, |reason| ToTarget::Abandon { reason: reason.into() }));
+        self.session.close(reason.map_or(ToTarget::Regrouped, |reason| ToTarget::Abandon { reason: reason.into() }));
     }
 }
 
-impl Rounds {
+impl CopyRounds {
     /// The number of rounds, and their pages so far.
-    fn all(&self) -> (u32, RoundReport) {
-        let (before, now) = (self.ended, self.current.sent());
+    fn totals(&self) -> (u32, RoundReport) {
+        let (before, now) = (self.completed, self.current.sent());
         let (pages, zero_pages) = (before.pages + now.pages, before.zero_pages + now.zero_pages);
         (self.count, RoundReport { pages, zero_pages, wire_bytes: before.wire_bytes + now.wire_bytes, took_ms: 0 })
     }
 }
 
-impl Session {
-    fn rounds(&self) -> MutexGuard<'_, Rounds> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+impl PrimarySession {
+    fn rounds(&self) -> MutexGuard<'_, CopyRounds> {
+        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Number of pages that its first copy has sent so far.
     pub(super) fn copied_pages(&self) -> u64 {
-        self.rounds().all().1.pages
+        self.rounds().totals().1.pages
     }
 
-    /// The tally for the next round of a first copy.
-    pub(super) fn next_round(&self) -> Arc<Tally> {
+    /// The counters for the next round of the initial copy.
+    pub(super) fn next_round(&self) -> Arc<RoundCounters> {
         let mut rounds = self.rounds();
-        let (count, ended) = rounds.all();
-        *rounds = Rounds { count: count + 1, ended, current: Arc::default() };
+        let (count, completed) = rounds.totals();
+        *rounds = CopyRounds { count: count + 1, completed, current: Arc::default() };
         rounds.current.clone()
     }
 
-    fn progress(&self) -> Progress {
+    fn progress(&self) -> MigrationProgress {
         let rounds = self.rounds();
-        let (round, sent) = rounds.all();
-        Progress {
-            phase: if round == 0 { MovePhase::Preparing } else { MovePhase::Copying },
+        let (round, sent) = rounds.totals();
+        MigrationProgress {
+            phase: if round == 0 { MigrationStage::Preparing } else { MigrationStage::Copying },
             round,
             memory_bytes: sent.pages * PAGE_BYTES as u64,
             wire_bytes: sent.wire_bytes,
             pending_pages: rounds.current.left_pages(),
-            ..Progress::default()
+            ..MigrationProgress::default()
         }
     }
 }

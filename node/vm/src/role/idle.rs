@@ -1,4 +1,4 @@
-//! Nothing of the VM is on this node. Begins new work, or clears up after an earlier incarnation of the daemon.
+//! The VM has no resources on this node. Starts new work, or cleans up after an earlier incarnation.
 
 use alloc::string::String;
 use core::mem;
@@ -6,196 +6,234 @@ use core::mem;
 use pollux_state::{
     Command, VmCommand,
     id::{Incarnation, OpId, Owner},
-    vm::{Desired, Pair, Phase, StopCause, Successor, Taken},
+    vm::{DesiredState, LockstepPair, PendingTakeover, Phase, StopCause, Successor},
 };
 
 use crate::{
     Millis,
     core::VmCore,
-    event::{Effect, Effects},
-    role::{Role, Secondary, Sink, Starting, Turn, pairing, sink::LEAVING},
-    view::Seen,
+    event::{Effects, VmEffect},
+    role::{
+        RoleTransition, SecondaryRole, StartingRole, TargetRole, VmRole, migration_target::TARGET_EXITING, pairing,
+    },
+    view::VmRecord,
 };
 
-/// The reason why an earlier incarnation of this daemon cannot continue a move.
+/// Why a migration to an earlier incarnation cannot continue.
 const RESTARTED: &str = "the daemon of the target node was restarted";
-/// The reason why the takeover of an earlier incarnation was in vain.
+/// Why an earlier incarnation's takeover failed.
 const NEVER_RAN: &str = "its daemon was restarted before the guest ran there";
 
 #[derive(Debug)]
-pub(crate) struct Idle {
+pub(crate) struct IdleRole {
     /// The time at which the role began; the delay after failed starts counts from here.
     since: Millis,
-    /// The time at which it first saw that an earlier incarnation was moving the VM away, or that the other node of its
-    /// pair has to go on with it.
-    moving: Option<Millis>,
+    /// When it first saw that an earlier incarnation was migrating the VM away, or that the pair's other node must
+    /// continue the guest.
+    waiting_since: Option<Millis>,
     /// The time at which it first let VMs of higher priority start before this one.
-    gave_way: Option<Millis>,
-    /// The time at which it first saw that this node had taken the VM over in vain.
-    in_vain: Option<Millis>,
+    yielding_since: Option<Millis>,
+    /// When it first saw that this node's takeover had failed.
+    takeover_failed_at: Option<Millis>,
     /// The daemon of the owner's node for which it waits, as a secondary without a copy.
     awaited: Option<Incarnation>,
-    /// The move that has made this node the owner, without a copy.
-    succeeded: Option<OpId>,
+    /// The migration that made this node the owner, without a copy.
+    promoted_by: Option<OpId>,
 }
 
-impl Idle {
+impl IdleRole {
     pub(crate) fn new(since: Millis) -> Self {
-        Self { since, moving: None, gave_way: None, in_vain: None, awaited: None, succeeded: None }
+        Self {
+            since,
+            waiting_since: None,
+            yielding_since: None,
+            takeover_failed_at: None,
+            awaited: None,
+            promoted_by: None,
+        }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
-        let Some(seen) = core.view.vm.clone() else { return Turn::Stay(Role::Idle(self)) };
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        let Some(record) = core.view.vm.clone() else { return RoleTransition::Stay(VmRole::Idle(self)) };
         let me = core.me;
-        if let Some(pair) = seen.pair.clone().filter(|pair| pair.secondary.node == me.node) {
-            return self.beside(core, fx, &seen, &pair);
+        if let Some(pair) = record.pair.clone().filter(|pair| pair.secondary.node == me.node) {
+            return self.become_secondary(core, fx, &record, &pair);
         }
-        if let Some(successor) = seen.waiting_successor().filter(|successor| successor.to.node == me.node) {
-            return self.become_successor(core, fx, &seen, successor);
+        if let Some(successor) = record.waiting_successor().filter(|successor| successor.to.node == me.node) {
+            return self.become_successor(core, fx, &record, successor);
         }
-        if let Some(op) = seen.succeeded_by(me) {
-            // Its copy was lost before the guest ran here. A guest that boots would end that of its secondary.
-            if self.succeeded.replace(op) != Some(op) {
-                self.moving = Some(core.now);
+        if let Some(op) = record.promotion_of(me) {
+            // The copy was lost before the guest ran here. Booting it would destroy the secondary's copy.
+            if self.promoted_by.replace(op) != Some(op) {
+                self.waiting_since = Some(core.now);
             }
-            if seen.protecting().is_none() || core.now >= self.waits_for_secondary(core) {
-                let why = core.why_spoiled(op).unwrap_or_else(|| "its copy was lost when it moved".into());
-                release(core, fx, &seen, StopCause::QemuEnded(why));
+            if record.protecting_pair().is_none() || core.now >= self.takeover_deadline(core) {
+                let why = core.failure_reason(op).unwrap_or_else(|| "its copy was lost during the migration".into());
+                release(core, fx, &record, StopCause::QemuEnded(why));
             }
-            return Turn::Stay(Role::Idle(self));
+            return RoleTransition::Stay(VmRole::Idle(self));
         }
-        if let Some(taken) = seen.taken
-            && self.awaits_takeover(core, fx, &seen, taken)
+        if let Some(taken) = record.takeover
+            && self.awaits_takeover(core, fx, &record, taken)
         {
-            return Turn::Stay(Role::Idle(self));
+            return RoleTransition::Stay(VmRole::Idle(self));
         }
-        match seen.phase {
+        match record.phase {
             Phase::Stopped { .. } => {
-                let wanted = seen.desired == Desired::Running && seen.home == me.node;
-                let due = core.now >= self.not_before(core, &seen);
-                if wanted && seen.ready && !core.closing && !core.keeping && due && !self.gives_way(core, &seen) {
-                    claim(core, fx, &seen);
+                let wanted = record.desired == DesiredState::Running && record.home == me.node;
+                let due = core.now >= self.not_before(core, &record);
+                if wanted
+                    && record.ready
+                    && !core.powering_off
+                    && !core.keeping
+                    && due
+                    && !self.should_yield(core, &record)
+                {
+                    claim(core, fx, &record);
                 }
             }
             Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner == me => {
-                // The next incarnation handles it, if this one is leaving its guests.
-                let due = core.now >= self.since + backoff_ms(core, core.take_ups);
-                if due && !core.keeping && core.sure(fx) {
-                    let (generation, goes_on) = (seen.generation, core.goes_on(&seen));
-                    fx.push(match goes_on {
-                        true => Effect::TakeUp { generation },
-                        false => Effect::Launch { standby: false, generation },
+                // If guests are being kept, the next incarnation handles it.
+                let due = core.now >= self.since + backoff_ms(core, core.restore_attempts);
+                if due && !core.keeping && core.confirmed(fx) {
+                    let (generation, restoring) = (record.generation, core.can_restore(&record));
+                    fx.push(match restoring {
+                        true => VmEffect::RestoreKept { generation },
+                        false => VmEffect::Launch { standby: false, generation },
                     });
-                    return Turn::Go(Role::Starting(Starting::new(generation, goes_on)));
+                    return RoleTransition::Switch(VmRole::Starting(StartingRole::new(generation, restoring)));
                 }
             }
             Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner.node == me.node => {
-                self.after_restart(core, fx, &seen);
+                self.after_restart(core, fx, &record);
             }
-            Phase::Moving { op, from, to } if to == me => return self.become_target(core, fx, &seen, op, from),
-            Phase::Moving { op, to, .. } if to.node == me.node => abort(core, fx, &seen, op, RESTARTED.into()),
+            Phase::Moving { op, from, to } if to == me => return self.become_target(core, fx, &record, op, from),
+            Phase::Moving { op, to, .. } if to.node == me.node => abort(core, fx, &record, op, RESTARTED.into()),
             Phase::Arriving { op, to, .. } if to == me => {
                 // The switchover was won, but the copy was lost before it ran: only a target that failed gets here.
-                let reason = core.why_spoiled(op).expect("a target that let its guest act stays in its role");
-                give_back(core, fx, &seen, op, reason);
+                let reason = core.failure_reason(op).expect("a target that resumed its guest stays in its role");
+                hand_back(core, fx, &record, op, reason);
             }
             Phase::Arriving { op, to, .. } if to.node == me.node => {
-                if core.untouched == Some(op) {
-                    give_back(core, fx, &seen, op, RESTARTED.into());
+                if core.unused_standby == Some(op) {
+                    hand_back(core, fx, &record, op, RESTARTED.into());
                 } else {
                     // The earlier incarnation may have let the guest act: an older copy of it must not act again.
-                    release(core, fx, &seen, StopCause::DaemonEnded);
+                    release(core, fx, &record, StopCause::DaemonEnded);
                 }
             }
             Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {}
         }
-        Turn::Stay(Role::Idle(self))
+        RoleTransition::Stay(VmRole::Idle(self))
     }
 
-    /// An earlier incarnation of this daemon has the VM. Its guest was left here, goes on elsewhere, or died with it.
-    fn after_restart(&mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen) {
+    /// An earlier incarnation owns the VM. Its guest was kept, continues elsewhere, or died with it.
+    fn after_restart(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
         if core.keeping {
             // The next incarnation handles it.
             return;
         }
-        if seen.leases && core.left == Some(seen.generation) {
-            // No target can have anything of it: a guest is only left after its move has ended.
-            return go_on(core, fx, seen);
+        if record.leases && core.kept_guest == Some(record.generation) {
+            // No target can have a copy: a guest is kept only after its migration has ended.
+            return propose_continue(core, fx, record);
         }
-        let moves = matches!(seen.phase, Phase::Moving { .. });
-        if moves && !self.waited_for_target(core, fx) {
+        let migrating = matches!(record.phase, Phase::Moving { .. });
+        if migrating && !self.target_timed_out(core, fx) {
             // The target may have everything by now and be about to report it; if not, it gives up by itself. Without a
             // leader it cannot report anything, so there must be one when the time is up.
-            self.moving.get_or_insert(core.now);
+            self.waiting_since.get_or_insert(core.now);
             let own = |command: &Command| {
                 matches!(command, Command::Vm(VmCommand::Claim { .. }) | Command::Vm(VmCommand::Release { .. }))
             };
-            return core.unask(fx, own);
+            return core.withdraw(fx, own);
         }
-        let protects = seen.pair.as_ref().is_some_and(|pair| pair.protects);
-        if !moves && protects && core.now < self.waits_for_secondary(core) {
-            // Its secondary continues with it, if that lives.
-            self.moving.get_or_insert(core.now);
+        let protects = record.pair.as_ref().is_some_and(|pair| pair.protects);
+        if !migrating && protects && core.now < self.takeover_deadline(core) {
+            // Its secondary takes over, if it is alive.
+            self.waiting_since.get_or_insert(core.now);
             return;
         }
         // The guest died with the earlier incarnation.
-        if !seen.autostart || seen.desired != Desired::Running || seen.home != core.me.node || core.closing {
-            release(core, fx, seen, StopCause::DaemonEnded);
-        } else if !self.gives_way(core, seen) {
-            claim(core, fx, seen);
+        if !record.autostart
+            || record.desired != DesiredState::Running
+            || record.home != core.me.node
+            || core.powering_off
+        {
+            release(core, fx, record, StopCause::DaemonEnded);
+        } else if !self.should_yield(core, record) {
+            claim(core, fx, record);
         }
     }
 
     /// This node is to hold the lockstep copy of a VM that another one runs.
-    fn beside(mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, pair: &Pair) -> Turn {
-        let Some(owner) = seen.phase.owner().filter(|_| !pair.protects) else {
+    fn become_secondary(
+        mut self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecord,
+        pair: &LockstepPair,
+    ) -> RoleTransition {
+        let Some(owner) = record.phase.owner().filter(|_| !pair.protects) else {
             // The copy of an earlier incarnation, or of this one, is lost: the owner notices, and continues alone. If it
             // does not, the VM can only be started elsewhere, once the log knows that nobody takes it over. By then, nothing
             // that was acknowledged here can leave the owner's host any more.
-            if mem::replace(&mut self.awaited, seen.owners_daemon) != seen.owners_daemon {
-                // A new daemon there gets the whole time, to go on with a guest that was left to it.
-                self.moving = None;
+            if mem::replace(&mut self.awaited, record.owner_incarnation) != record.owner_incarnation {
+                // A new daemon there gets the full timeout to restore a kept guest.
+                self.waiting_since = None;
             }
-            self.moving.get_or_insert(core.now);
-            if seen.may_resign && core.now >= self.waits_for_owner(core) {
-                core.end_pair(fx, pair.op, seen.generation, "the copy was lost, and its owner is silent");
+            self.waiting_since.get_or_insert(core.now);
+            if record.may_resign && core.now >= self.owner_deadline(core) {
+                core.end_pair(fx, pair.op, record.generation, "the copy was lost, and its owner is unresponsive");
             }
-            return Turn::Stay(Role::Idle(self));
+            return RoleTransition::Stay(VmRole::Idle(self));
         };
         let restarted = (pair.secondary != core.me).then(|| "the daemon of the secondary was restarted".into());
-        let reason = core.why_spoiled(pair.op).or(restarted).or(core.is_ending().then(|| LEAVING.into()));
+        let reason =
+            core.failure_reason(pair.op).or(restarted).or(core.is_shutting_down().then(|| TARGET_EXITING.into()));
         if let Some(reason) = reason {
-            core.end_pair(fx, pair.op, seen.generation, reason);
-            return Turn::Stay(Role::Idle(self));
+            core.end_pair(fx, pair.op, record.generation, reason);
+            return RoleTransition::Stay(VmRole::Idle(self));
         }
-        fx.push(Effect::AdmitPair { op: pair.op, from: owner, generation: seen.generation });
-        fx.push(Effect::Launch { standby: true, generation: seen.generation });
-        Turn::Go(Role::Secondary(Secondary::new(pair.op, core.now)))
+        fx.push(VmEffect::AdmitPair { op: pair.op, from: owner, generation: record.generation });
+        fx.push(VmEffect::Launch { standby: true, generation: record.generation });
+        RoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(pair.op, core.now)))
     }
 
     /// This node is to get a copy beside the secondary's, and then take a place in the pair.
-    fn become_successor(self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, successor: Successor) -> Turn {
-        let (op, generation) = (successor.op, seen.generation);
+    fn become_successor(
+        self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecord,
+        successor: Successor,
+    ) -> RoleTransition {
+        let (op, generation) = (successor.op, record.generation);
         // The log ends the succession of an earlier incarnation by itself.
-        let Some(from) = seen.phase.owner().filter(|_| successor.to == core.me) else {
-            return Turn::Stay(Role::Idle(self));
+        let Some(from) = record.phase.owner().filter(|_| successor.to == core.me) else {
+            return RoleTransition::Stay(VmRole::Idle(self));
         };
-        if let Some(reason) = core.why_spoiled(op).or(core.is_ending().then(|| LEAVING.into())) {
-            core.call_off(fx, op, generation, reason);
-            return Turn::Stay(Role::Idle(self));
+        if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
+            core.cancel_succession(fx, op, generation, reason);
+            return RoleTransition::Stay(VmRole::Idle(self));
         }
-        fx.push(Effect::AdmitPair { op, from, generation });
-        fx.push(Effect::Launch { standby: true, generation });
-        Turn::Go(Role::Secondary(Secondary::new(op, core.now)))
+        fx.push(VmEffect::AdmitPair { op, from, generation });
+        fx.push(VmEffect::Launch { standby: true, generation });
+        RoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(op, core.now)))
     }
 
-    /// A takeover is not over yet. `false`: this node goes on as with any other VM.
-    fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, taken: Taken) -> bool {
+    /// Handles an unfinished takeover. Returns `false` if normal handling applies.
+    fn awaits_takeover(
+        &mut self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecord,
+        taken: PendingTakeover,
+    ) -> bool {
         let me = core.me;
-        if seen.phase.owner().is_none_or(|owner| owner.node != me.node) {
-            let left = core.left.is_some_and(|left| seen.left_at(left, me.node).is_some());
-            if taken.in_vain && left && !core.is_ending() {
-                go_on(core, fx, seen);
+        if record.phase.owner().is_none_or(|owner| owner.node != me.node) {
+            let kept = core.kept_guest.is_some_and(|kept| record.kept_generation(kept, me.node).is_some());
+            if taken.in_vain && kept && !core.is_shutting_down() {
+                propose_continue(core, fx, record);
             }
             return true;
         }
@@ -203,93 +241,101 @@ impl Idle {
             // It has come back.
             return false;
         }
-        let why = core.why_spoiled(taken.op).unwrap_or_else(|| NEVER_RAN.into());
+        let reason = core.failure_reason(taken.op).unwrap_or_else(|| NEVER_RAN.into());
         if !taken.in_vain {
-            if core.in_vain != Some(taken.op) {
+            if core.failed_takeover != Some(taken.op) {
                 // The guest may have run here: the previous owner's older copy must not act again.
                 return false;
             }
-            give_back(core, fx, seen, taken.op, why);
+            hand_back(core, fx, record, taken.op, reason);
             return true;
         }
-        // The previous owner goes on with its copy, if it still has one.
-        let since = *self.in_vain.get_or_insert(core.now);
-        if core.now < pairing::waits_for_secondary(core, since) {
+        // The former primary resumes its copy, if it still has one.
+        let since = *self.takeover_failed_at.get_or_insert(core.now);
+        if core.now < pairing::takeover_deadline(core, since) {
             return true;
         }
-        if seen.owned_by(me) {
-            // This entry excludes the previous owner. The guest starts anew after that.
-            release(core, fx, seen, StopCause::StartFailed(why));
+        if record.owned_by(me) {
+            // This entry excludes the former primary. The guest then reboots.
+            release(core, fx, record, StopCause::StartFailed(reason));
             return true;
         }
         false
     }
 
-    /// True while VMs of higher priority start first, for a limited time: whatever keeps them must not keep this one.
-    fn gives_way(&mut self, core: &VmCore, seen: &Seen) -> bool {
-        seen.gives_way && core.now < *self.gave_way.get_or_insert(core.now) + core.limits.give_way_ms
+    /// True while VMs of higher priority start first, for a limited time: whatever blocks them must not block this one.
+    fn should_yield(&mut self, core: &VmCore, record: &VmRecord) -> bool {
+        record.yields_to_priority
+            && core.now < *self.yielding_since.get_or_insert(core.now) + core.limits.priority_wait_ms
     }
 
     /// The end of that time, if it has begun.
-    fn way_is_clear(&self, core: &VmCore) -> Option<Millis> {
-        self.gave_way.map(|since| since + core.limits.give_way_ms).filter(|at| core.now < *at)
+    fn yield_deadline(&self, core: &VmCore) -> Option<Millis> {
+        self.yielding_since.map(|since| since + core.limits.priority_wait_ms).filter(|at| core.now < *at)
     }
 
-    fn waits_for_secondary(&self, core: &VmCore) -> Millis {
-        pairing::waits_for_secondary(core, self.moving.unwrap_or(core.now))
+    fn takeover_deadline(&self, core: &VmCore) -> Millis {
+        pairing::takeover_deadline(core, self.waiting_since.unwrap_or(core.now))
     }
 
-    /// The time until which the owner of a guest whose copy is lost here may say what becomes of it. Its daemon may be
-    /// restarted, too, and leave the guest to its next incarnation, or wait for this node.
-    fn waits_for_owner(&self, core: &VmCore) -> Millis {
-        self.waits_for_secondary(core) + core.limits.take_over_ms
+    /// The deadline for the owner to react after the copy here was lost. Its daemon may be restarting too, and keep the
+    /// guest for its next incarnation or wait for this node.
+    fn owner_deadline(&self, core: &VmCore) -> Millis {
+        self.takeover_deadline(core) + core.limits.take_over_ms
     }
 
-    fn become_target(self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, op: OpId, from: Owner) -> Turn {
-        if let Some(reason) = core.why_spoiled(op).or(core.is_ending().then(|| LEAVING.into())) {
-            abort(core, fx, seen, op, reason);
-            return Turn::Stay(Role::Idle(self));
+    fn become_target(
+        self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecord,
+        op: OpId,
+        from: Owner,
+    ) -> RoleTransition {
+        if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
+            abort(core, fx, record, op, reason);
+            return RoleTransition::Stay(VmRole::Idle(self));
         }
-        fx.push(Effect::Admit { op, from, generation: seen.generation });
-        fx.push(Effect::Launch { standby: true, generation: seen.generation });
-        Turn::Go(Role::Sink(Sink::new(op, from, seen.generation, core.now)))
+        fx.push(VmEffect::Admit { op, from, generation: record.generation });
+        fx.push(VmEffect::Launch { standby: true, generation: record.generation });
+        RoleTransition::Switch(VmRole::Sink(TargetRole::new(op, from, record.generation, core.now)))
     }
 
     /// The earliest time for the next start. Always from the newest record: a user's start ends the delay.
-    fn not_before(&self, core: &VmCore, seen: &Seen) -> Millis {
-        self.since + backoff_ms(core, seen.failed_starts)
+    fn not_before(&self, core: &VmCore, record: &VmRecord) -> Millis {
+        self.since + backoff_ms(core, record.failed_starts)
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
-        let seen = core.view.vm.as_ref()?;
-        let in_vain = self.in_vain.filter(|_| seen.taken.is_some());
-        let returned = in_vain.map(|since| pairing::waits_for_secondary(core, since)).filter(|at| core.now < *at);
+        let record = core.view.vm.as_ref()?;
+        let failed_at = self.takeover_failed_at.filter(|_| record.takeover.is_some());
+        let returned = failed_at.map(|since| pairing::takeover_deadline(core, since)).filter(|at| core.now < *at);
         if returned.is_some() {
             return returned;
         }
-        match seen.phase {
-            Phase::Stopped { .. } => self.way_is_clear(core).max(Some(self.not_before(core, seen))),
-            Phase::Running { owner } if seen.pair.is_some() => {
-                let its = owner.node == core.me.node;
-                let until = if its { self.waits_for_secondary(core) } else { self.waits_for_owner(core) };
+        match record.phase {
+            Phase::Stopped { .. } => self.yield_deadline(core).max(Some(self.not_before(core, record))),
+            Phase::Running { owner } if record.pair.is_some() => {
+                let is_local = owner.node == core.me.node;
+                let until = if is_local { self.takeover_deadline(core) } else { self.owner_deadline(core) };
                 Some(until).filter(|at| core.now < *at)
             }
             Phase::Moving { from, .. } if from.node == core.me.node && from != core.me => {
-                Some(self.waits_for_target(core)).filter(|at| core.now < *at)
+                Some(self.target_deadline(core)).filter(|at| core.now < *at)
             }
             Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner == core.me => {
-                Some(self.since + backoff_ms(core, core.take_ups)).filter(|at| core.now < *at)
+                Some(self.since + backoff_ms(core, core.restore_attempts)).filter(|at| core.now < *at)
             }
-            Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => self.way_is_clear(core),
+            Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => self.yield_deadline(core),
         }
     }
 
-    fn waited_for_target(&self, core: &mut VmCore, fx: &mut Effects) -> bool {
-        core.now >= self.waits_for_target(core) && core.sure(fx)
+    fn target_timed_out(&self, core: &mut VmCore, fx: &mut Effects) -> bool {
+        core.now >= self.target_deadline(core) && core.confirmed(fx)
     }
 
-    fn waits_for_target(&self, core: &VmCore) -> Millis {
-        self.moving.unwrap_or(core.now).max(core.led_since) + core.limits.decide_ms
+    fn target_deadline(&self, core: &VmCore) -> Millis {
+        self.waiting_since.unwrap_or(core.now).max(core.leader_changed_at) + core.limits.switchover_ms
     }
 }
 
@@ -300,25 +346,25 @@ fn backoff_ms(core: &VmCore, failures: u32) -> u64 {
     }
 }
 
-fn claim(core: &mut VmCore, fx: &mut Effects, seen: &Seen) {
-    let (vm, expect, incarnation) = (core.vm, seen.generation, core.me.incarnation);
-    core.ask(fx, VmCommand::Claim { vm, expect, incarnation }.into());
+fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+    let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
+    core.propose(fx, VmCommand::Claim { vm, expect, incarnation }.into());
 }
 
-fn go_on(core: &mut VmCore, fx: &mut Effects, seen: &Seen) {
-    let (vm, expect, incarnation) = (core.vm, seen.generation, core.me.incarnation);
-    core.ask(fx, VmCommand::Continue { vm, expect, incarnation }.into());
+fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
+    let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
+    core.propose(fx, VmCommand::Continue { vm, expect, incarnation }.into());
 }
 
-fn release(core: &mut VmCore, fx: &mut Effects, seen: &Seen, cause: StopCause) {
-    let (vm, expect, incarnation) = (core.vm, seen.generation, core.me.incarnation);
-    core.ask(fx, VmCommand::Release { vm, expect, incarnation, cause }.into());
+fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, cause: StopCause) {
+    let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
+    core.propose(fx, VmCommand::Release { vm, expect, incarnation, cause }.into());
 }
 
-fn abort(core: &mut VmCore, fx: &mut Effects, seen: &Seen, op: OpId, reason: String) {
-    core.ask(fx, VmCommand::AbortMove { vm: core.vm, op, expect: seen.generation, reason }.into());
+fn abort(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, reason: String) {
+    core.propose(fx, VmCommand::AbortMove { vm: core.vm, op, expect: record.generation, reason }.into());
 }
 
-fn give_back(core: &mut VmCore, fx: &mut Effects, seen: &Seen, op: OpId, reason: String) {
-    core.ask(fx, VmCommand::GiveBack { vm: core.vm, op, expect: seen.generation, reason }.into());
+fn hand_back(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, reason: String) {
+    core.propose(fx, VmCommand::GiveBack { vm: core.vm, op, expect: record.generation, reason }.into());
 }

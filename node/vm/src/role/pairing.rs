@@ -1,81 +1,80 @@
-//! The owner's part in lockstep, beside a running guest: the state of its secondary, according to the log and the
-//! session.
+//! The lockstep primary's side of a running guest: reconciles the session to its secondary with the log.
 
 use alloc::string::String;
 
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId},
-    vm::{Desired, Protection},
+    vm::{DesiredState, Protection},
 };
 
 use crate::{
-    Activity, Millis,
+    Millis, VmActivity,
     core::VmCore,
-    event::{Effect, Effects, Event},
-    role::succession::Succession,
-    view::Seen,
+    event::{Effects, VmEffect, VmEvent},
+    role::pair_change::PairChange,
+    view::VmRecord,
 };
 
 /// The owner's sessions with secondaries.
 #[derive(Debug, Default)]
-pub(crate) struct Pairing {
-    session: Option<Session>,
+pub(crate) struct PrimaryPairing {
+    session: Option<PairSession>,
     /// Only with a session.
-    succession: Option<Succession>,
-    /// Sessions that have ended and whose output has not left yet.
-    parting: u32,
+    succession: Option<PairChange>,
+    /// Ended sessions whose output has not been released yet.
+    draining: u32,
 }
 
 /// One session with a secondary, from the entry that begins the pair to the one that ends it.
 #[derive(Debug)]
-struct Session {
+struct PairSession {
     op: OpId,
     /// The secondary has a complete epoch, and later output is held.
     copied: bool,
-    /// The log says that the secondary protects the guest, and the session knows it.
+    /// Protection is committed, and the session was notified.
     protects: bool,
     lost: Option<String>,
 }
 
 /// True for the proposal that records that the secondary has a complete copy.
-pub(crate) fn is_word_of_a_copy(command: &Command) -> bool {
+pub(crate) fn is_paired_command(command: &Command) -> bool {
     matches!(command, Command::Vm(VmCommand::Paired { .. }))
 }
 
-impl Pairing {
-    /// Of a successor that has become the owner: its output is held for the secondary of the pair `op`, which is `lost` for this
-    /// reason, if so.
-    pub(super) fn taken_on(op: OpId, lost: Option<String>) -> Self {
-        Self { session: Some(Session { op, copied: true, protects: false, lost }), ..Self::default() }
+impl PrimaryPairing {
+    /// For a successor that has become the primary: output is held for the secondary of the pair `op`. `lost` is the
+    /// reason if that secondary is lost.
+    pub(super) fn after_promotion(op: OpId, lost: Option<String>) -> Self {
+        Self { session: Some(PairSession { op, copied: true, protects: false, lost }), ..Self::default() }
     }
 
-    /// True if the guest stands, and the log may have given it a new pair.
+    /// True if the guest is paused and a new pair may have been committed.
     pub(super) fn may_be_regrouped(&self) -> bool {
-        self.succession.as_ref().is_some_and(Succession::is_proposed)
+        self.succession.as_ref().is_some_and(PairChange::is_proposed)
     }
 
-    /// The activity of an owner whose guest stands for its move, or has lost its secondary.
-    pub(super) fn activity(&self) -> Option<Activity> {
+    /// The activity of a primary that is paused for a migration or has lost its secondary.
+    pub(super) fn activity(&self) -> Option<VmActivity> {
         let is_held = self.session.as_ref().is_some_and(|session| session.protects && session.lost.is_some());
-        self.succession.as_ref().and_then(Succession::activity).or(is_held.then_some(Activity::OutputHeld))
+        self.succession.as_ref().and_then(PairChange::activity).or(is_held.then_some(VmActivity::OutputHeld))
     }
 
-    pub(crate) fn take_in(&mut self, event: &Event) {
+    pub(crate) fn handle(&mut self, event: &VmEvent) {
         if let Some(succession) = &mut self.succession {
-            succession.take_in(event);
+            succession.handle(event);
         }
         match (event, &mut self.session) {
-            (Event::Parted, _) => self.parting = self.parting.saturating_sub(1),
-            (Event::PairCopied, Some(session)) => session.copied = true,
-            (Event::SessionLost(why) | Event::PeerRefused(why), Some(session)) => session.lost = Some(why.clone()),
+            (VmEvent::Unpaired, _) => self.draining = self.draining.saturating_sub(1),
+            (VmEvent::PairCopied, Some(session)) => session.copied = true,
+            (VmEvent::SessionLost(why) | VmEvent::PeerRefused(why), Some(session)) => session.lost = Some(why.clone()),
             _ => {}
         }
     }
 
     /// True if there is no secondary and no output waits for one.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.session.is_none() && self.parting == 0
+    pub(crate) fn is_unpaired(&self) -> bool {
+        self.session.is_none() && self.draining == 0
     }
 
     /// True until the secondary protects the guest.
@@ -86,72 +85,71 @@ impl Pairing {
     /// The guest is about to be paused for another reason: an unfinished copy is abandoned, and begun again afterwards.
     pub(super) fn interrupt(&mut self, fx: &mut Effects) {
         if let Some(session) = &mut self.session {
-            let why = "its owner had no lease for a while";
+            let why = "its owner temporarily lost its lease";
             session.lost.get_or_insert_with(|| why.into());
-            fx.push(Effect::Disconnect { reason: why.into() });
+            fx.push(VmEffect::Disconnect { reason: why.into() });
         }
     }
 
     /// Ends the session. The entry is committed before any output is released (safety rule 10).
-    fn part(&mut self, fx: &mut Effects, generation: Generation) {
+    fn unpair(&mut self, fx: &mut Effects, generation: Generation) {
         self.succession = None;
         if self.session.take().is_some() {
-            self.parting += 1;
-            fx.push(Effect::GoAlone { generation });
+            self.draining += 1;
+            fx.push(VmEffect::Unpair { generation });
         }
     }
 
     /// Brings the session in line with the log, and proposes the next step of the pair.
-    pub(crate) fn follow(&mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, generation: Generation) {
-        let Some(pair) = &seen.pair else { return self.part(fx, generation) };
+    pub(crate) fn reconcile(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord, generation: Generation) {
+        let Some(pair) = &record.pair else { return self.unpair(fx, generation) };
         let op = pair.op;
         if core.keeping && !pair.protects {
             return core.end_pair(fx, op, generation, "the daemon of its node is being restarted");
         }
-        if self.session.as_ref().is_none_or(|mine| mine.op != op) {
+        if self.session.as_ref().is_none_or(|current| current.op != op) {
             if pair.protects && self.may_be_regrouped() {
-                fx.push(Effect::PairOn { op, to: pair.secondary, generation });
+                fx.push(VmEffect::ContinuePair { op, to: pair.secondary, generation });
                 self.succession = None;
-                self.session = Some(Session { op, copied: false, protects: false, lost: None });
+                self.session = Some(PairSession { op, copied: false, protects: false, lost: None });
                 return;
             }
             if pair.protects {
                 return core.end_pair(fx, op, generation, "the connection to the secondary is gone");
             }
-            // A previous pair may have ended before this node heard of either.
-            self.part(fx, generation);
-            fx.push(Effect::Pair { op, to: pair.secondary, generation });
-            self.session = Some(Session { op, copied: false, protects: false, lost: None });
+            // A previous pair may have ended before this node saw either entry.
+            self.unpair(fx, generation);
+            fx.push(VmEffect::Pair { op, to: pair.secondary, generation });
+            self.session = Some(PairSession { op, copied: false, protects: false, lost: None });
             return;
         }
-        let Some(mine) = &mut self.session else { return };
-        if pair.protects && mine.copied && !mine.protects {
-            mine.protects = true;
-            fx.push(Effect::Protected { generation });
+        let Some(current) = &mut self.session else { return };
+        if pair.protects && current.copied && !current.protects {
+            current.protects = true;
+            fx.push(VmEffect::Protected { generation });
         }
-        let unwanted =
-            seen.protection != Protection::Lockstep || matches!(seen.desired, Desired::Stopped { force: true });
-        let end = mine.lost.clone().or_else(|| unwanted.then(|| "a user wants it so".into()));
-        let end = end.or_else(|| (seen.unwanted_pair == Some(op)).then(|| "its second node has to go".into()));
-        let end = end.or_else(|| seen.departs.then(|| "it is about to move".into()));
-        let (copied, protects) = (mine.copied, mine.protects);
-        let successor = seen.waiting_successor();
-        if self.succession.take_if(|mine| successor.is_none_or(|it| it.op != mine.op())).is_some() {
-            fx.push(Effect::CallOff);
+        let unwanted = record.protection != Protection::Lockstep
+            || matches!(record.desired, DesiredState::Stopped { force: true });
+        let end = current.lost.clone().or_else(|| unwanted.then(|| "a user wants it so".into()));
+        let end = end.or_else(|| (record.unwanted_pair == Some(op)).then(|| "its secondary must be replaced".into()));
+        let end = end.or_else(|| record.migration_pending.then(|| "it is about to move".into()));
+        let (copied, protects) = (current.copied, current.protects);
+        let successor = record.waiting_successor();
+        if self.succession.take_if(|current| successor.is_none_or(|it| it.op != current.op())).is_some() {
+            fx.push(VmEffect::CancelSuccession);
         }
         if let Some(reason) = end {
             core.end_pair(fx, op, generation, reason);
         } else if copied && !pair.protects {
-            core.ask(fx, VmCommand::Paired { vm: core.vm, op, expect: generation }.into());
+            core.propose(fx, VmCommand::Paired { vm: core.vm, op, expect: generation }.into());
         } else if let Some(successor) = successor.filter(|_| protects) {
-            let begin = || Succession::begin(fx, seen, successor, pair.secondary);
-            self.succession.get_or_insert_with(begin).follow(core, fx, pair.secondary, generation);
+            let begin = || PairChange::begin(fx, record, successor, pair.secondary);
+            self.succession.get_or_insert_with(begin).advance(core, fx, pair.secondary, generation);
         }
     }
 }
 
-/// The time until which a secondary may report that it continues with the guest. Without a leader it cannot report
-/// anything.
-pub(super) fn waits_for_secondary(core: &VmCore, handed_off: Millis) -> Millis {
-    handed_off.max(core.led_since) + core.limits.take_over_ms
+/// The deadline for a secondary to report its takeover. It cannot do so without a leader.
+pub(super) fn takeover_deadline(core: &VmCore, handed_off: Millis) -> Millis {
+    handed_off.max(core.leader_changed_at) + core.limits.take_over_ms
 }

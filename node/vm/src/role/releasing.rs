@@ -1,60 +1,60 @@
-//! The guest has ended. The log must record that before its machine goes, so that a stop is never mistaken for a
-//! failure (safety rule 1).
+//! The guest has stopped. That must be committed before its machine is destroyed, so that a stop is never mistaken for
+//! a failure (safety rule 1).
 
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{Desired, Phase, StopCause},
+    vm::{DesiredState, Phase, StopCause},
 };
 
 use crate::{
     core::VmCore,
-    event::{Effect, Effects, Event},
-    role::{Role, Turn},
+    event::{Effects, VmEffect, VmEvent},
+    role::{RoleTransition, VmRole},
 };
 
 #[derive(Debug)]
-pub(crate) struct Releasing {
+pub(crate) struct ReleasingRole {
     generation: Generation,
     cause: StopCause,
-    disks: Disks,
+    disks: DiskFlushState,
 }
 
-/// The state of the disks for their next user. After [`VmCommand::Release`] that may be any node, at once.
+/// Whether the disks are ready for their next user. After [`VmCommand::Release`] any node may open them immediately.
 #[derive(Debug, PartialEq, Eq)]
-enum Disks {
-    Unsettled,
-    Settling,
+enum DiskFlushState {
+    Dirty,
+    Flushing,
     /// Ready, or not worth waiting for: an operation in progress might never end.
-    Settled,
+    Flushed,
 }
 
-impl Releasing {
+impl ReleasingRole {
     /// For a guest in any state.
     pub(crate) fn new(generation: Generation, cause: StopCause) -> Self {
-        Self { generation, cause, disks: Disks::Settled }
+        Self { generation, cause, disks: DiskFlushState::Flushed }
     }
 
     /// For a guest that has powered itself off.
-    pub(crate) fn off(generation: Generation, cause: StopCause) -> Self {
-        Self { generation, cause, disks: Disks::Unsettled }
+    pub(crate) fn powered_off(generation: Generation, cause: StopCause) -> Self {
+        Self { generation, cause, disks: DiskFlushState::Dirty }
     }
 
-    pub(crate) fn take_in(&mut self, event: &Event) {
-        if *event == Event::Settled {
-            self.disks = Disks::Settled;
+    pub(crate) fn handle(&mut self, event: &VmEvent) {
+        if *event == VmEvent::DisksFlushed {
+            self.disks = DiskFlushState::Flushed;
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         core.close_gate(fx);
         let me = core.me;
-        let Some(seen) = core.view.vm.as_ref() else { return core.discard(fx) };
-        let generation = seen.generation;
-        match &seen.phase {
-            // A move was won meanwhile: the VM belongs to the target now, unless that gives it back.
-            Phase::Arriving { from, .. } if *from == me => return Turn::Stay(Role::Releasing(self)),
-            // Given back, but the guest here is not worth running.
+        let Some(record) = core.view.vm.as_ref() else { return core.discard(fx) };
+        let generation = record.generation;
+        match &record.phase {
+            // A switchover was committed meanwhile: the target owns the VM, unless it hands it back.
+            Phase::Arriving { from, .. } if *from == me => return RoleTransition::Stay(VmRole::Releasing(self)),
+            // Handed back, but the local guest has stopped.
             Phase::Running { owner } | Phase::Moving { from: owner, .. }
                 if *owner == me && generation > self.generation =>
             {
@@ -66,20 +66,20 @@ impl Releasing {
             return core.discard(fx);
         }
         // A forced stop does not wait for a disk.
-        if seen.desired == (Desired::Stopped { force: true }) {
-            self.disks = Disks::Settled;
+        if record.desired == (DesiredState::Stopped { force: true }) {
+            self.disks = DiskFlushState::Flushed;
         }
         match self.disks {
-            Disks::Unsettled => {
-                self.disks = Disks::Settling;
-                fx.push(Effect::Settle);
-                return Turn::Stay(Role::Releasing(self));
+            DiskFlushState::Dirty => {
+                self.disks = DiskFlushState::Flushing;
+                fx.push(VmEffect::FlushDisks);
+                return RoleTransition::Stay(VmRole::Releasing(self));
             }
-            Disks::Settling => return Turn::Stay(Role::Releasing(self)),
-            Disks::Settled => {}
+            DiskFlushState::Flushing => return RoleTransition::Stay(VmRole::Releasing(self)),
+            DiskFlushState::Flushed => {}
         }
         let (incarnation, cause) = (me.incarnation, self.cause.clone());
-        core.ask(fx, Command::Vm(VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause }));
-        Turn::Stay(Role::Releasing(self))
+        core.propose(fx, Command::Vm(VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause }));
+        RoleTransition::Stay(VmRole::Releasing(self))
     }
 }

@@ -1,68 +1,67 @@
-//! The guest runs here.
+//! The role of the node that runs the guest.
 
 use alloc::{format, string::String};
 
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId},
-    operation::MoveReport,
-    vm::{Desired, Phase, StopCause},
+    operation::MigrationReport,
+    vm::{DesiredState, Phase, StopCause},
 };
 
 use crate::{
-    Activity, Millis,
+    Millis, VmActivity,
     core::VmCore,
-    event::{Effect, Effects, Event},
+    event::{Effects, VmEffect, VmEvent},
     role::{
-        Keeping, Releasing, Role, Secondary, Source, Turn,
-        pairing::{self, Pairing},
+        KeepingRole, ReleasingRole, RoleTransition, SecondaryRole, SourceRole, VmRole,
+        pairing::{self, PrimaryPairing},
     },
-    view::Seen,
+    view::VmRecord,
 };
 
 /// Delay before the power button is pressed again, in milliseconds: a guest that is still booting may miss it.
-const PRESS_AGAIN_MS: u64 = 5_000;
+const POWER_BUTTON_RETRY_MS: u64 = 5_000;
 
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningRole {
     generation: Generation,
-    /// The guest was told to run.
+    /// A resume was requested.
     resumed: bool,
     /// The result of that is known.
-    answered: bool,
+    resume_done: bool,
     /// The guest has run here: even if resuming it fails, no older copy may run.
-    acted: bool,
+    has_run: bool,
     /// The guest is new here, and the bridges have to learn that.
     announce: bool,
-    /// The move by which it came, whose completion has to be reported.
-    arrival: Option<Arrival>,
+    /// The incoming migration, whose completion must be reported.
+    arrival: Option<MigrationArrival>,
     /// The time at which the power button was last pressed, if a stop is in progress.
-    pressed: Option<Millis>,
-    off: bool,
-    ended: Option<String>,
+    button_pressed_at: Option<Millis>,
+    powered_off: bool,
+    exit_reason: Option<String>,
     /// The reason why it could not be resumed, if it certainly did not run.
-    not_resumed: Option<String>,
+    resume_error: Option<String>,
     /// Its lockstep pair.
-    pairing: Pairing,
+    pairing: PrimaryPairing,
     /// The time at which it was handed to its secondary.
     handed_off: Option<Millis>,
     /// Its lease has expired.
-    halt: Option<Halt>,
-    /// The deadline for resuming it. Set if there is no other copy of it and it has not acted here yet: until then,
-    /// resuming is retried.
-    patience: Option<Millis>,
+    pause: Option<LeasePause>,
+    /// The deadline for retrying the resume. Set if there is no other copy and the guest has not run here yet.
+    resume_deadline: Option<Millis>,
     /// The earliest time for the next attempt.
-    again: Option<Millis>,
-    /// It continues from an epoch of lockstep. Before it has acted here, only this incarnation can take its disks back
-    /// to that.
+    retry: Option<Millis>,
+    /// It resumes from a lockstep epoch. Until it has run here, only this incarnation can roll its disks back to that
+    /// epoch.
     as_of_epoch: bool,
     /// It came with a pair, which may end before it runs.
-    succeeded: bool,
+    promoted: bool,
 }
 
 /// A guest without a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Halt {
+enum LeasePause {
     /// It is being paused.
     Pausing,
     /// It is paused until the log confirms that it still belongs to this node.
@@ -70,235 +69,256 @@ enum Halt {
 }
 
 #[derive(Debug)]
-struct Arrival {
+struct MigrationArrival {
     op: OpId,
-    report: MoveReport,
+    report: MigrationReport,
     /// The time at which the last byte arrived, until the rest of the pause has been measured.
     received: Option<Millis>,
     began: Millis,
 }
 
-impl Running {
-    /// Started from nothing.
+impl RunningRole {
+    /// Freshly booted.
     pub(crate) fn started(generation: Generation) -> Self {
         Self {
             generation,
             resumed: false,
-            answered: false,
-            acted: false,
+            resume_done: false,
+            has_run: false,
             announce: false,
             arrival: None,
-            pressed: None,
-            off: false,
-            ended: None,
-            not_resumed: None,
-            pairing: Pairing::default(),
+            button_pressed_at: None,
+            powered_off: false,
+            exit_reason: None,
+            resume_error: None,
+            pairing: PrimaryPairing::default(),
             handed_off: None,
-            halt: None,
-            patience: None,
-            again: None,
+            pause: None,
+            resume_deadline: None,
+            retry: None,
             as_of_epoch: false,
-            succeeded: false,
+            promoted: false,
         }
     }
 
-    /// Arrived by a move, of which this node has been the target since `began`.
+    /// Arrived by a migration that has targeted this node since `began`.
     pub(crate) fn arrived(
         generation: Generation,
         op: OpId,
-        report: MoveReport,
+        report: MigrationReport,
         received: Millis,
         began: Millis,
     ) -> Self {
-        let arrival = Some(Arrival { op, report, received: Some(received), began });
+        let arrival = Some(MigrationArrival { op, report, received: Some(received), began });
         Self { announce: true, arrival, ..Self::started(generation) }
     }
 
-    /// The successor that this node was has become the owner. It is tried until `patience` only if nobody can take over.
-    pub(super) fn in_lockstep(self, pairing: Pairing, patience: Millis, as_of_epoch: bool) -> Self {
-        Self { pairing, patience: Some(patience), as_of_epoch, succeeded: true, ..self }
+    /// This node was the successor and is now the primary. The resume is retried until `resume_deadline` only if no
+    /// node can take over.
+    pub(super) fn in_lockstep(self, pairing: PrimaryPairing, resume_deadline: Millis, as_of_epoch: bool) -> Self {
+        Self { pairing, resume_deadline: Some(resume_deadline), as_of_epoch, promoted: true, ..self }
     }
 
     /// Paused here; it is resumed once the log confirms that it may run.
     pub(crate) fn paused(generation: Generation) -> Self {
-        Self { resumed: true, halt: Some(Halt::Paused), again: Some(0), ..Self::again(generation, false) }
+        Self { resumed: true, pause: Some(LeasePause::Paused), retry: Some(0), ..Self::retry(generation, false) }
     }
 
-    /// Left by the previous incarnation of this daemon. Its resources may not be available before `patience`, as other
-    /// hosts may have restarted, too.
-    pub(crate) fn gone_on(generation: Generation, patience: Millis) -> Self {
-        Self { patience: Some(patience), announce: true, ..Self::started(generation) }
+    /// Kept by the previous incarnation. Its resources may be unavailable until `resume_deadline`, as other hosts may
+    /// have restarted too.
+    pub(crate) fn restored(generation: Generation, resume_deadline: Millis) -> Self {
+        Self { resume_deadline: Some(resume_deadline), announce: true, ..Self::started(generation) }
     }
 
-    /// This node was its secondary, and its owner fell silent. Its disks may not be ready before `patience`: writes after
-    /// its last epoch have to be undone, and other hosts may just have died.
-    pub(crate) fn taken_over(generation: Generation, patience: Millis) -> Self {
-        Self { as_of_epoch: true, ..Self::gone_on(generation, patience) }
+    /// Taken over from an unresponsive primary. Its disks may not be ready until `resume_deadline`: writes after the
+    /// last epoch must be undone, and other hosts may just have died.
+    pub(crate) fn taken_over(generation: Generation, resume_deadline: Millis) -> Self {
+        Self { as_of_epoch: true, ..Self::restored(generation, resume_deadline) }
     }
 
-    /// Continues here after a move that failed; `resumed`: it had never been paused.
-    pub(crate) fn again(generation: Generation, resumed: bool) -> Self {
-        Self { resumed, acted: true, announce: !resumed, ..Self::started(generation) }
+    /// Continues here after a failed migration; `resumed`: it was never paused.
+    pub(crate) fn retry(generation: Generation, resumed: bool) -> Self {
+        Self { resumed, has_run: true, announce: !resumed, ..Self::started(generation) }
     }
 
-    /// True while the guest is halted, has not been resumed yet at its new place, or is held back so that its memory can be copied.
-    pub(crate) fn is_held_up(&self) -> bool {
-        self.announce || self.halt.is_some() || self.pairing.is_copying()
+    /// True while the guest is paused, not yet resumed on its new host, or slowed down for a memory copy.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.announce || self.pause.is_some() || self.pairing.is_copying()
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        match (self.halt, self.resumed) {
-            (Some(_), _) if self.again.is_some() => Activity::Resuming,
-            (Some(_), _) => Activity::WaitingForLease,
-            (None, true) => self.pairing.activity().unwrap_or(Activity::Running),
-            (None, false) => Activity::Resuming,
+    pub(crate) fn activity(&self) -> VmActivity {
+        match (self.pause, self.resumed) {
+            (Some(_), _) if self.retry.is_some() => VmActivity::Resuming,
+            (Some(_), _) => VmActivity::WaitingForLease,
+            (None, true) => self.pairing.activity().unwrap_or(VmActivity::Running),
+            (None, false) => VmActivity::Resuming,
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "what does not concern a running guest is dropped")]
-    pub(crate) fn take_in(&mut self, event: Event) {
-        self.pairing.take_in(&event);
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a running guest")]
+    pub(crate) fn handle(&mut self, event: VmEvent) {
+        self.pairing.handle(&event);
         match event {
-            Event::Resumed => (self.resumed, self.answered, self.acted) = (true, true, true),
-            Event::NotResumed(why) => (self.not_resumed, self.answered) = (Some(why), true),
+            VmEvent::Resumed => (self.resumed, self.resume_done, self.has_run) = (true, true, true),
+            VmEvent::NotResumed(reason) => (self.resume_error, self.resume_done) = (Some(reason), true),
             // Nothing is left to try again with.
-            Event::NeverRan(why) => (self.not_resumed, self.answered, self.patience) = (Some(why), true, None),
-            Event::ResumeUnknown(why) => (self.ended, self.answered) = (Some(why), true),
-            Event::GuestOff => self.off = true,
-            Event::Paused if self.halt.is_some() => self.halt = Some(Halt::Paused),
-            Event::MachineEnded(why) | Event::GuestFailed(why) => self.ended = Some(why),
+            VmEvent::NeverRan(reason) => {
+                (self.resume_error, self.resume_done, self.resume_deadline) = (Some(reason), true, None)
+            }
+            VmEvent::ResumeUnknown(reason) => (self.exit_reason, self.resume_done) = (Some(reason), true),
+            VmEvent::GuestOff => self.powered_off = true,
+            VmEvent::Paused if self.pause.is_some() => self.pause = Some(LeasePause::Paused),
+            VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
             _ => {}
         }
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
-        let press = self.again.or_else(|| self.pressed.map(|at| at + PRESS_AGAIN_MS));
-        press.or_else(|| self.handed_off.map(|at| pairing::waits_for_secondary(core, at)))
+        let press = self.retry.or_else(|| self.button_pressed_at.map(|at| at + POWER_BUTTON_RETRY_MS));
+        press.or_else(|| self.handed_off.map(|at| pairing::takeover_deadline(core, at)))
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         self.follow_generation(core);
-        let Some(seen) = core.owned(self.generation).cloned() else { return self.lost(core, fx) };
-        let protects = seen.pair.as_ref().is_some_and(|pair| pair.protects);
-        if let Some(why) = self.not_resumed.take()
-            && let Some(turn) = self.did_not_run(core, fx, &seen, why)
+        let Some(record) = core.owned(self.generation).cloned() else { return self.on_ownership_lost(core, fx) };
+        let protects = record.pair.as_ref().is_some_and(|pair| pair.protects);
+        if let Some(reason) = self.resume_error.take()
+            && let Some(transition) = self.on_resume_failed(core, fx, &record, reason)
         {
-            return turn;
+            return transition;
         }
         // Its secondary cannot take it over, or was lost while it was to do that.
-        let stays = core.stranded || (core.leaving && self.handed_off.is_some() && !protects);
-        if stays && core.keeping && self.resumed && self.ended.is_none() && !self.off {
-            return Turn::Go(Role::Keeping(Keeping::running(self.generation)));
+        let stays = core.handoff_timed_out || (core.exiting && self.handed_off.is_some() && !protects);
+        if stays && core.keeping && self.resumed && self.exit_reason.is_none() && !self.powered_off {
+            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::running(self.generation)));
         }
         // The result of the resume is not known yet; if the guest did not run, its source has a complete copy.
-        let awaited =
-            !self.answered && !self.acted && self.arrival.is_some() && matches!(seen.phase, Phase::Arriving { .. });
-        let gone = self.ended.clone().or_else(|| core.leaving.then(|| "the daemon of its node ends".into()));
-        if let Some(why) = gone.filter(|_| protects && !self.off)
-            && self.hands_off(core, fx, why)
+        let awaited = !self.resume_done
+            && !self.has_run
+            && self.arrival.is_some()
+            && matches!(record.phase, Phase::Arriving { .. });
+        let gone =
+            self.exit_reason.clone().or_else(|| core.exiting.then(|| "the daemon of its node is shutting down".into()));
+        if let Some(reason) = gone.filter(|_| protects && !self.powered_off)
+            && self.hand_off(core, fx, reason)
         {
-            return Turn::Stay(Role::Running(self));
+            return RoleTransition::Stay(VmRole::Running(self));
         }
-        if self.ended.is_some() && protects && core.keeping && core.leaving && !core.hung {
-            // Its secondary has the last copy. This daemon ends, and the next one waits for that.
+        if self.exit_reason.is_some() && protects && core.keeping && core.exiting && !core.hung {
+            // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
             return core.discard(fx);
         }
-        if self.ended.is_some() && !protects && core.has_asked(pairing::is_word_of_a_copy) {
+        if self.exit_reason.is_some() && !protects && core.has_pending(pairing::is_paired_command) {
             // The log is deciding whether a secondary may continue with it.
             core.close_gate(fx);
-            return Turn::Stay(Role::Running(self));
+            return RoleTransition::Stay(VmRole::Running(self));
         }
-        if let Some(why) = self.ended.take_if(|_| !awaited) {
-            return Turn::Go(Role::Releasing(Releasing::new(self.generation, StopCause::QemuEnded(why))));
+        if let Some(reason) = self.exit_reason.take_if(|_| !awaited) {
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                self.generation,
+                StopCause::QemuEnded(reason),
+            )));
         }
-        let at_rest = matches!(seen.phase, Phase::Running { .. }) && seen.pair.is_none();
-        let can_be_left = self.acted || !self.as_of_epoch;
-        if core.keeping && at_rest && can_be_left && self.halt == Some(Halt::Paused) && self.pairing.is_alone() {
-            return Turn::Go(Role::Keeping(Keeping::still(self.generation)));
+        let at_rest = matches!(record.phase, Phase::Running { .. }) && record.pair.is_none();
+        let can_keep = self.has_run || !self.as_of_epoch;
+        if core.keeping && at_rest && can_keep && self.pause == Some(LeasePause::Paused) && self.pairing.is_unpaired() {
+            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::paused(self.generation)));
         }
-        if !self.off && self.stands_still(core, fx) {
-            return Turn::Stay(Role::Running(self));
+        if !self.powered_off && self.pause_without_lease(core, fx) {
+            return RoleTransition::Stay(VmRole::Running(self));
         }
         if self.resumed && self.announce {
             self.announce = false;
-            fx.push(Effect::Announce);
+            fx.push(VmEffect::Announce);
         }
-        self.report_arrival(core, fx, &seen);
+        self.report_arrival(core, fx, &record);
         if self.resumed {
-            self.pairing.follow(core, fx, &seen, self.generation);
-            core.commit_to_lease(fx, &seen, self.generation);
+            self.pairing.reconcile(core, fx, &record, self.generation);
+            core.commit_to_lease(fx, &record, self.generation);
         }
-        if core.keeping && self.resumed && at_rest && self.pairing.is_alone() && !self.off {
-            return Turn::Go(Role::Keeping(Keeping::running(self.generation)));
+        if core.keeping && self.resumed && at_rest && self.pairing.is_unpaired() && !self.powered_off {
+            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::running(self.generation)));
         }
-        if self.off {
-            return Turn::Go(Role::Releasing(Releasing::off(self.generation, core.why_off(&seen))));
+        if self.powered_off {
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
+                self.generation,
+                core.power_off_cause(&record),
+            )));
         }
-        match seen.desired {
-            // If a secondary continues when this daemon ends, the guest need not stop.
-            Desired::Running if !core.closing || protects => self.pressed = None,
-            Desired::Stopped { force: true } => {
-                return Turn::Go(Role::Releasing(Releasing::new(self.generation, StopCause::Operator)));
+        match record.desired {
+            // If a secondary takes over when this daemon exits, the guest need not stop.
+            DesiredState::Running if !core.powering_off || protects => self.button_pressed_at = None,
+            DesiredState::Stopped { force: true } => {
+                return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                    self.generation,
+                    StopCause::Operator,
+                )));
             }
-            Desired::Running | Desired::Stopped { force: false } => {
-                if self.resumed && self.pressed.is_none_or(|at| core.now >= at + PRESS_AGAIN_MS) {
-                    self.pressed = Some(core.now);
-                    fx.push(Effect::PowerButton);
+            DesiredState::Running | DesiredState::Stopped { force: false } => {
+                if self.resumed && self.button_pressed_at.is_none_or(|at| core.now >= at + POWER_BUTTON_RETRY_MS) {
+                    self.button_pressed_at = Some(core.now);
+                    fx.push(VmEffect::PowerButton);
                 }
             }
         }
-        if let Phase::Moving { op, to, .. } = seen.phase
+        if let Phase::Moving { op, to, .. } = record.phase
             && self.resumed
-            // Output held for a secondary leaves before the guest does.
-            && self.pairing.is_alone()
+            // Output held for a secondary is released before the migration.
+            && self.pairing.is_unpaired()
         {
-            let bandwidth = seen.wishes.and_then(|wishes| wishes.bandwidth);
-            fx.push(Effect::Connect { op, to, generation: self.generation, bandwidth });
-            return Turn::Go(Role::Source(Source::new(op, to, self.generation, &seen, core.now)));
+            let bandwidth = record.migration_options.and_then(|wishes| wishes.bandwidth);
+            fx.push(VmEffect::Connect { op, to, generation: self.generation, bandwidth });
+            return RoleTransition::Switch(VmRole::Source(SourceRole::new(op, to, self.generation, &record, core.now)));
         }
-        Turn::Stay(Role::Running(self))
+        RoleTransition::Stay(VmRole::Running(self))
     }
 
-    /// The guest could not be resumed: it is given back to its source, tried again later, or has ended.
-    fn did_not_run(&mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen, why: String) -> Option<Turn> {
-        if let (Phase::Arriving { op, .. }, Some(_), false) = (&seen.phase, &self.arrival, self.acted) {
-            // The source still has its copy, and nothing newer has acted: once nothing is left here, the VM is given back.
-            core.spoiled = Some((*op, format!("the target could not let the guest run: {why}")));
+    /// Handles a failed resume: hands the guest back to its source, retries later, or treats it as stopped.
+    fn on_resume_failed(
+        &mut self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecord,
+        reason: String,
+    ) -> Option<RoleTransition> {
+        if let (Phase::Arriving { op, .. }, Some(_), false) = (&record.phase, &self.arrival, self.has_run) {
+            // The source still has its copy, and nothing newer has run: the VM is handed back after local cleanup.
+            core.failed_op = Some((*op, format!("the target could not resume the guest: {reason}")));
             return Some(core.discard(fx));
         }
-        let has_heir = self.succeeded && seen.protecting().is_some();
-        if !self.acted && !has_heir && self.patience.is_some_and(|until| core.now < until) {
-            (self.halt, self.again) = (Some(Halt::Paused), Some(core.now + core.limits.restart_ms));
+        let has_secondary = self.promoted && record.protecting_pair().is_some();
+        if !self.has_run && !has_secondary && self.resume_deadline.is_some_and(|until| core.now < until) {
+            (self.pause, self.retry) = (Some(LeasePause::Paused), Some(core.now + core.limits.restart_ms));
         } else {
-            self.ended.get_or_insert(why);
+            self.exit_reason.get_or_insert(reason);
         }
         None
     }
 
-    /// Hands the guest to its secondary, once. True while that may still report that it goes on with the guest.
-    fn hands_off(&mut self, core: &mut VmCore, fx: &mut Effects, reason: String) -> bool {
+    /// Hands the guest to its secondary, once. True while the secondary may still report its takeover.
+    fn hand_off(&mut self, core: &mut VmCore, fx: &mut Effects, reason: String) -> bool {
         let since = *self.handed_off.get_or_insert_with(|| {
             core.close_gate(fx);
-            fx.push(Effect::HandOff { reason });
+            fx.push(VmEffect::HandOff { reason });
             core.now
         });
-        core.now < pairing::waits_for_secondary(core, since)
+        core.now < pairing::takeover_deadline(core, since)
     }
 
-    /// Takes over a higher generation that still is this guest's.
+    /// Adopts a higher generation that still belongs to this guest.
     fn follow_generation(&mut self, core: &mut VmCore) {
-        let follows = self.resumed || self.acted || self.succeeded;
-        if let Some(seen) = core.view.vm.as_ref().filter(|seen| follows && seen.owned_by(core.me))
-            && seen.generation > self.generation
+        let follows = self.resumed || self.has_run || self.promoted;
+        if let Some(record) = core.view.vm.as_ref().filter(|record| follows && record.owned_by(core.me))
+            && record.generation > self.generation
         {
             // No other node owned it in between, or this node would have released it: only its pair has changed.
-            self.generation = seen.generation;
-            core.advance(self.generation);
+            self.generation = record.generation;
+            core.advance_generation(self.generation);
         }
     }
 
-    /// Tells the log that the guest runs at its new place.
-    fn report_arrival(&mut self, core: &mut VmCore, fx: &mut Effects, seen: &Seen) {
+    /// Proposes that the guest is running on its new host.
+    fn report_arrival(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
         if self.resumed
             && let Some(arrival) = &mut self.arrival
             && let Some(received) = arrival.received.take()
@@ -307,13 +327,17 @@ impl Running {
             arrival.report.pause_ms = arrival.report.pause_ms.saturating_add(loading);
             arrival.report.total_ms = core.now - arrival.began;
         }
-        let arriving = if let Phase::Arriving { op, .. } = seen.phase { Some(op) } else { seen.succeeded_by(core.me) };
+        let arriving =
+            if let Phase::Arriving { op, .. } = record.phase { Some(op) } else { record.promotion_of(core.me) };
         match (arriving, &self.arrival) {
             (Some(op), Some(arrival)) => {
-                assert_eq!(op, arrival.op, "{} arrived by another move", core.vm);
+                assert_eq!(op, arrival.op, "{} arrived by another migration", core.vm);
                 if self.resumed {
                     let report = arrival.report.clone();
-                    core.ask(fx, Command::Vm(VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report }));
+                    core.propose(
+                        fx,
+                        Command::Vm(VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report }),
+                    );
                 }
             }
             (Some(op), None) => panic!("{} runs here but arrives by {op}", core.vm),
@@ -321,64 +345,68 @@ impl Running {
         }
     }
 
-    /// Another incarnation has the right to run the VM. If that is its secondary, this copy stays until the guest runs
-    /// there (safety rule 17).
-    fn lost(self, core: &mut VmCore, fx: &mut Effects) -> Turn {
-        if let Some(turn) = self.regrouped(core, fx) {
-            return turn;
+    /// Another incarnation owns the VM. If it is the secondary, this copy is kept until the guest runs there (safety
+    /// rule 17).
+    fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        if let Some(transition) = self.on_pair_changed(core, fx) {
+            return transition;
         }
-        let taken = core.view.vm.as_ref().and_then(|seen| Some((seen.taken_from(core.me.node)?, seen.generation)));
+        let taken =
+            core.view.vm.as_ref().and_then(|record| Some((record.takeover_from(core.me.node)?, record.generation)));
         let taken = taken.filter(|(taken, _)| taken.from == core.me);
         // The takeover has a generation of its own.
         let before = taken.map(|(_, generation)| Generation(generation.0.saturating_sub(1)));
-        let is_whole = self.resumed && self.ended.is_none() && !self.off;
-        let Some(generation) = before.filter(|_| is_whole) else { return core.discard(fx) };
+        let is_intact = self.resumed && self.exit_reason.is_none() && !self.powered_off;
+        let Some(generation) = before.filter(|_| is_intact) else { return core.discard(fx) };
         core.close_gate(fx);
-        fx.push(Effect::Disconnect { reason: "the secondary has taken over".into() });
-        Turn::Go(Role::Keeping(match self.halt {
-            Some(Halt::Paused) => Keeping::still(generation),
-            Some(Halt::Pausing) | None => Keeping::running(generation),
+        fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
+        RoleTransition::Switch(VmRole::Keeping(match self.pause {
+            Some(LeasePause::Paused) => KeepingRole::paused(generation),
+            Some(LeasePause::Pausing) | None => KeepingRole::running(generation),
         }))
     }
 
     /// The successor that this node proposed has become the owner, with a secondary: this node, if its copy is still of use.
-    fn regrouped(&self, core: &mut VmCore, fx: &mut Effects) -> Option<Turn> {
-        let seen = core.view.vm.as_ref().filter(|_| self.pairing.may_be_regrouped())?;
-        let (from, pair, generation) = (seen.phase.owner()?, seen.protecting()?.clone(), seen.generation);
-        let is_whole = self.ended.is_none() && !self.off && self.handed_off.is_none() && !core.leaving;
+    fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<RoleTransition> {
+        let record = core.view.vm.as_ref().filter(|_| self.pairing.may_be_regrouped())?;
+        let (from, pair, generation) = (record.phase.owner()?, record.protecting_pair()?.clone(), record.generation);
+        let is_intact = self.exit_reason.is_none() && !self.powered_off && self.handed_off.is_none() && !core.exiting;
         core.close_gate(fx);
-        if pair.secondary == core.me && is_whole {
-            fx.push(Effect::StepDown { op: pair.op, from, generation });
-            return Some(Turn::Go(Role::Secondary(Secondary::stepped_down(pair.op, core.now))));
+        if pair.secondary == core.me && is_intact {
+            fx.push(VmEffect::Demote { op: pair.op, from, generation });
+            return Some(RoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
         }
-        fx.push(Effect::StepOut);
+        fx.push(VmEffect::LeavePair);
         Some(core.discard(fx))
     }
 
     /// Pauses a guest without a lease, and resumes it when the log confirms that it still belongs to this node:
     /// restarting a network switch then costs a pause, not a reboot (safety rule 6).
-    fn stands_still(&mut self, core: &mut VmCore, fx: &mut Effects) -> bool {
-        match self.halt {
-            None if self.resumed && core.is_fenced() && core.owned(self.generation).is_some_and(Seen::needs_lease) => {
+    fn pause_without_lease(&mut self, core: &mut VmCore, fx: &mut Effects) -> bool {
+        match self.pause {
+            None if self.resumed
+                && core.is_fenced()
+                && core.owned(self.generation).is_some_and(VmRecord::needs_lease) =>
+            {
                 self.pairing.interrupt(fx);
-                fx.push(Effect::Pause);
-                self.halt = Some(Halt::Pausing);
+                fx.push(VmEffect::Pause);
+                self.pause = Some(LeasePause::Pausing);
                 true
             }
             None => false,
-            Some(Halt::Pausing) => true,
-            Some(Halt::Paused) => {
-                core.gate_is_closed();
-                if core.has_asked(pairing::is_word_of_a_copy) {
+            Some(LeasePause::Pausing) => true,
+            Some(LeasePause::Paused) => {
+                core.mark_gate_closed();
+                if core.has_pending(pairing::is_paired_command) {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.
                     return true;
                 }
-                if core.leaving || self.again.is_some_and(|at| core.now < at) || !core.sure(fx) {
+                if core.exiting || self.retry.is_some_and(|at| core.now < at) || !core.confirmed(fx) {
                     return true;
                 }
-                self.again = None;
+                self.retry = None;
                 core.resume(fx, self.generation);
-                (self.halt, self.resumed, self.answered, self.announce) = (None, false, false, true);
+                (self.pause, self.resumed, self.resume_done, self.announce) = (None, false, false, true);
                 false
             }
         }

@@ -1,168 +1,174 @@
-//! The secondary of a VM in lockstep: holds a copy as of the last complete epoch, and takes over when the owner falls
-//! silent.
+//! The lockstep secondary: holds a copy as of the last complete epoch, and takes over when the primary stops
+//! responding.
 //!
 //! ```text
-//!   Copying --protects--> Holding --silent--> Loading --> Waiting --> TakeOver proposed --won--> recorded here --> Running
+//!   Copying --protects--> Holding --timeout--> Loading --> Waiting --> TakeOver proposed --won--> marker written --> Running
 //! ```
-//! Once it suspects the owner it acknowledges no further epoch, so that the owner releases no output that this copy
-//! lacks. A suspicion decides nothing: the log does, and a living owner may have committed first that it continues
-//! alone.
+//! Once it suspects the primary it acknowledges no further epoch, so that no output is released that this copy lacks.
+//! Only the log decides: a live primary may have committed first that it continues alone.
 //!
-//! The owner keeps its copy until the guest runs here. If this copy is lost before that, the takeover was in vain, and the
-//! idle role says so.
+//! The primary keeps its copy until the guest runs here. If this copy is lost before then, the idle role reports the
+//! failed takeover.
 //!
-//! A successor is copied to like a secondary that does not protect yet. When the log has a new pair, the copy stays, and the role goes on
-//! with that pair or [becomes its owner](super::successor).
+//! A successor receives its copy like a secondary that does not protect yet. When a new pair is committed, the role
+//! keeps the copy and joins that pair or [becomes its primary](super::successor).
 
 use alloc::{format, string::String};
 
 use pollux_state::{VmCommand, id::OpId};
 
 use crate::{
-    Activity, Millis,
+    Millis, VmActivity,
     core::VmCore,
-    event::{Effect, Effects, Event},
-    message::Refit,
-    role::{Role, Running, Successor, Turn},
-    view::Seen,
+    event::{Effects, VmEffect, VmEvent},
+    message::StandbyDevices,
+    role::{RoleTransition, RunningRole, SuccessorRole, VmRole},
+    view::VmRecord,
 };
 
 #[derive(Debug)]
-pub(crate) struct Secondary {
+pub(crate) struct SecondaryRole {
     op: OpId,
     since: Millis,
-    /// The copy came from an earlier pair or standby, and protects the VM although nobody may have connected, or made a standby.
-    kept: bool,
-    /// The time at which it first saw a move to this node.
-    awaits: Option<Millis>,
+    /// The copy came from an earlier pair or standby, and protects the VM even without a connection or a new standby.
+    reused: bool,
+    /// When it first saw a migration to this node.
+    migration_since: Option<Millis>,
     ready: bool,
     /// The owner has asked for another standby.
-    refit: Option<Refit>,
+    rebuild: Option<StandbyDevices>,
     connected: bool,
-    /// The owner is silent or hands the VM over: the reason, and the time of the last acknowledged epoch.
+    /// The primary is unresponsive or hands the VM over: the reason, and the time of the last acknowledged epoch.
     suspicion: Option<(String, Millis)>,
     loading: bool,
     loaded: bool,
-    record: Record,
+    marker: TakeoverMarker,
     failed: Option<String>,
 }
 
-/// The durable record that the guest may act here: see [`Effect::CommitToTakeOver`].
+/// The durable record that the guest may act here: see [`VmEffect::CommitToTakeOver`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Record {
+enum TakeoverMarker {
     Missing,
-    Asked,
-    Made,
+    Requested,
+    Written,
     /// This host cannot write it, so the log has to.
-    Impossible,
+    Unwritable,
 }
 
-impl Secondary {
+impl SecondaryRole {
     pub(crate) fn new(op: OpId, since: Millis) -> Self {
         Self {
             op,
             since,
-            kept: false,
-            awaits: None,
+            reused: false,
+            migration_since: None,
             ready: false,
-            refit: None,
+            rebuild: None,
             connected: false,
             suspicion: None,
             loading: false,
             loaded: false,
-            record: Record::Missing,
+            marker: TakeoverMarker::Missing,
             failed: None,
         }
     }
 
     /// The former owner, whose machine is being replaced by a standby.
-    pub(super) fn stepped_down(op: OpId, since: Millis) -> Self {
-        Self { kept: true, ..Self::new(op, since) }
+    pub(super) fn demoted(op: OpId, since: Millis) -> Self {
+        Self { reused: true, ..Self::new(op, since) }
     }
 
-    pub(crate) fn activity(&self) -> Activity {
-        match (&self.suspicion, self.connected || self.kept) {
-            (Some(_), _) => Activity::TakingOver,
-            (None, true) => Activity::Secondary,
-            (None, false) => Activity::Preparing,
+    pub(crate) fn activity(&self) -> VmActivity {
+        match (&self.suspicion, self.connected || self.reused) {
+            (Some(_), _) => VmActivity::TakingOver,
+            (None, true) => VmActivity::Secondary,
+            (None, false) => VmActivity::Preparing,
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "what does not concern a secondary is dropped")]
-    pub(crate) fn take_in(&mut self, now: Millis, event: Event) {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a secondary")]
+    pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match event {
-            Event::MachineReady => self.ready = true,
-            Event::RefitWanted(refit) => self.refit = Some(refit),
-            Event::SourceConnected => self.connected = true,
-            Event::MachineFailed(why) => self.failed = Some(format!("the secondary could not make a standby: {why}")),
-            Event::MachineEnded(why) => self.failed = Some(format!("the secondary's standby ended: {why}")),
-            Event::LoadFailed(why) => {
-                self.failed = Some(format!("the secondary could not load the device state: {why}"))
+            VmEvent::MachineReady => self.ready = true,
+            VmEvent::RebuildRequested(devices) => self.rebuild = Some(devices),
+            VmEvent::SourceConnected => self.connected = true,
+            VmEvent::MachineFailed(reason) => {
+                self.failed = Some(format!("the secondary could not create a standby: {reason}"))
             }
-            Event::Loaded => self.loaded = true,
-            Event::CommittedToRun => self.record = Record::Made,
-            Event::CommitToRunFailed(_) => self.record = Record::Impossible,
+            VmEvent::MachineExited(reason) => self.failed = Some(format!("the secondary's standby exited: {reason}")),
+            VmEvent::LoadFailed(reason) => {
+                self.failed = Some(format!("the secondary could not load the device state: {reason}"))
+            }
+            VmEvent::Loaded => self.loaded = true,
+            VmEvent::CommittedToRun => self.marker = TakeoverMarker::Written,
+            VmEvent::CommitToRunFailed(_) => self.marker = TakeoverMarker::Unwritable,
             // Not later than now, whatever the clock of the session says.
-            Event::OwnerLost { why, last } => drop(self.suspicion.get_or_insert((why, last.min(now)))),
+            VmEvent::OwnerLost { reason, last } => drop(self.suspicion.get_or_insert((reason, last.min(now)))),
             _ => {}
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let me = core.me;
-        let Some(seen) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
-        if let Some(op) = seen.succeeded_by(me) {
+        let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
+        if let Some(op) = record.promotion_of(me) {
             if let Some(why) = self.failed.take() {
-                core.spoiled = Some((op, why.clone()));
+                core.failed_op = Some((op, why.clone()));
                 return self.leave(core, fx, &why);
             }
             let from_epoch = self.loading.then_some(self.loaded);
             if self.loading {
-                fx.push(Effect::Disconnect { reason: "the secondary has become the owner".into() });
+                fx.push(VmEffect::Disconnect { reason: "the secondary has become the owner".into() });
             }
-            return Turn::Go(Role::Successor(Successor::new(op, self.awaits.unwrap_or(core.now), from_epoch)));
+            return RoleTransition::Switch(VmRole::Successor(SuccessorRole::new(
+                op,
+                self.migration_since.unwrap_or(core.now),
+                from_epoch,
+            )));
         }
-        if seen.owned_by(me) && self.loaded {
-            // The takeover was won, and the VM may even be about to move on. No output of the old owner can leave its
-            // host any more: see `Limits::pair_fence_ms`.
-            let owner_waits = seen.taken.is_some_and(|taken| taken.op == self.op);
+        if record.owned_by(me) && self.loaded {
+            // The takeover is committed, and the VM may even be about to migrate. The former primary is fenced: see
+            // `VmTimeouts::pair_fence_ms`.
+            let owner_waits = record.takeover.is_some_and(|taken| taken.op == self.op);
             if let Some(why) = self.failed.take_if(|_| owner_waits) {
-                core.spoiled = Some((self.op, why.clone()));
+                core.failed_op = Some((self.op, why.clone()));
                 return self.leave(core, fx, &why);
             }
-            if !core.sure(fx) {
-                return Turn::Stay(Role::Secondary(self));
+            if !core.confirmed(fx) {
+                return RoleTransition::Stay(VmRole::Secondary(self));
             }
-            if owner_waits && self.record != Record::Made {
-                match self.record {
-                    Record::Missing => {
-                        self.record = Record::Asked;
-                        fx.push(Effect::CommitToTakeOver { op: self.op });
+            if owner_waits && self.marker != TakeoverMarker::Written {
+                match self.marker {
+                    TakeoverMarker::Missing => {
+                        self.marker = TakeoverMarker::Requested;
+                        fx.push(VmEffect::CommitToTakeOver { op: self.op });
                     }
-                    // The owner discards its copy then, a moment too early. It may be gone, too, and this is the last.
-                    Record::Impossible => core.commit_to_lease(fx, &seen, seen.generation),
-                    Record::Asked | Record::Made => {}
+                    // The former primary then discards its copy slightly early. But it may be gone, leaving this as the
+                    // last copy.
+                    TakeoverMarker::Unwritable => core.commit_to_lease(fx, &record, record.generation),
+                    TakeoverMarker::Requested | TakeoverMarker::Written => {}
                 }
-                return Turn::Stay(Role::Secondary(self));
+                return RoleTransition::Stay(VmRole::Secondary(self));
             }
-            core.resume(fx, seen.generation);
-            fx.push(Effect::Disconnect { reason: "the secondary has taken over".into() });
-            // From here on no other copy can go on.
-            let patience = core.now + 2 * core.limits.take_over_ms;
-            return Turn::Go(Role::Running(Running::taken_over(seen.generation, patience)));
+            core.resume(fx, record.generation);
+            fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
+            // From here on no other copy can resume.
+            let deadline = core.now + 2 * core.limits.take_over_ms;
+            return RoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)));
         }
-        self.follow_pair(core, fx, &seen);
-        let pair = seen.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
-        let successor = seen.waiting_successor().filter(|successor| successor.to == me);
-        self.awaits = successor.map(|_| self.awaits.unwrap_or(core.now));
-        let succeeds = successor.is_some_and(|successor| successor.op == self.op);
-        if pair.is_none() && !succeeds {
+        self.follow_pair(core, fx, &record);
+        let pair = record.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
+        let successor = record.waiting_successor().filter(|successor| successor.to == me);
+        self.migration_since = successor.map(|_| self.migration_since.unwrap_or(core.now));
+        let is_successor = successor.is_some_and(|successor| successor.op == self.op);
+        if pair.is_none() && !is_successor {
             return self.leave(core, fx, "the pair has ended");
         }
-        self.watch_time(core);
+        self.check_timeouts(core);
         if let Some(why) = self.failed.take() {
             // The owner notices, and continues without this node.
-            core.spoiled = Some((self.op, why.clone()));
+            core.failed_op = Some((self.op, why.clone()));
             return self.leave(core, fx, &why);
         }
         if pair.is_none_or(|pair| !pair.protects) {
@@ -170,79 +176,79 @@ impl Secondary {
                 // The owner may have committed that this copy protects the VM, and have died since: then it is the last
                 // copy. So it is kept until the log has decided.
                 let reason = format!("the connection to the owner was lost: {why}");
-                match succeeds {
-                    true => core.call_off(fx, self.op, seen.generation, reason),
-                    false => core.end_pair(fx, self.op, seen.generation, reason),
+                match is_successor {
+                    true => core.cancel_succession(fx, self.op, record.generation, reason),
+                    false => core.end_pair(fx, self.op, record.generation, reason),
                 }
             }
-            return Turn::Stay(Role::Secondary(self));
+            return RoleTransition::Stay(VmRole::Secondary(self));
         }
         let Some((why, since)) = self.suspicion.clone() else {
             // Not once the owner is suspected: the standby that is there fits the last epoch, and may be loaded already.
-            if let Some(refit) = self.refit.take_if(|_| self.ready) {
-                (self.ready, self.kept) = (false, true);
-                fx.push(Effect::Refit(refit));
+            if let Some(devices) = self.rebuild.take_if(|_| self.ready) {
+                (self.ready, self.reused) = (false, true);
+                fx.push(VmEffect::RebuildStandby(devices));
             }
-            return Turn::Stay(Role::Secondary(self));
+            return RoleTransition::Stay(VmRole::Secondary(self));
         };
         if !self.loading && self.ready {
             self.loading = true;
-            fx.push(Effect::CloseCopy);
-            fx.push(Effect::Load);
+            fx.push(VmEffect::CloseCopy);
+            fx.push(VmEffect::Load);
         }
         if self.loaded && core.now >= since + core.limits.pair_fence_ms {
-            let (vm, op, expect, incarnation) = (core.vm, self.op, seen.generation, me.incarnation);
-            core.ask(fx, VmCommand::TakeOver { vm, op, expect, incarnation, reason: why }.into());
+            let (vm, op, expect, incarnation) = (core.vm, self.op, record.generation, me.incarnation);
+            core.propose(fx, VmCommand::TakeOver { vm, op, expect, incarnation, reason: why }.into());
         }
-        Turn::Stay(Role::Secondary(self))
+        RoleTransition::Stay(VmRole::Secondary(self))
     }
 
-    /// Goes on with the same copy if the log has a new pair with this node as its secondary. No other pair protects without a session
-    /// of this role.
-    fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, seen: &Seen) {
-        let new = seen.protecting().filter(|pair| pair.secondary == core.me && pair.op != self.op);
-        let (Some(pair), Some(from)) = (new, seen.phase.owner()) else { return };
+    /// Reuses the copy if a new pair has this node as its secondary. No other pair protects without a session of this
+    /// role.
+    fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, record: &VmRecord) {
+        let new = record.protecting_pair().filter(|pair| pair.secondary == core.me && pair.op != self.op);
+        let (Some(pair), Some(from)) = (new, record.phase.owner()) else { return };
         self.op = pair.op;
         // A standby that was loaded takes no more epochs. It takes over from the new owner, unless that ends the pair first.
         if !self.loading {
-            (self.since, self.kept, self.connected, self.suspicion) = (core.now, true, false, None);
-            self.refit = None;
-            fx.push(Effect::AdmitPairOn { op: pair.op, from, generation: seen.generation });
+            (self.since, self.reused, self.connected, self.suspicion) = (core.now, true, false, None);
+            self.rebuild = None;
+            fx.push(VmEffect::AdmitContinuedPair { op: pair.op, from, generation: record.generation });
         }
     }
 
     /// Gives up on a standby or an owner that has not come in time.
-    fn watch_time(&mut self, core: &VmCore) {
-        if self.owner_due(core).is_some_and(|due| core.now >= due) {
+    fn check_timeouts(&mut self, core: &VmCore) {
+        if self.owner_deadline(core).is_some_and(|due| core.now >= due) {
             // It has acknowledged nothing to this owner.
             self.suspicion = Some(("its new owner has not connected".into(), self.since));
         }
-        if self.due(core).is_some_and(|due| core.now >= due) {
+        if self.setup_deadline(core).is_some_and(|due| core.now >= due) {
             let late = if self.ready { "the owner did not connect" } else { "the secondary's standby was not ready" };
             self.failed.get_or_insert_with(|| format!("{late} in time"));
         }
     }
 
-    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> Turn {
+    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> RoleTransition {
         // The log may still accept a takeover that was proposed before.
-        core.in_vain = Some(self.op);
-        fx.push(Effect::Disconnect { reason: why.into() });
+        core.failed_takeover = Some(self.op);
+        fx.push(VmEffect::Disconnect { reason: why.into() });
         core.discard(fx)
     }
 
-    fn due(&self, core: &VmCore) -> Option<Millis> {
-        // A copy that was kept may be the last one. Its standby comes, or fails by itself.
-        (!(self.kept || (self.ready && self.connected))).then_some(self.since + core.limits.connect_ms)
+    fn setup_deadline(&self, core: &VmCore) -> Option<Millis> {
+        // A reused copy may be the last one. Its standby becomes ready or fails by itself.
+        (!(self.reused || (self.ready && self.connected))).then_some(self.since + core.limits.connect_ms)
     }
 
     /// The time by which the owner of a new pair has to connect.
-    fn owner_due(&self, core: &VmCore) -> Option<Millis> {
-        (self.kept && !self.connected && self.suspicion.is_none()).then_some(self.since + core.limits.pair_on_ms)
+    fn owner_deadline(&self, core: &VmCore) -> Option<Millis> {
+        (self.reused && !self.connected && self.suspicion.is_none()).then_some(self.since + core.limits.pair_connect_ms)
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         let fence = self.suspicion.as_ref().map(|(_, since)| since + core.limits.pair_fence_ms);
-        let all = [fence, self.owner_due(core), self.due(core).filter(|_| self.failed.is_none())];
+        let all = [fence, self.owner_deadline(core), self.setup_deadline(core).filter(|_| self.failed.is_none())];
         all.into_iter().flatten().filter(|at| core.now < *at).min()
     }
 }

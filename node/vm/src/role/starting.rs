@@ -1,72 +1,74 @@
-//! The VM was claimed; its machine is being made, from nothing or from the state that the previous incarnation left.
+//! The VM was claimed; its machine is being created, for a fresh boot or from a kept guest.
 
 use alloc::string::String;
 
 use pollux_state::{
     id::Generation,
-    vm::{Desired, StopCause},
+    vm::{DesiredState, StopCause},
 };
 
 use crate::{
     core::VmCore,
-    event::{Effects, Event},
-    role::{Releasing, Role, Running, Turn},
+    event::{Effects, VmEvent},
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
-/// Maximum number of attempts to continue with a guest that was left, before it is started anew: about a minute, with
-/// the delays between them.
-const TAKE_UPS_MAX: u32 = 6;
+/// Maximum attempts to restore a kept guest before it is rebooted: about a minute, including backoff.
+const RESTORE_ATTEMPTS_MAX: u32 = 6;
 
 #[derive(Debug)]
-pub(crate) struct Starting {
+pub(crate) struct StartingRole {
     generation: Generation,
-    /// True if the previous incarnation left its guest.
-    goes_on: bool,
+    /// True if the previous incarnation kept the guest.
+    restoring: bool,
     ready: bool,
     failed: Option<String>,
-    /// True if the guest that was left is still there.
-    again: bool,
+    /// True if the kept guest still exists.
+    can_retry: bool,
 }
 
-impl Starting {
-    pub(crate) fn new(generation: Generation, goes_on: bool) -> Self {
-        Self { generation, goes_on, ready: false, failed: None, again: false }
+impl StartingRole {
+    pub(crate) fn new(generation: Generation, restoring: bool) -> Self {
+        Self { generation, restoring, ready: false, failed: None, can_retry: false }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "what does not concern a start is dropped")]
-    pub(crate) fn take_in(&mut self, event: Event) {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a start")]
+    pub(crate) fn handle(&mut self, event: VmEvent) {
         match event {
-            Event::MachineReady => self.ready = true,
-            Event::MachineFailed(why) => (self.failed, self.again) = (Some(why), self.goes_on),
-            Event::LeftInVain(why) | Event::MachineEnded(why) => self.failed = Some(why),
+            VmEvent::MachineReady => self.ready = true,
+            VmEvent::MachineFailed(reason) => (self.failed, self.can_retry) = (Some(reason), self.restoring),
+            VmEvent::KeptGuestLost(reason) | VmEvent::MachineExited(reason) => self.failed = Some(reason),
             _ => {}
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> Turn {
-        let Some(seen) = core.owned(self.generation) else { return core.discard(fx) };
-        if self.again && core.take_ups < TAKE_UPS_MAX {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        let Some(record) = core.owned(self.generation) else { return core.discard(fx) };
+        if self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX {
             // Some resource may not be available yet, if more than this daemon has restarted.
-            core.take_ups += 1;
+            core.restore_attempts += 1;
             return core.discard(fx);
         }
-        if let Some(why) = self.failed {
-            return Turn::Go(Role::Releasing(Releasing::new(self.generation, StopCause::StartFailed(why))));
+        if let Some(reason) = self.failed {
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                self.generation,
+                StopCause::StartFailed(reason),
+            )));
         }
         // A live guest gets its power button pressed.
-        if seen.desired == (Desired::Stopped { force: true })
-            || seen.desired == (Desired::Stopped { force: false }) && !self.goes_on
+        if record.desired == (DesiredState::Stopped { force: true })
+            || record.desired == (DesiredState::Stopped { force: false }) && !self.restoring
         {
-            return Turn::Go(Role::Releasing(Releasing::new(self.generation, StopCause::Operator)));
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(self.generation, StopCause::Operator)));
         }
-        if self.ready && core.sure(fx) {
+        if self.ready && core.confirmed(fx) {
             core.resume(fx, self.generation);
-            let patience = core.now + core.limits.left_ms;
-            return Turn::Go(Role::Running(match self.goes_on {
-                true => Running::gone_on(self.generation, patience),
-                false => Running::started(self.generation),
+            let deadline = core.now + core.limits.kept_guest_ms;
+            return RoleTransition::Switch(VmRole::Running(match self.restoring {
+                true => RunningRole::restored(self.generation, deadline),
+                false => RunningRole::started(self.generation),
             }));
         }
-        Turn::Stay(Role::Starting(self))
+        RoleTransition::Stay(VmRole::Starting(self))
     }
 }

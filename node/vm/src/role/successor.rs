@@ -1,112 +1,119 @@
-//! A successor that the log has made the owner, until its guest runs (safety rule 25).
+//! A successor that has become the primary, until its guest runs (safety rule 25).
 //!
 //! ```text
-//!   Beginning --> Pairing: output is held, writes are tracked --> Loading --> the log confirms --> Running, in lockstep
+//!   Beginning --> Pairing: output is held, writes are tracked --> Loading --> view confirmed --> Running, in lockstep
 //! ```
-//! Its secondary has the same guest. So whatever fails here, this copy is given up, and the secondary takes over.
+//! Its secondary has an identical copy, so on any failure this one is discarded and the secondary takes over.
 
 use alloc::{format, string::String};
 
-use pollux_state::{id::OpId, operation::MoveReport};
+use pollux_state::{id::OpId, operation::MigrationReport};
 
 use crate::{
     Millis,
     core::VmCore,
-    event::{Effect, Effects, Event},
-    role::{Role, Running, Turn, pairing::Pairing},
-    view::Seen,
+    event::{Effects, VmEffect, VmEvent},
+    role::{RoleTransition, RunningRole, VmRole, pairing::PrimaryPairing},
+    view::VmRecord,
 };
 
 #[derive(Debug)]
-pub(crate) struct Successor {
-    /// The move.
+pub(crate) struct SuccessorRole {
+    /// The migration.
     op: OpId,
     /// The time at which this node first knew of it.
     began: Millis,
     /// Its measurements, and the time at which they arrived.
-    received: Option<(MoveReport, Millis)>,
-    stage: Stage,
+    received: Option<(MigrationReport, Millis)>,
+    stage: PromotionStage,
     /// The pair for which a session was begun.
     pair: Option<OpId>,
     /// That session holds the guest's output and tracks its writes.
-    holds: bool,
+    holds_output: bool,
     /// The reason why the secondary cannot be kept.
     lost: Option<String>,
     failed: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum PromotionStage {
     Beginning,
     Pairing,
     Loading,
     Loaded,
 }
 
-impl Successor {
+impl SuccessorRole {
     /// `from_epoch`: it has begun to load its last epoch, to take over; `true` if that is done.
     pub(super) fn new(op: OpId, began: Millis, from_epoch: Option<bool>) -> Self {
         let stage = match from_epoch {
-            None => Stage::Beginning,
-            Some(false) => Stage::Loading,
-            Some(true) => Stage::Loaded,
+            None => PromotionStage::Beginning,
+            Some(false) => PromotionStage::Loading,
+            Some(true) => PromotionStage::Loaded,
         };
-        // Nobody has tracked what that wrote to the memory.
-        let lost = from_epoch.map(|_| "its new owner had taken the old one for lost".into());
-        Self { op, began, received: None, stage, pair: None, holds: false, lost, failed: None }
+        // That load's memory writes were not tracked.
+        let lost = from_epoch.map(|_| "its new owner had considered the old one lost".into());
+        Self { op, began, received: None, stage, pair: None, holds_output: false, lost, failed: None }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "what does not concern a successor is dropped")]
-    pub(crate) fn take_in(&mut self, event: Event) {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a successor")]
+    pub(crate) fn handle(&mut self, event: VmEvent) {
         match event {
-            Event::AllReceived { report, at } => self.received = Some((report, at)),
+            VmEvent::AllReceived { report, at } => self.received = Some((report, at)),
             // After a loss the end of the pair is proposed, and the guest waits for that.
-            Event::PairCopied => self.holds |= self.lost.is_none(),
-            Event::SessionLost(why) | Event::PeerRefused(why) => self.lost = Some(why),
-            Event::Loaded => self.stage = Stage::Loaded,
-            Event::LoadFailed(why) => self.failed = Some(format!("the target could not load the device state: {why}")),
-            Event::MachineEnded(why) => self.failed = Some(format!("the target's standby ended: {why}")),
+            VmEvent::PairCopied => self.holds_output |= self.lost.is_none(),
+            VmEvent::SessionLost(why) | VmEvent::PeerRefused(why) => self.lost = Some(why),
+            VmEvent::Loaded => self.stage = PromotionStage::Loaded,
+            VmEvent::LoadFailed(why) => {
+                self.failed = Some(format!("the target could not load the device state: {why}"))
+            }
+            VmEvent::MachineExited(why) => self.failed = Some(format!("the target's standby exited: {why}")),
             _ => {}
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> Turn {
-        let seen = core.view.vm.clone().filter(|seen| seen.succeeded_by(core.me) == Some(self.op));
-        let Some(seen) = seen else { return core.discard(fx) };
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        let record = core.view.vm.clone().filter(|record| record.promotion_of(core.me) == Some(self.op));
+        let Some(record) = record else { return core.discard(fx) };
         if let Some(why) = self.failed {
-            core.spoiled = Some((self.op, why.clone()));
-            fx.push(Effect::HandOff { reason: why });
+            core.failed_op = Some((self.op, why.clone()));
+            fx.push(VmEffect::HandOff { reason: why });
             return core.discard(fx);
         }
-        if self.stage == Stage::Beginning {
-            fx.push(Effect::StepUp);
-            self.stage = Stage::Pairing;
-            if let Some(pair) = seen.protecting() {
+        if self.stage == PromotionStage::Beginning {
+            fx.push(VmEffect::Promote);
+            self.stage = PromotionStage::Pairing;
+            if let Some(pair) = record.protecting_pair() {
                 self.pair = Some(pair.op);
-                fx.push(Effect::PairOn { op: pair.op, to: pair.secondary, generation: seen.generation });
+                fx.push(VmEffect::ContinuePair { op: pair.op, to: pair.secondary, generation: record.generation });
             }
         }
-        if self.stage == Stage::Pairing && (self.pair.is_none() || self.holds || self.lost.is_some()) {
-            self.stage = Stage::Loading;
-            fx.push(Effect::Load);
+        if self.stage == PromotionStage::Pairing && (self.pair.is_none() || self.holds_output || self.lost.is_some()) {
+            self.stage = PromotionStage::Loading;
+            fx.push(VmEffect::Load);
         }
-        // Its output may leave without a secondary only when the log has said so (safety rule 10).
-        if let (Some(pair), Some(why), false) = (seen.protecting(), &self.lost, self.holds) {
-            core.end_pair(fx, pair.op, seen.generation, why.clone());
-            return Turn::Stay(Role::Successor(self));
+        // Output may be released without a secondary only once that is committed (safety rule 10).
+        if let (Some(pair), Some(why), false) = (record.protecting_pair(), &self.lost, self.holds_output) {
+            core.end_pair(fx, pair.op, record.generation, why.clone());
+            return RoleTransition::Stay(VmRole::Successor(self));
         }
-        if !core.sure(fx) || self.stage != Stage::Loaded {
-            return Turn::Stay(Role::Successor(self));
+        if !core.confirmed(fx) || self.stage != PromotionStage::Loaded {
+            return RoleTransition::Stay(VmRole::Successor(self));
         }
-        self.run(core, fx, &seen)
+        self.run(core, fx, &record)
     }
 
-    fn run(self, core: &mut VmCore, fx: &mut Effects, seen: &Seen) -> Turn {
-        core.resume(fx, seen.generation);
-        let (report, received) = self.received.unwrap_or((MoveReport::default(), core.now));
+    fn run(self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
+        core.resume(fx, record.generation);
+        let (report, received) = self.received.unwrap_or((MigrationReport::default(), core.now));
         let as_of_epoch = self.pair.is_none() && self.lost.is_some();
-        let pairing = self.pair.map_or_else(Pairing::default, |op| Pairing::taken_on(op, self.lost));
-        let running = Running::arrived(seen.generation, self.op, report, received.min(core.now), self.began);
-        Turn::Go(Role::Running(running.in_lockstep(pairing, core.now + 2 * core.limits.take_over_ms, as_of_epoch)))
+        let pairing =
+            self.pair.map_or_else(PrimaryPairing::default, |op| PrimaryPairing::after_promotion(op, self.lost));
+        let running = RunningRole::arrived(record.generation, self.op, report, received.min(core.now), self.began);
+        RoleTransition::Switch(VmRole::Running(running.in_lockstep(
+            pairing,
+            core.now + 2 * core.limits.take_over_ms,
+            as_of_epoch,
+        )))
     }
 }

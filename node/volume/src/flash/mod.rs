@@ -1,29 +1,28 @@
-//! The flash device with the variables of a VM's firmware, as served to QEMU. Its client cannot wait.
+//! The flash device that holds a VM's firmware variables, as served to QEMU. Its client cannot wait.
 //!
-//! QEMU writes through to a flash device while the whole guest stands still; it neither retries a failed write nor
-//! reports it to the guest. So no write is held here for long (safety rule 16): if the disk below refuses a write or
-//! has not taken it within [`ANSWER_MS_MAX`], the write is acknowledged all the same. From then on the newest content
-//! is only in memory, which [`FlashHandle::unsaved`] reports, and goes to the disk as soon as that accepts it. Writes
-//! go to the disk one at a time and in the guest's order, because firmware relies on that: the disk always holds a
-//! state that the guest had written at some moment. There is one exception: when the queue becomes longer than the
-//! variables themselves, the whole content is written at once.
+//! QEMU stalls the whole guest while it writes through to flash; it neither retries a failed write nor reports it to
+//! the guest. So no write is held for long (safety rule 16): if the backing disk rejects it or has not completed it
+//! within [`ACK_MS_MAX`], it is acknowledged anyway. The newest content is then only in memory, which
+//! [`FlashHandle::unsaved`] reports, and is written as soon as the disk accepts it. Writes go to the disk one at a time
+//! and in guest order, because firmware relies on that: the disk always holds a state that the guest had written at
+//! some point. One exception: when the queue outgrows the variables themselves, the whole content goes in a single
+//! write.
 //!
 //! ```text
-//!   QEMU -- write --> Flash: the content, a queue -- one at a time --> Drive --> Volume
-//!        <-- done --- by the disk's answer, or late   <---- done, or an error ----
+//!   QEMU -- write --> flash: content and queue -- one at a time --> Drive --> Volume
+//!        <-- done --- on completion or timeout <--- done or error --
 //! ```
 //!
-//! A machine that waits for the state of another one is not shown the volume, to which its node has no right yet: it
-//! forgets what it has read when it loads that state. Then it runs and writes the whole content, which is part of its
-//! state; nobody waits for that write.
+//! A standby is not shown the volume, which its node may not use yet; loading the state discards whatever it has read.
+//! Once it runs, it writes the whole content, which is part of that state; nothing waits for that write.
 //!
-//! The task that serves it polls it, and it ends with the machine. The [`Drive`] below knows the generation: after
-//! another writer has taken over, the replicas refuse its writes, as they do everywhere.
+//! The serving task polls the device, which ends with the machine. The backing [`Drive`] knows the generation: after
+//! another writer has taken over, the replicas reject its writes as usual.
 
-mod filling;
+mod init;
 mod queue;
-mod saver;
 mod slots;
+mod tpm;
 
 use std::{
     pin::Pin,
@@ -32,56 +31,56 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::{Completion, Disk, DiskError, Extent, Operation, Outcome, Piece, Tag, check_range};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment, check_range};
 use tokio::{
     sync::watch,
     time::{Instant, Sleep},
 };
 
-use self::queue::{Queue, What};
+use self::queue::{FlashOp, FlashQueue};
 use crate::drive::Drive;
 
-pub use filling::{PrepareError, prepare};
-pub use saver::{Saver, Saving};
-pub use slots::{SlotError, load};
+pub use init::{FlashInitError, prepare};
+pub use slots::{TpmStateError, load};
+pub use tpm::{TpmSaveTask, TpmSaver};
 
-/// A guest's write is acknowledged within this time, in milliseconds. The whole guest stands still until then.
-const ANSWER_MS_MAX: u64 = 100;
+/// A guest's write is acknowledged within this time, in milliseconds. The whole guest is stalled until then.
+const ACK_MS_MAX: u64 = 100;
 /// Delay before a refused write is repeated, in milliseconds.
-const AGAIN_MS: u64 = 500;
+const RETRY_MS: u64 = 500;
 /// Time without a write after which everything is put on stable storage, in milliseconds: a flash device has no flush,
 /// and firmware writes byte by byte.
-const SETTLE_MS: u64 = 200;
+const IDLE_FLUSH_MS: u64 = 200;
 /// Time for which unsaved content is not reported, in milliseconds.
-const TELL_MS: u64 = 1_000;
+const REPORT_AFTER_MS: u64 = 1_000;
 
-/// See the module's text.
-pub struct Flash<D = Drive> {
+/// In-memory firmware variables, written through to a disk with a bounded wait.
+pub struct FirmwareFlash<D = Drive> {
     disk: D,
     /// The content that the guest sees.
     content: Vec<u8>,
-    queue: Queue,
+    queue: FlashQueue,
     /// The disk's current operation, which is the front of the queue.
-    under_way: Option<Tag>,
-    last: u64,
-    again_at: Option<Instant>,
-    settle_at: Option<Instant>,
-    unsaved: watch::Sender<Option<Unsaved>>,
-    done: Vec<Completion>,
+    in_flight: Option<IoTag>,
+    last_tag: u64,
+    retry_at: Option<Instant>,
+    flush_at: Option<Instant>,
+    unsaved: watch::Sender<Option<UnsavedWrites>>,
+    done: Vec<IoCompletion>,
     timer: Pin<Box<Sleep>>,
 }
 
-/// The guest was told that something is written, and it is only in memory.
+/// Acknowledged writes that are only in memory.
 #[derive(Debug, Clone)]
-struct Unsaved {
+struct UnsavedWrites {
     since: Instant,
     /// The disk's error.
-    why: Option<String>,
+    reason: Option<String>,
 }
 
-/// Observes a [`Flash`] or a [`Saver`].
+/// Observes a [`FirmwareFlash`] or a [`TpmSaver`].
 #[derive(Debug, Clone)]
-pub struct FlashHandle(watch::Receiver<Option<Unsaved>>);
+pub struct FlashHandle(watch::Receiver<Option<UnsavedWrites>>);
 
 impl FlashHandle {
     /// The time for which acknowledged writes have been only in memory, and the reason; `None`: there are none, or only
@@ -89,45 +88,45 @@ impl FlashHandle {
     #[must_use]
     pub fn unsaved(&self) -> Option<(Duration, String)> {
         let unsaved = self.0.borrow().clone()?;
-        let lasts = unsaved.since.elapsed();
-        let why = unsaved.why.unwrap_or_else(|| "its volume does not answer".to_owned());
-        (lasts >= Duration::from_millis(TELL_MS)).then_some((lasts, why))
+        let elapsed = unsaved.since.elapsed();
+        let reason = unsaved.reason.unwrap_or_else(|| "its volume is not responding".to_owned());
+        (elapsed >= Duration::from_millis(REPORT_AFTER_MS)).then_some((elapsed, reason))
     }
 
     /// Waits until no acknowledged write is only in memory. `true` if that was so within this time.
-    pub async fn saved(&mut self, within: Duration) -> bool {
+    pub async fn wait_saved(&mut self, within: Duration) -> bool {
         let saved = self.0.wait_for(Option::is_none);
         tokio::time::timeout(within, saved).await.is_ok_and(|saved| saved.is_ok())
     }
 }
 
-impl<D: Disk> Flash<D> {
+impl<D: Disk> FirmwareFlash<D> {
     /// The flash of a machine that sees `content`: that of `disk`, or anything for a machine that will load its state.
     pub fn new(disk: D, content: Vec<u8>) -> (Self, FlashHandle) {
-        let (unsaved, seen) = watch::channel(None);
+        let (unsaved, receiver) = watch::channel(None);
         let flash = Self {
             disk,
             content,
-            queue: Queue::default(),
-            under_way: None,
-            last: 0,
-            again_at: None,
-            settle_at: None,
+            queue: FlashQueue::default(),
+            in_flight: None,
+            last_tag: 0,
+            retry_at: None,
+            flush_at: None,
             unsaved,
             done: Vec::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         };
-        (flash, FlashHandle(seen))
+        (flash, FlashHandle(receiver))
     }
 
-    fn ended(&mut self, tag: Tag, result: Result<Outcome, DiskError>) {
-        self.done.push(Completion { tag, result });
+    fn complete(&mut self, tag: IoTag, result: Result<DiskOutput, DiskError>) {
+        self.done.push(IoCompletion { tag, result });
     }
 
-    fn write(&mut self, tag: Tag, offset: u64, data: Bytes) {
+    fn write(&mut self, tag: IoTag, offset: u64, data: Bytes) {
         let size = self.content.len() as u64;
         if let Err(error) = check_range(size, offset, data.len() as u64) {
-            return self.ended(tag, Err(error));
+            return self.complete(tag, Err(error));
         }
         let at = usize::try_from(offset).expect("within the content");
         self.content[at..at + data.len()].copy_from_slice(&data);
@@ -138,84 +137,84 @@ impl<D: Disk> Flash<D> {
         } else {
             self.queue.push(offset, data);
         }
-        self.answer(tag, all);
+        self.acknowledge(tag, all);
     }
 
     /// Answers the newest entry of the queue when it is done, or now.
-    fn answer(&mut self, tag: Tag, now: bool) {
+    fn acknowledge(&mut self, tag: IoTag, now: bool) {
         let late = self.unsaved.borrow().is_some();
         if now || late {
-            self.is_unsaved(None);
-            self.ended(tag, Ok(Outcome::Done));
+            self.mark_unsaved(None);
+            self.complete(tag, Ok(DiskOutput::Done));
         } else {
-            self.queue.wait(tag, Instant::now() + Duration::from_millis(ANSWER_MS_MAX));
+            self.queue.wait(tag, Instant::now() + Duration::from_millis(ACK_MS_MAX));
         }
     }
 
-    /// An acknowledged write is not on the disk; `why` is the reason, if known.
-    fn is_unsaved(&mut self, why: Option<String>) {
+    /// An acknowledged write is not on the disk; `reason` is the reason, if known.
+    fn mark_unsaved(&mut self, reason: Option<String>) {
         self.unsaved.send_modify(|unsaved| {
-            let unsaved = unsaved.get_or_insert_with(|| Unsaved { since: Instant::now(), why: None });
-            unsaved.why = why.or(unsaved.why.take());
+            let unsaved = unsaved.get_or_insert_with(|| UnsavedWrites { since: Instant::now(), reason: None });
+            unsaved.reason = reason.or(unsaved.reason.take());
         });
     }
 
-    /// Answers everybody who waits for the queue, although it is not done.
-    fn give_in(&mut self, why: Option<String>) {
+    /// Acknowledges all waiting requests, although the queue is not written yet.
+    fn acknowledge_waiting(&mut self, reason: Option<String>) {
         let waiting = self.queue.take_waiting();
         if !waiting.is_empty() {
-            self.is_unsaved(why);
-            self.done.extend(waiting.into_iter().map(|tag| Completion { tag, result: Ok(Outcome::Done) }));
+            self.mark_unsaved(reason);
+            self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
         }
     }
 
     /// Passes the front of the queue to the disk. `true` if there was something to pass.
     fn start(&mut self) -> bool {
-        if self.under_way.is_some() || self.again_at.is_some() {
+        if self.in_flight.is_some() || self.retry_at.is_some() {
             return false;
         }
-        let Some(what) = self.queue.begin() else { return false };
-        self.last += 1;
-        let tag = Tag(self.last);
-        self.under_way = Some(tag);
-        let operation = match what {
-            What::Write { offset, data } => Operation::Write { offset, data, durable: false },
-            What::Flush => Operation::Flush,
+        let Some(op) = self.queue.begin() else { return false };
+        self.last_tag += 1;
+        let tag = IoTag(self.last_tag);
+        self.in_flight = Some(tag);
+        let operation = match op {
+            FlashOp::Write { offset, data } => DiskOp::Write { offset, data, durable: false },
+            FlashOp::Flush => DiskOp::Flush,
         };
         self.disk.submit(tag, operation);
         true
     }
 
     /// Takes results from the disk. `true` if there were any.
-    fn take_done(&mut self, cx: &mut Context<'_>) -> bool {
+    fn poll_disk(&mut self, cx: &mut Context<'_>) -> bool {
         let mut ended = Vec::new();
         if self.disk.poll(cx, &mut ended).is_pending() {
             return false;
         }
-        for Completion { tag, result } in ended {
-            if self.under_way != Some(tag) {
+        for IoCompletion { tag, result } in ended {
+            if self.in_flight != Some(tag) {
                 continue;
             }
-            self.under_way = None;
+            self.in_flight = None;
             match result {
                 Ok(_) => {
-                    let (what, waiting) = self.queue.finish();
-                    self.done.extend(waiting.into_iter().map(|tag| Completion { tag, result: Ok(Outcome::Done) }));
-                    self.settle_at = match what {
-                        What::Write { .. } => Some(Instant::now() + Duration::from_millis(SETTLE_MS)),
-                        What::Flush if self.queue.is_empty() => None,
-                        What::Flush => self.settle_at,
+                    let (op, waiting) = self.queue.finish();
+                    self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
+                    self.flush_at = match op {
+                        FlashOp::Write { .. } => Some(Instant::now() + Duration::from_millis(IDLE_FLUSH_MS)),
+                        FlashOp::Flush if self.queue.is_empty() => None,
+                        FlashOp::Flush => self.flush_at,
                     };
                     if self.queue.is_empty() {
                         self.unsaved.send_if_modified(|unsaved| unsaved.take().is_some());
                     }
                 }
                 Err(error) => {
-                    self.queue.put_back();
-                    self.again_at = Some(Instant::now() + Duration::from_millis(AGAIN_MS));
+                    self.queue.retry_front();
+                    self.retry_at = Some(Instant::now() + Duration::from_millis(RETRY_MS));
                     // Even if nobody waits, as for a flush of its own: the written data is not safe.
-                    self.is_unsaved(Some(error.to_string()));
-                    self.give_in(None);
+                    self.mark_unsaved(Some(error.to_string()));
+                    self.acknowledge_waiting(None);
                 }
             }
         }
@@ -223,8 +222,8 @@ impl<D: Disk> Flash<D> {
     }
 
     /// Handles expired timers. `true` if there were any.
-    fn take_time(&mut self, cx: &mut Context<'_>) -> bool {
-        let wake = [self.queue.until(), self.again_at, self.settle_at].into_iter().flatten().min();
+    fn poll_timers(&mut self, cx: &mut Context<'_>) -> bool {
+        let wake = [self.queue.deadline(), self.retry_at, self.flush_at].into_iter().flatten().min();
         let Some(wake) = wake else { return false };
         if self.timer.deadline() != wake {
             self.timer.as_mut().reset(wake);
@@ -233,28 +232,28 @@ impl<D: Disk> Flash<D> {
             return false;
         }
         let now = Instant::now();
-        if self.again_at.is_some_and(|at| at <= now) {
-            self.again_at = None;
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
         }
-        if self.settle_at.is_some_and(|at| at <= now) {
-            self.settle_at = None;
+        if self.flush_at.is_some_and(|at| at <= now) {
+            self.flush_at = None;
             self.queue.flush();
         }
-        if self.queue.until().is_some_and(|until| until <= now) {
-            self.give_in(None);
+        if self.queue.deadline().is_some_and(|until| until <= now) {
+            self.acknowledge_waiting(None);
         }
         true
     }
 
-    fn read(&self, offset: u64, bytes: u32) -> Result<Outcome, DiskError> {
+    fn read(&self, offset: u64, bytes: u32) -> Result<DiskOutput, DiskError> {
         check_range(self.content.len() as u64, offset, bytes.into())?;
         let at = usize::try_from(offset).expect("within the content");
         let data = Bytes::copy_from_slice(&self.content[at..at + bytes as usize]);
-        Ok(Outcome::Read(vec![Piece::Data(data)]))
+        Ok(DiskOutput::Read(vec![ReadSegment::Data(data)]))
     }
 }
 
-impl Flash {
+impl FirmwareFlash {
     /// Call this when QEMU is gone. Writes everything and puts it on stable storage. `true` if that was done within the
     /// time, or was not necessary.
     pub async fn finish(&mut self, within: Duration) -> bool {
@@ -269,7 +268,7 @@ impl Flash {
     }
 }
 
-impl<D: Disk> Disk for Flash<D> {
+impl<D: Disk> Disk for FirmwareFlash<D> {
     fn size(&self) -> u64 {
         self.content.len() as u64
     }
@@ -278,40 +277,38 @@ impl<D: Disk> Disk for Flash<D> {
         false
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         match operation {
-            Operation::Read { offset, bytes } => {
+            DiskOp::Read { offset, bytes } => {
                 let read = self.read(offset, bytes);
-                self.ended(tag, read);
+                self.complete(tag, read);
             }
-            Operation::Write { offset, data, .. } => self.write(tag, offset, data),
-            Operation::WriteZeroes { offset, bytes, .. } => {
-                match check_range(self.content.len() as u64, offset, bytes) {
-                    Ok(()) => {
-                        let zeroes = vec![0; usize::try_from(bytes).expect("within the content")];
-                        self.write(tag, offset, zeroes.into());
-                    }
-                    Err(error) => self.ended(tag, Err(error)),
+            DiskOp::Write { offset, data, .. } => self.write(tag, offset, data),
+            DiskOp::WriteZeroes { offset, bytes, .. } => match check_range(self.content.len() as u64, offset, bytes) {
+                Ok(()) => {
+                    let zeroes = vec![0; usize::try_from(bytes).expect("within the content")];
+                    self.write(tag, offset, zeroes.into());
                 }
-            }
+                Err(error) => self.complete(tag, Err(error)),
+            },
             // Flash has no holes.
-            Operation::Trim { .. } => self.ended(tag, Ok(Outcome::Done)),
-            Operation::Flush => {
+            DiskOp::Trim { .. } => self.complete(tag, Ok(DiskOutput::Done)),
+            DiskOp::Flush => {
                 self.queue.flush();
-                self.answer(tag, false);
+                self.acknowledge(tag, false);
             }
-            Operation::BlockStatus { bytes, .. } => {
-                self.ended(tag, Ok(Outcome::Extents(vec![Extent { bytes, data: true }])));
+            DiskOp::BlockStatus { bytes, .. } => {
+                self.complete(tag, Ok(DiskOutput::Extents(vec![Extent { bytes, data: true }])));
             }
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         loop {
-            let mut moved = self.start();
-            moved |= self.take_done(cx);
-            moved |= self.take_time(cx);
-            if !moved {
+            let mut progress = self.start();
+            progress |= self.poll_disk(cx);
+            progress |= self.poll_timers(cx);
+            if !progress {
                 break;
             }
         }

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use pollux_disk::Tag;
+use pollux_disk::IoTag;
 use tokio::time::Instant;
 
 /// An operation for the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum FlashOp {
     /// Write this data.
     Write { offset: u64, data: Bytes },
     /// Put everything on stable storage.
@@ -16,24 +16,24 @@ pub(super) enum What {
 }
 
 #[derive(Debug)]
-struct Entry {
-    what: What,
+struct QueueEntry {
+    op: FlashOp,
     /// Requests that are answered when it is done,
-    waiting: Vec<Tag>,
+    waiting: Vec<IoTag>,
     /// or at this time at the latest.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-/// See the module's text.
+/// Pending flash operations, with the requests that wait for them.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    entries: VecDeque<Entry>,
+pub(super) struct FlashQueue {
+    entries: VecDeque<QueueEntry>,
     /// The disk works on the front entry, which must not change any more.
-    begun: bool,
+    front_in_flight: bool,
     bytes: usize,
 }
 
-impl Queue {
+impl FlashQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -44,103 +44,103 @@ impl Queue {
     }
 
     /// The last entry, if the disk has not seen it yet.
-    fn open(&mut self) -> Option<&mut Entry> {
-        let first_open = usize::from(self.begun);
+    fn last_unsubmitted(&mut self) -> Option<&mut QueueEntry> {
+        let first_open = usize::from(self.front_in_flight);
         if self.entries.len() > first_open { self.entries.back_mut() } else { None }
     }
 
-    fn put(&mut self, what: What) {
-        if let What::Write { data, .. } = &what {
+    fn enqueue(&mut self, op: FlashOp) {
+        if let FlashOp::Write { data, .. } = &op {
             self.bytes += data.len();
         }
-        self.entries.push_back(Entry { what, waiting: Vec::new(), until: None });
+        self.entries.push_back(QueueEntry { op, waiting: Vec::new(), deadline: None });
     }
 
     /// Adds a write. It replaces the previous entry if that wrote the same sectors: the disk need not see the state in
     /// between.
     pub(super) fn push(&mut self, offset: u64, data: Bytes) {
-        if let Some(Entry { what: What::Write { offset: at, data: last }, .. }) = self.open()
+        if let Some(QueueEntry { op: FlashOp::Write { offset: at, data: last }, .. }) = self.last_unsubmitted()
             && (*at, last.len()) == (offset, data.len())
         {
             *last = data;
             return;
         }
-        self.put(What::Write { offset, data });
+        self.enqueue(FlashOp::Write { offset, data });
     }
 
     /// Adds a flush of everything in the queue.
     pub(super) fn flush(&mut self) {
-        if self.open().is_none_or(|last| last.what != What::Flush) {
-            self.put(What::Flush);
+        if self.last_unsubmitted().is_none_or(|last| last.op != FlashOp::Flush) {
+            self.enqueue(FlashOp::Flush);
         }
     }
 
     /// Adds a write of the whole content, which replaces the entries that the disk has not seen. Requests that waited
     /// for those wait for it.
     pub(super) fn replace(&mut self, content: Bytes) {
-        let kept = usize::from(self.begun).min(self.entries.len());
-        let gone: Vec<Entry> = self.entries.drain(kept..).collect();
-        self.bytes = self.entries.iter().map(Entry::bytes).sum();
-        let until = gone.iter().filter_map(|entry| entry.until).min();
-        let flush = gone.iter().any(|entry| entry.what == What::Flush);
-        self.put(What::Write { offset: 0, data: content });
+        let kept = usize::from(self.front_in_flight).min(self.entries.len());
+        let replaced: Vec<QueueEntry> = self.entries.drain(kept..).collect();
+        self.bytes = self.entries.iter().map(QueueEntry::bytes).sum();
+        let deadline = replaced.iter().filter_map(|entry| entry.deadline).min();
+        let flush = replaced.iter().any(|entry| entry.op == FlashOp::Flush);
+        self.enqueue(FlashOp::Write { offset: 0, data: content });
         if flush {
-            self.put(What::Flush);
+            self.enqueue(FlashOp::Flush);
         }
         if let Some(last) = self.entries.back_mut() {
-            last.until = until;
-            last.waiting = gone.into_iter().flat_map(|entry| entry.waiting).collect();
+            last.deadline = deadline;
+            last.waiting = replaced.into_iter().flat_map(|entry| entry.waiting).collect();
         }
     }
 
-    /// Answers `tag` when the last entry is done, or at `until`.
-    pub(super) fn wait(&mut self, tag: Tag, until: Instant) {
+    /// Answers `tag` when the last entry is done, or at `deadline`.
+    pub(super) fn wait(&mut self, tag: IoTag, deadline: Instant) {
         if let Some(last) = self.entries.back_mut() {
             last.waiting.push(tag);
-            last.until = Some(last.until.map_or(until, |earlier| earlier.min(until)));
+            last.deadline = Some(last.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
         }
     }
 
     /// The earliest time at which a request has to be answered.
-    pub(super) fn until(&self) -> Option<Instant> {
-        self.entries.iter().filter_map(|entry| entry.until).min()
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.entries.iter().filter_map(|entry| entry.deadline).min()
     }
 
     /// Takes all waiting requests; they wait no longer.
-    pub(super) fn take_waiting(&mut self) -> Vec<Tag> {
+    pub(super) fn take_waiting(&mut self) -> Vec<IoTag> {
         let taken = self.entries.iter_mut().flat_map(|entry| {
-            entry.until = None;
+            entry.deadline = None;
             std::mem::take(&mut entry.waiting)
         });
         taken.collect()
     }
 
     /// Takes the front entry for the disk to work on.
-    pub(super) fn begin(&mut self) -> Option<What> {
+    pub(super) fn begin(&mut self) -> Option<FlashOp> {
         let front = self.entries.front()?;
-        self.begun = true;
-        Some(front.what.clone())
+        self.front_in_flight = true;
+        Some(front.op.clone())
     }
 
     /// The disk has failed to do it.
-    pub(super) fn put_back(&mut self) {
-        self.begun = false;
+    pub(super) fn retry_front(&mut self) {
+        self.front_in_flight = false;
     }
 
     /// The disk has done it. Returns the operation and the requests that waited for it.
-    pub(super) fn finish(&mut self) -> (What, Vec<Tag>) {
-        self.begun = false;
-        let front = self.entries.pop_front().expect("the disk was given the front one");
+    pub(super) fn finish(&mut self) -> (FlashOp, Vec<IoTag>) {
+        self.front_in_flight = false;
+        let front = self.entries.pop_front().expect("the front entry was submitted");
         self.bytes -= front.bytes();
-        (front.what, front.waiting)
+        (front.op, front.waiting)
     }
 }
 
-impl Entry {
+impl QueueEntry {
     fn bytes(&self) -> usize {
-        match &self.what {
-            What::Write { data, .. } => data.len(),
-            What::Flush => 0,
+        match &self.op {
+            FlashOp::Write { data, .. } => data.len(),
+            FlashOp::Flush => 0,
         }
     }
 }

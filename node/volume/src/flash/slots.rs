@@ -8,9 +8,9 @@
 //! ```
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, Operation, perform};
+use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, perform};
 
-use super::filling::read;
+use super::init::read;
 
 const SLOT_BYTES: u32 = 512 << 10;
 /// The magic word, with the version.
@@ -18,20 +18,20 @@ const MAGIC: &[u8; 8] = b"PXSTATE\x01";
 
 /// A state cannot be read from the volume, or written to it.
 #[derive(Debug, thiserror::Error)]
-pub enum SlotError {
+pub enum TpmStateError {
     /// It contains other data, which would be overwritten.
-    #[error("it holds something else than the state of a TPM; give the VM an empty one")]
-    Other,
+    #[error("it holds data other than TPM state; give the VM an empty volume")]
+    ForeignData,
     /// The state does not fit.
     #[error("a state of {0} bytes does not fit into it")]
-    Large(usize),
+    TooLarge(usize),
     /// It cannot be read or written.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
 
-/// A slot that is whole.
-struct Slot {
+/// A slot with a valid checksum.
+struct StateSlot {
     offset: u32,
     sequence: u64,
     state: Bytes,
@@ -40,48 +40,50 @@ struct Slot {
 /// The newest state on `disk`; empty if there has never been one.
 ///
 /// # Errors
-/// See [`SlotError`].
-pub async fn load(disk: &mut impl Disk) -> Result<Bytes, SlotError> {
+/// See [`TpmStateError`].
+pub async fn load(disk: &mut impl Disk) -> Result<Bytes, TpmStateError> {
     Ok(newest(disk).await?.state)
 }
 
 /// Makes `state` the newest on `disk`, on stable storage.
-pub(super) async fn store(disk: &mut impl Disk, state: &Bytes) -> Result<(), SlotError> {
+pub(super) async fn store(disk: &mut impl Disk, state: &Bytes) -> Result<(), TpmStateError> {
     let old = newest(disk).await?;
     if old.state == *state {
         // An earlier write may have failed after the data was there.
-        return Ok(perform(disk, Operation::Flush).await.map(drop)?);
+        return Ok(perform(disk, DiskOp::Flush).await.map(drop)?);
     }
-    let new = Slot { offset: SLOT_BYTES - old.offset, sequence: old.sequence.wrapping_add(1), state: state.clone() };
+    let new =
+        StateSlot { offset: SLOT_BYTES - old.offset, sequence: old.sequence.wrapping_add(1), state: state.clone() };
     write(disk, &new).await
 }
 
-/// An empty disk gets an empty state first. That is one block and cannot be torn, so a disk without a whole slot is foreign.
-async fn newest(disk: &mut impl Disk) -> Result<Slot, SlotError> {
+/// An empty disk first gets an empty state. That is one block and cannot be torn, so a disk without a valid slot is
+/// foreign.
+async fn newest(disk: &mut impl Disk) -> Result<StateSlot, TpmStateError> {
     let content = read(disk, 2 * SLOT_BYTES).await?;
     if let Some(slot) = newest_in(&content) {
         return Ok(slot);
     }
     if content.iter().any(|byte| *byte != 0) {
-        return Err(SlotError::Other);
+        return Err(TpmStateError::ForeignData);
     }
-    let first = Slot { offset: 0, sequence: 0, state: Bytes::new() };
+    let first = StateSlot { offset: 0, sequence: 0, state: Bytes::new() };
     write(disk, &first).await.map(|()| first)
 }
 
-fn newest_in(content: &[u8]) -> Option<Slot> {
+fn newest_in(content: &[u8]) -> Option<StateSlot> {
     let slots = content.chunks(SLOT_BYTES as usize).zip([0, SLOT_BYTES]);
     slots.filter_map(|(bytes, offset)| decode(offset, bytes)).max_by_key(|slot| slot.sequence)
 }
 
-async fn write(disk: &mut impl Disk, slot: &Slot) -> Result<(), SlotError> {
-    let data = encode(slot).ok_or(SlotError::Large(slot.state.len()))?.into();
-    perform(disk, Operation::Write { offset: slot.offset.into(), data, durable: true }).await?;
+async fn write(disk: &mut impl Disk, slot: &StateSlot) -> Result<(), TpmStateError> {
+    let data = encode(slot).ok_or(TpmStateError::TooLarge(slot.state.len()))?.into();
+    perform(disk, DiskOp::Write { offset: slot.offset.into(), data, durable: true }).await?;
     Ok(())
 }
 
 /// The slot in whole blocks; `None`: it is too large.
-fn encode(slot: &Slot) -> Option<Vec<u8>> {
+fn encode(slot: &StateSlot) -> Option<Vec<u8>> {
     let length = u32::try_from(slot.state.len()).ok()?;
     let rest = [&slot.sequence.to_be_bytes()[..], &length.to_be_bytes(), &slot.state].concat();
     let mut bytes = [&MAGIC[..], &crc32fast::hash(&rest).to_be_bytes(), &rest].concat();
@@ -89,13 +91,17 @@ fn encode(slot: &Slot) -> Option<Vec<u8>> {
     (bytes.len() <= SLOT_BYTES as usize).then_some(bytes)
 }
 
-fn decode(offset: u32, bytes: &[u8]) -> Option<Slot> {
+fn decode(offset: u32, bytes: &[u8]) -> Option<StateSlot> {
     let (sum, summed) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     let (sequence, rest) = summed.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
-    let (state, behind) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-    let is_whole = crc32fast::hash(&summed[..summed.len() - behind.len()]) == u32::from_be_bytes(*sum);
-    is_whole.then(|| Slot { offset, sequence: u64::from_be_bytes(*sequence), state: Bytes::copy_from_slice(state) })
+    let (state, padding) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    let is_intact = crc32fast::hash(&summed[..summed.len() - padding.len()]) == u32::from_be_bytes(*sum);
+    is_intact.then(|| StateSlot {
+        offset,
+        sequence: u64::from_be_bytes(*sequence),
+        state: Bytes::copy_from_slice(state),
+    })
 }
 
 #[cfg(test)]
@@ -103,11 +109,11 @@ mod tests {
     use super::*;
 
     fn slot(sequence: u64, state: Vec<u8>) -> Vec<u8> {
-        encode(&Slot { offset: 0, sequence, state: state.into() }).unwrap()
+        encode(&StateSlot { offset: 0, sequence, state: state.into() }).unwrap()
     }
 
     #[test]
-    fn a_slot_keeps_its_bytes() {
+    fn slot_encoding_is_stable() {
         assert_eq!(slot(2, b"tpm".into())[..28], *b"PXSTATE\x01\xc8\x87\x0f\xeb\0\0\0\0\0\0\0\x02\0\0\0\x03tpm\0");
     }
 

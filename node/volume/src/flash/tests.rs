@@ -1,4 +1,4 @@
-//! A flash over a disk that accepts, delays or refuses requests as the test wants it.
+//! Tests the flash over a mock disk that accepts, stalls or rejects requests.
 
 use std::{
     future::poll_fn,
@@ -15,124 +15,126 @@ const BYTES: usize = 64 * 512;
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mood {
-    Takes,
-    Waits,
-    Refuses,
+enum DiskMode {
+    Accept,
+    Stall,
+    Reject,
 }
 
 #[derive(Debug)]
-struct Inside {
-    mood: Mood,
+struct MockState {
+    mode: DiskMode,
     content: Vec<u8>,
     /// The requests that it received: offset and first byte of each write; `None`: a flush.
-    took: Vec<Option<(u64, u8)>>,
+    log: Vec<Option<(u64, u8)>>,
     waker: Option<Waker>,
 }
 
-/// The disk below.
-struct Moody {
-    inside: Arc<Mutex<Inside>>,
-    open: Vec<(Tag, Operation)>,
+/// The backing disk.
+struct MockDisk {
+    state: Arc<Mutex<MockState>>,
+    open: Vec<(IoTag, DiskOp)>,
 }
 
 #[derive(Clone)]
-struct Below(Arc<Mutex<Inside>>);
+struct MockHandle(Arc<Mutex<MockState>>);
 
-impl Below {
-    fn held(&self) -> MutexGuard<'_, Inside> {
+impl MockHandle {
+    fn lock(&self) -> MutexGuard<'_, MockState> {
         self.0.lock().expect("no holder panics")
     }
 
-    fn becomes(&self, mood: Mood) {
-        let mut inside = self.held();
-        inside.mood = mood;
-        if let Some(waker) = inside.waker.take() {
+    fn set_mode(&self, mode: DiskMode) {
+        let mut state = self.lock();
+        state.mode = mode;
+        if let Some(waker) = state.waker.take() {
             waker.wake();
         }
     }
 
     /// The writes it took.
     fn writes(&self) -> Vec<(u64, u8)> {
-        self.held().took.iter().flatten().copied().collect()
+        self.lock().log.iter().flatten().copied().collect()
     }
 }
 
-fn disk(content: Vec<u8>) -> (Moody, Below) {
-    let inside = Arc::new(Mutex::new(Inside { mood: Mood::Takes, content, took: Vec::new(), waker: None }));
-    (Moody { inside: Arc::clone(&inside), open: Vec::new() }, Below(inside))
+fn disk(content: Vec<u8>) -> (MockDisk, MockHandle) {
+    let state = Arc::new(Mutex::new(MockState { mode: DiskMode::Accept, content, log: Vec::new(), waker: None }));
+    (MockDisk { state: Arc::clone(&state), open: Vec::new() }, MockHandle(state))
 }
 
-impl Disk for Moody {
+impl Disk for MockDisk {
     fn size(&self) -> u64 {
-        self.inside.lock().expect("no holder panics").content.len() as u64
+        self.state.lock().expect("no holder panics").content.len() as u64
     }
 
     fn fast_zeroes(&self) -> bool {
         false
     }
 
-    fn submit(&mut self, tag: Tag, operation: Operation) {
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         assert!(self.open.is_empty(), "one at a time: the order is the guest's");
         self.open.push((tag, operation));
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
-        let mut inside = self.inside.lock().expect("no holder panics");
-        inside.waker = Some(cx.waker().clone());
-        if inside.mood == Mood::Waits {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        let mut state = self.state.lock().expect("no holder panics");
+        state.waker = Some(cx.waker().clone());
+        if state.mode == DiskMode::Stall {
             return Poll::Pending;
         }
         let before = done.len();
         for (tag, operation) in self.open.drain(..) {
-            if inside.mood == Mood::Refuses {
-                done.push(Completion { tag, result: Err(DiskError::Fenced) });
+            if state.mode == DiskMode::Reject {
+                done.push(IoCompletion { tag, result: Err(DiskError::Fenced) });
                 continue;
             }
             let result = match operation {
-                Operation::Write { offset, data, .. } => {
+                DiskOp::Write { offset, data, .. } => {
                     let at = usize::try_from(offset).unwrap();
-                    inside.content[at..at + data.len()].copy_from_slice(&data);
-                    inside.took.push(Some((offset, data[0])));
-                    Outcome::Done
+                    state.content[at..at + data.len()].copy_from_slice(&data);
+                    state.log.push(Some((offset, data[0])));
+                    DiskOutput::Done
                 }
-                Operation::Flush => {
-                    inside.took.push(None);
-                    Outcome::Done
+                DiskOp::Flush => {
+                    state.log.push(None);
+                    DiskOutput::Done
                 }
-                Operation::Read { offset, bytes } => {
+                DiskOp::Read { offset, bytes } => {
                     let at = usize::try_from(offset).unwrap();
-                    Outcome::Read(vec![Piece::Data(Bytes::copy_from_slice(&inside.content[at..at + bytes as usize]))])
+                    DiskOutput::Read(vec![ReadSegment::Data(Bytes::copy_from_slice(
+                        &state.content[at..at + bytes as usize],
+                    ))])
                 }
-                Operation::WriteZeroes { .. } | Operation::Trim { .. } | Operation::BlockStatus { .. } => {
-                    panic!("nobody asks for that")
+                DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::BlockStatus { .. } => {
+                    panic!("unexpected operation")
                 }
             };
-            done.push(Completion { tag, result: Ok(result) });
+            done.push(IoCompletion { tag, result: Ok(result) });
         }
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
-fn flash() -> (Flash<Moody>, FlashHandle, Below) {
-    let (disk, below) = disk(vec![0; BYTES]);
-    let (flash, handle) = Flash::new(disk, vec![0; BYTES]);
-    (flash, handle, below)
+fn flash() -> (FirmwareFlash<MockDisk>, FlashHandle, MockHandle) {
+    let (disk, mock) = disk(vec![0; BYTES]);
+    let (flash, handle) = FirmwareFlash::new(disk, vec![0; BYTES]);
+    (flash, handle, mock)
 }
 
-fn write(sector: usize, byte: u8) -> Operation {
-    Operation::Write { offset: (sector * SECTOR) as u64, data: vec![byte; SECTOR].into(), durable: false }
+fn write(sector: usize, byte: u8) -> DiskOp {
+    DiskOp::Write { offset: (sector * SECTOR) as u64, data: vec![byte; SECTOR].into(), durable: false }
 }
 
 /// Writes a sector as the guest does. Returns the time that it took.
-async fn put(flash: &mut Flash<Moody>, sector: usize, byte: u8) -> Duration {
+async fn timed_write(flash: &mut FirmwareFlash<MockDisk>, sector: usize, byte: u8) -> Duration {
     let began = Instant::now();
     perform(flash, write(sector, byte)).await.expect("a flash takes everything");
     began.elapsed()
 }
 
 /// Serves the flash for this time.
-async fn pass(flash: &mut Flash<Moody>, time: Duration) {
+async fn run_for(flash: &mut FirmwareFlash<MockDisk>, time: Duration) {
     let mut nothing = Vec::new();
     let served = poll_fn(|cx| -> Poll<()> {
         let _ = flash.poll(cx, &mut nothing);
@@ -142,142 +144,142 @@ async fn pass(flash: &mut Flash<Moody>, time: Duration) {
     assert!(nothing.is_empty(), "nobody waits");
 }
 
-const LATE: Duration = Duration::from_millis(ANSWER_MS_MAX);
+const LATE: Duration = Duration::from_millis(ACK_MS_MAX);
 const LONG: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn a_write_is_answered_when_the_disk_has_it() {
-    let (mut flash, handle, below) = flash();
-    assert_eq!(put(&mut flash, 3, 7).await, Duration::ZERO);
-    assert_eq!(below.writes(), [(3 * 512, 7)]);
+    let (mut flash, handle, mock) = flash();
+    assert_eq!(timed_write(&mut flash, 3, 7).await, Duration::ZERO);
+    assert_eq!(mock.writes(), [(3 * 512, 7)]);
     assert!(handle.unsaved().is_none());
 
     // It is put on stable storage after the guest has written nothing for a while, and only once.
-    assert_eq!(below.held().took.len(), 1, "no flush for each byte");
-    pass(&mut flash, LONG).await;
-    assert_eq!(below.held().took, [Some((3 * 512, 7)), None]);
+    assert_eq!(mock.lock().log.len(), 1, "no flush for each byte");
+    run_for(&mut flash, LONG).await;
+    assert_eq!(mock.lock().log, [Some((3 * 512, 7)), None]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guest_waits_for_a_disk_that_does_not_answer_only_once_and_not_for_long() {
-    let (mut flash, handle, below) = flash();
-    below.becomes(Mood::Waits);
-    let first = put(&mut flash, 0, 1).await;
+async fn stalled_disk_delays_the_guest_once_and_briefly() {
+    let (mut flash, handle, mock) = flash();
+    mock.set_mode(DiskMode::Stall);
+    let first = timed_write(&mut flash, 0, 1).await;
     assert!((LATE..2 * LATE).contains(&first), "{first:?}");
-    assert_eq!(put(&mut flash, 1, 2).await, Duration::ZERO, "it is late already");
+    assert_eq!(timed_write(&mut flash, 1, 2).await, Duration::ZERO, "it is late already");
     assert!(handle.unsaved().is_none(), "it may be over in a moment");
-    assert!(!handle.clone().saved(LATE).await, "but it is not yet");
+    assert!(!handle.clone().wait_saved(LATE).await, "but it is not yet");
 
-    pass(&mut flash, LONG).await;
-    let (lasts, why) = handle.unsaved().expect("it is said");
-    assert!(lasts >= LONG && why.contains("does not answer"), "{lasts:?} {why}");
-    assert_eq!(below.writes(), []);
+    run_for(&mut flash, LONG).await;
+    let (elapsed, error) = handle.unsaved().expect("it is reported");
+    assert!(elapsed >= LONG && error.contains("is not responding"), "{elapsed:?} {error}");
+    assert_eq!(mock.writes(), []);
 
-    below.becomes(Mood::Takes);
-    pass(&mut flash, LONG).await;
-    assert_eq!(below.writes(), [(0, 1), (512, 2)]);
-    assert!(handle.unsaved().is_none() && handle.clone().saved(LATE).await, "it is over");
-    below.becomes(Mood::Waits);
-    assert!(put(&mut flash, 0, 1).await >= LATE, "the next one is waited for again");
+    mock.set_mode(DiskMode::Accept);
+    run_for(&mut flash, LONG).await;
+    assert_eq!(mock.writes(), [(0, 1), (512, 2)]);
+    assert!(handle.unsaved().is_none() && handle.clone().wait_saved(LATE).await, "it is over");
+    mock.set_mode(DiskMode::Stall);
+    assert!(timed_write(&mut flash, 0, 1).await >= LATE, "the next one is waited for again");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_disk_refuses_is_answered_at_once_and_tried_again() {
-    let (mut flash, handle, below) = flash();
-    below.becomes(Mood::Refuses);
-    assert_eq!(put(&mut flash, 0, 1).await, Duration::ZERO);
-    pass(&mut flash, LONG).await;
-    assert!(handle.unsaved().expect("it is said").1.contains("runs elsewhere"));
-    assert_eq!(below.writes(), []);
+async fn rejected_write_is_acknowledged_and_retried() {
+    let (mut flash, handle, mock) = flash();
+    mock.set_mode(DiskMode::Reject);
+    assert_eq!(timed_write(&mut flash, 0, 1).await, Duration::ZERO);
+    run_for(&mut flash, LONG).await;
+    assert!(handle.unsaved().expect("it is reported").1.contains("runs on another node"));
+    assert_eq!(mock.writes(), []);
 
-    below.becomes(Mood::Takes);
-    pass(&mut flash, Duration::from_millis(AGAIN_MS)).await;
-    assert_eq!(below.writes(), [(0, 1)]);
+    mock.set_mode(DiskMode::Accept);
+    run_for(&mut flash, Duration::from_millis(RETRY_MS)).await;
+    assert_eq!(mock.writes(), [(0, 1)]);
     assert!(handle.unsaved().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_is_on_the_disk_is_what_the_guest_had_written_at_some_moment() {
-    let (mut flash, _, below) = flash();
-    below.becomes(Mood::Waits);
-    let story = [(0, 1), (0, 2), (0, 3), (1, 4), (1, 5), (0, 6), (2, 7), (2, 8), (0, 9)];
-    let mut moments = vec![vec![0; BYTES]];
-    for (sector, byte) in story {
-        put(&mut flash, sector, byte).await;
-        let mut next = moments.last().expect("one").clone();
+async fn disk_always_holds_a_past_guest_state() {
+    let (mut flash, _, mock) = flash();
+    mock.set_mode(DiskMode::Stall);
+    let writes = [(0, 1), (0, 2), (0, 3), (1, 4), (1, 5), (0, 6), (2, 7), (2, 8), (0, 9)];
+    let mut states = vec![vec![0; BYTES]];
+    for (sector, byte) in writes {
+        timed_write(&mut flash, sector, byte).await;
+        let mut next = states.last().expect("one").clone();
         next[sector * SECTOR..(sector + 1) * SECTOR].fill(byte);
-        moments.push(next);
+        states.push(next);
     }
-    below.becomes(Mood::Takes);
-    pass(&mut flash, LONG).await;
+    mock.set_mode(DiskMode::Accept);
+    run_for(&mut flash, LONG).await;
     // Of successive writes to one sector the disk gets only the last, and the first, which was in flight.
-    let took = below.writes();
-    assert_eq!(took, [(0, 1), (0, 3), (512, 5), (0, 6), (1024, 8), (0, 9)]);
+    let written = mock.writes();
+    assert_eq!(written, [(0, 1), (0, 3), (512, 5), (0, 6), (1024, 8), (0, 9)]);
     let mut disk = vec![0; BYTES];
-    for (offset, byte) in took {
+    for (offset, byte) in written {
         let at = usize::try_from(offset).unwrap();
         disk[at..at + SECTOR].fill(byte);
-        assert!(moments.contains(&disk), "after {byte}: the guest never saw that");
+        assert!(states.contains(&disk), "after {byte}: the guest never saw that");
     }
-    assert_eq!(&disk, moments.last().expect("one"));
+    assert_eq!(&disk, states.last().expect("one"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_is_bounded_by_the_variables_size() {
-    let (mut flash, _, below) = flash();
-    below.becomes(Mood::Waits);
+async fn queue_is_bounded_by_the_flash_size() {
+    let (mut flash, _, mock) = flash();
+    mock.set_mode(DiskMode::Stall);
     for round in 0..100 {
         for sector in 0..4 {
-            put(&mut flash, sector, round).await;
+            timed_write(&mut flash, sector, round).await;
             assert!(flash.queue.bytes() <= BYTES + SECTOR, "{} bytes wait", flash.queue.bytes());
         }
     }
-    below.becomes(Mood::Takes);
-    pass(&mut flash, LONG).await;
-    assert_eq!(below.held().content, flash.content);
+    mock.set_mode(DiskMode::Accept);
+    run_for(&mut flash, LONG).await;
+    assert_eq!(mock.lock().content, flash.content);
     assert_eq!(flash.content[..4 * SECTOR], [99; 4 * SECTOR]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_what_a_machine_has_loaded() {
-    let (mut flash, handle, below) = flash();
-    below.becomes(Mood::Waits);
-    let whole = Operation::Write { offset: 0, data: vec![5; BYTES].into(), durable: false };
+async fn writing_loaded_state_does_not_block() {
+    let (mut flash, handle, mock) = flash();
+    mock.set_mode(DiskMode::Stall);
+    let whole = DiskOp::Write { offset: 0, data: vec![5; BYTES].into(), durable: false };
     let began = Instant::now();
     perform(&mut flash, whole).await.expect("taken");
     assert_eq!(began.elapsed(), Duration::ZERO);
-    below.becomes(Mood::Takes);
-    pass(&mut flash, LONG).await;
-    assert_eq!(below.held().content, vec![5; BYTES]);
+    mock.set_mode(DiskMode::Accept);
+    run_for(&mut flash, LONG).await;
+    assert_eq!(mock.lock().content, vec![5; BYTES]);
     assert!(handle.unsaved().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flush_comes_after_what_was_written_and_is_not_waited_for_either() {
-    let (mut flash, _, below) = flash();
-    put(&mut flash, 0, 1).await;
-    perform(&mut flash, Operation::Flush).await.expect("flushed");
-    assert_eq!(below.held().took, [Some((0, 1)), None]);
+async fn flush_is_ordered_and_time_bounded() {
+    let (mut flash, _, mock) = flash();
+    timed_write(&mut flash, 0, 1).await;
+    perform(&mut flash, DiskOp::Flush).await.expect("flushed");
+    assert_eq!(mock.lock().log, [Some((0, 1)), None]);
 
-    below.becomes(Mood::Waits);
+    mock.set_mode(DiskMode::Stall);
     let began = Instant::now();
-    perform(&mut flash, Operation::Flush).await.expect("not held");
+    perform(&mut flash, DiskOp::Flush).await.expect("not held");
     assert!((LATE..2 * LATE).contains(&began.elapsed()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_written_is_read_also_before_the_disk_has_it() {
-    let (mut flash, _, below) = flash();
-    below.becomes(Mood::Waits);
-    put(&mut flash, 2, 9).await;
-    let read = perform(&mut flash, Operation::Read { offset: 1024, bytes: 512 }).await.expect("read");
-    assert_eq!(read, Outcome::Read(vec![Piece::Data(vec![9; 512].into())]));
-    let outside = perform(&mut flash, Operation::Read { offset: BYTES as u64, bytes: 512 }).await;
+async fn reads_see_unsaved_writes() {
+    let (mut flash, _, mock) = flash();
+    mock.set_mode(DiskMode::Stall);
+    timed_write(&mut flash, 2, 9).await;
+    let read = perform(&mut flash, DiskOp::Read { offset: 1024, bytes: 512 }).await.expect("read");
+    assert_eq!(read, DiskOutput::Read(vec![ReadSegment::Data(vec![9; 512].into())]));
+    let outside = perform(&mut flash, DiskOp::Read { offset: BYTES as u64, bytes: 512 }).await;
     assert!(matches!(outside, Err(DiskError::OutOfRange { .. })));
 }
 
 /// Recognises variables of a firmware: they begin with a 1.
-fn known(bytes: &[u8]) -> bool {
+fn is_valid(bytes: &[u8]) -> bool {
     bytes.first() == Some(&1)
 }
 
@@ -288,38 +290,38 @@ fn template() -> Bytes {
 }
 
 #[tokio::test]
-async fn an_empty_volume_becomes_one_of_variables_and_then_stays_as_it_is() {
-    let (mut volume, below) = disk(vec![0; 2 * BYTES]);
-    assert_eq!(prepare(&mut volume, &template(), known).await.expect("filled"), template());
-    assert_eq!(below.held().content[..BYTES], template());
-    assert_eq!(below.held().content[BYTES..], [0; BYTES], "and no byte more");
+async fn empty_volume_is_initialised_once() {
+    let (mut volume, mock) = disk(vec![0; 2 * BYTES]);
+    assert_eq!(prepare(&mut volume, &template(), is_valid).await.expect("filled"), template());
+    assert_eq!(mock.lock().content[..BYTES], template());
+    assert_eq!(mock.lock().content[BYTES..], [0; BYTES], "and no byte more");
 
-    below.held().content[600] = 42;
-    let content = prepare(&mut volume, &template(), known).await.expect("as it is");
-    assert_eq!((content[600], below.writes().len()), (42, 2), "nothing was written");
+    mock.lock().content[600] = 42;
+    let content = prepare(&mut volume, &template(), is_valid).await.expect("as it is");
+    assert_eq!((content[600], mock.writes().len()), (42, 2), "nothing was written");
 }
 
 #[tokio::test]
-async fn a_volume_that_was_half_filled_is_filled() {
+async fn partial_initialisation_is_completed() {
     let mut half = vec![0; BYTES];
     half[4096..12_288].fill(0xff);
-    let (mut volume, below) = disk(half);
-    prepare(&mut volume, &template(), known).await.expect("filled");
-    assert_eq!(below.held().content, template());
-    assert_eq!(below.writes().last(), Some(&(0, 1)), "its beginning comes last");
+    let (mut volume, mock) = disk(half);
+    prepare(&mut volume, &template(), is_valid).await.expect("filled");
+    assert_eq!(mock.lock().content, template());
+    assert_eq!(mock.writes().last(), Some(&(0, 1)), "its beginning comes last");
 }
 
 #[tokio::test]
-async fn a_volume_with_something_else_is_left_alone() {
+async fn foreign_data_is_not_overwritten() {
     for at in [0, 1024, 4096, BYTES - 1] {
         let mut other = vec![0; BYTES];
         other[at] = 7;
-        let (mut volume, below) = disk(other);
-        let why = prepare(&mut volume, &template(), known).await.expect_err("not that one");
-        assert!(matches!(why, PrepareError::Other), "{why}");
-        assert_eq!(below.writes(), [], "{at}");
+        let (mut volume, mock) = disk(other);
+        let error = prepare(&mut volume, &template(), is_valid).await.expect_err("not that one");
+        assert!(matches!(error, FlashInitError::ForeignData), "{error}");
+        assert_eq!(mock.writes(), [], "{at}");
     }
     let (mut small, _) = disk(vec![0; BYTES / 2]);
-    let why = prepare(&mut small, &template(), known).await.expect_err("too small").to_string();
-    assert!(why.contains("16384 bytes") && why.contains("32768"), "{why}");
+    let error = prepare(&mut small, &template(), is_valid).await.expect_err("too small").to_string();
+    assert!(error.contains("16384 bytes") && error.contains("32768"), "{error}");
 }

@@ -1,35 +1,34 @@
-//! A replica of this node, used by one session.
+//! A local replica, used by one session.
 //!
 //! ```text
-//!   submit(ask) --> inbox --poll--> SessionSlot: ReplicaServer (the open replica, its log) --> done
-//!                                     ^ taken by a newer session, with the requests in flight
+//!   submit --> inbox --poll--> SessionSlot: ReplicaServer (the open replica, its log) --> reply
+//!                                ^ taken by a newer session, with the requests in flight
 //! ```
 //!
-//! [`crate::ReplicaRegistry`] makes a [`LocalReplica`]. It belongs to its user, whose task drives it; there is no task
-//! in between. It uses a [`server::ReplicaServer`], which lies in a [`SessionSlot`] that the registry knows, behind a
-//! lock that is taken once per poll. A newer session can therefore take the server at once, whatever the other task
-//! does, and waits until the requests in flight have ended. From then on nothing of the older session reaches the disk
-//! (safety rule 4).
+//! [`crate::ReplicaRegistry`] creates a [`LocalReplica`]. Its user's task drives it directly. It uses a
+//! [`server::ReplicaServer`], held in a [`SessionSlot`] that the registry knows, behind a lock that is taken once per
+//! poll. A newer session can therefore take the server immediately, whatever the other task does, and waits for the
+//! requests in flight. From then on nothing from the older session reaches the disk (safety rule 4).
 
-pub(crate) mod memory;
 pub(crate) mod server;
-mod shortage;
+pub(crate) mod shared_state;
 pub(crate) mod slot;
-mod tail;
+mod space_backoff;
+mod undo_log;
 
 use std::{
     sync::Arc,
     task::{Context, Poll},
 };
 
-use self::slot::{SessionSlot, Taken};
-use crate::client::{Ask, Broken, Done, ReplicaClient};
+use self::slot::{SessionRevoked, SessionSlot};
+use crate::client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost};
 
-/// See the module's text.
+/// One session's client for a replica on this node.
 #[derive(Debug)]
 pub struct LocalReplica {
     slot: Arc<SessionSlot>,
-    inbox: Vec<Ask>,
+    inbox: Vec<ReplicaRequest>,
 }
 
 impl LocalReplica {
@@ -39,15 +38,15 @@ impl LocalReplica {
 }
 
 impl ReplicaClient for LocalReplica {
-    fn submit(&mut self, ask: Ask) {
-        self.inbox.push(ask);
+    fn submit(&mut self, request: ReplicaRequest) {
+        self.inbox.push(request);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> Poll<Result<(), Broken>> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), SessionLost>> {
         match self.slot.poll(cx, &mut self.inbox, done) {
             Ok(true) => Poll::Ready(Ok(())),
             Ok(false) => Poll::Pending,
-            Err(Taken { why }) => Poll::Ready(Err(Broken { why })),
+            Err(SessionRevoked { reason }) => Poll::Ready(Err(SessionLost { reason })),
         }
     }
 }

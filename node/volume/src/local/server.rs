@@ -1,8 +1,8 @@
-//! An open replica and its log. It carries out the requests to a replica. It belongs to one session at a time
-//! ([`super::LocalReplica`]), and passes to the next once nothing of the first is in flight.
+//! Executes requests on an open replica and its activity log. The server belongs to one session at a time
+//! ([`super::LocalReplica`]), and passes to the next once the first has drained.
 //!
 //! ```text
-//!   a change --> its extents are marked --> in lockstep: the old data is read and kept --> the data is written
+//!   write --> mark its extents --> in lockstep: read and save the old data --> write the data
 //! ```
 
 use std::{
@@ -11,84 +11,89 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::{Completion, Disk, DiskError, Operation, Outcome, Piece, TRANSFER_BYTES_MAX, Tag as DiskTag};
-use pollux_mirror::{Change, Failure, Hash, Marks, MarksError, Part, Record, Tag, TailError, Undo};
+use pollux_disk::{
+    Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag as DiskTag, ReadSegment, TRANSFER_BYTES_MAX,
+};
+use pollux_mirror::{
+    DirtyMap, DirtyMapError, DirtyRecord, HashAlgorithm, OpTag, ReplicaFailure, ReplicaOp, UndoLogError, UndoStep,
+    WriteKind,
+};
 use pollux_wire::id::Generation;
 use slab::Slab;
 use tokio::task::JoinHandle;
 
-use super::memory::Memory;
+use super::shared_state::SharedReplicaState;
 use crate::{
-    client::{Ask, Done},
-    digest,
-    log::{
-        file::{LogFile, Worked},
-        ledger::{JobEnd, Ledger},
+    activity_log::{
+        file::{LogFile, LogJobResult},
+        ledger::{ActivityLog, LogJobStatus},
     },
+    client::{ReplicaReply, ReplicaRequest},
+    digest,
 };
 
-/// See the module's text.
+/// An open replica with its activity log and its requests in flight.
 pub(crate) struct ReplicaServer {
     replica: Box<dyn Disk>,
     size: u64,
-    ledger: Ledger,
+    activity: ActivityLog,
     log: LogFile,
     /// The part that outlives the sessions with it.
-    memory: Memory,
+    shared: SharedReplicaState,
     /// The log's job in progress.
-    job: Option<JoinHandle<Worked>>,
-    open: Slab<Open>,
-    completions: Vec<Completion>,
+    job: Option<JoinHandle<LogJobResult>>,
+    pending: Slab<PendingRequest>,
+    completions: Vec<IoCompletion>,
     /// The reason why all requests are refused.
     failed: Option<String>,
 }
 
 /// A request in progress.
-struct Open {
-    tag: Tag,
+struct PendingRequest {
+    tag: OpTag,
     /// Disk operations in flight for it.
-    under_way: u32,
-    failure: Option<Failure>,
-    pieces: Vec<Piece>,
-    waits: Waits,
+    in_flight: u32,
+    failure: Option<ReplicaFailure>,
+    pieces: Vec<ReadSegment>,
+    stage: RequestStage,
 }
 
-enum Waits {
+enum RequestStage {
     /// Waits for its disk operations.
     Disk,
     /// Waits for the data of which it will return the digest.
-    Digest(Hash),
+    Digest(HashAlgorithm),
     /// Waits for its disk operations, after which everything that had completed before is on stable storage.
     Stable,
     /// Not begun: waits for its extents to be marked.
-    Mark(Ask),
+    Mark(ReplicaRequest),
     /// Not begun: waits for the old data from this offset on.
-    Before(Ask, u64),
+    OldData(ReplicaRequest, u64),
     /// Waits for its record to be on stable storage.
-    Note,
+    LogSync,
 }
 
 impl ReplicaServer {
-    pub(crate) fn new(replica: Box<dyn Disk>, ledger: Ledger, log: LogFile, memory: Memory) -> Self {
+    pub(crate) fn new(replica: Box<dyn Disk>, activity: ActivityLog, log: LogFile, shared: SharedReplicaState) -> Self {
         let size = replica.size();
-        let (open, completions) = (Slab::new(), Vec::new());
-        Self { replica, size, ledger, log, memory, job: None, open, completions, failed: None }
+        let (pending, completions) = (Slab::new(), Vec::new());
+        Self { replica, size, activity, log, shared, job: None, pending, completions, failed: None }
     }
 
-    pub(crate) fn beside(&self) -> pollux_disk::Beside {
-        self.log.beside.clone()
+    pub(crate) fn sidecars(&self) -> pollux_disk::SidecarFiles {
+        self.log.sidecars.clone()
     }
 
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    pub(crate) fn marks(&self) -> &Marks {
-        self.ledger.marks()
+    pub(crate) fn dirty_map(&self) -> &DirtyMap {
+        self.activity.dirty_map()
     }
 
     pub(crate) fn fence(&self) -> Generation {
-        self.ledger.fence()
+        self.activity.fence()
     }
 
     /// The reason why all requests are refused, if they are.
@@ -98,235 +103,251 @@ impl ReplicaServer {
 
     /// True if nothing is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.open.is_empty() && self.job.is_none() && self.ledger.is_idle()
+        self.pending.is_empty() && self.job.is_none() && self.activity.is_idle()
     }
 
     /// The requests in flight.
-    pub(crate) fn tags(&self) -> Vec<Tag> {
-        self.open.iter().map(|(_, open)| open.tag).collect()
+    pub(crate) fn tags(&self) -> Vec<OpTag> {
+        self.pending.iter().map(|(_, pending)| pending.tag).collect()
     }
 
     /// Records a generation. [`Done`] for `tag` follows when it is on stable storage.
-    pub(crate) fn raise(&mut self, generation: Generation, tag: Tag) {
-        let who = self.insert(tag, Waits::Note);
-        self.ledger.raise(generation, who);
+    pub(crate) fn raise_fence(&mut self, generation: Generation, tag: OpTag) {
+        let key = self.insert(tag, RequestStage::LogSync);
+        self.activity.raise_fence(generation, key);
     }
 
-    fn insert(&mut self, tag: Tag, waits: Waits) -> usize {
-        self.open.insert(Open { tag, under_way: 0, failure: None, pieces: Vec::new(), waits })
+    fn insert(&mut self, tag: OpTag, stage: RequestStage) -> usize {
+        self.pending.insert(PendingRequest { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
     }
 
     /// Begins a request.
-    pub(crate) fn begin(&mut self, ask: Ask, done: &mut Vec<Done>) {
-        let tag = ask.tag;
-        let answer = |outcome| Done { tag, outcome };
-        if let Some(why) = &self.failed {
-            return done.push(answer(Err(Failure::Io(why.clone()))));
+    pub(crate) fn begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) {
+        let tag = request.tag;
+        let reply = |outcome| ReplicaReply { tag, outcome };
+        if let Some(reason) = &self.failed {
+            return done.push(reply(Err(ReplicaFailure::Io(reason.clone()))));
         }
-        if ask.range.end > self.size {
+        if request.range.end > self.size {
             // It may have grown since it was opened.
-            self.size = self.replica.grown();
-            self.ledger.grow(self.size);
+            self.size = self.replica.refresh_size();
+            self.activity.grow(self.size);
         }
-        match &ask.part {
-            Part::Read | Part::Digest(_) => {
-                if let Err(failure) = self.check(&ask.range) {
-                    return done.push(answer(Err(failure)));
+        match &request.op {
+            ReplicaOp::Read | ReplicaOp::Digest(_) => {
+                if let Err(failure) = self.check(&request.range) {
+                    return done.push(reply(Err(failure)));
                 }
-                let bytes = u32::try_from(ask.range.end - ask.range.start).unwrap_or(u32::MAX);
-                let who =
-                    self.insert(tag, if let Part::Digest(hash) = ask.part { Waits::Digest(hash) } else { Waits::Disk });
-                self.operation(who, Operation::Read { offset: ask.range.start, bytes });
+                let bytes = u32::try_from(request.range.end - request.range.start).unwrap_or(u32::MAX);
+                let key = self.insert(
+                    tag,
+                    if let ReplicaOp::Digest(hash) = request.op {
+                        RequestStage::Digest(hash)
+                    } else {
+                        RequestStage::Disk
+                    },
+                );
+                self.submit_op(key, DiskOp::Read { offset: request.range.start, bytes });
             }
-            Part::Change { .. } | Part::Copy { .. } => {
-                if matches!(ask.part, Part::Change { .. }) {
-                    self.memory.writes(self.ledger.fence());
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => {
+                if matches!(request.op, ReplicaOp::Modify { .. }) {
+                    self.shared.record_write(self.activity.fence());
                 }
-                if let Err(failure) = self.check(&ask.range).and_then(|()| check_data(&ask)) {
-                    return done.push(answer(Err(failure)));
+                if let Err(failure) = self.check(&request.range).and_then(|()| check_data(&request)) {
+                    return done.push(reply(Err(failure)));
                 }
-                let who = self.insert(tag, Waits::Disk);
-                self.change(who, ask);
+                let key = self.insert(tag, RequestStage::Disk);
+                self.begin_write(key, request);
             }
-            Part::Flush => {
-                let who = self.insert(tag, Waits::Stable);
-                self.operation(who, Operation::Flush);
+            ReplicaOp::Flush => {
+                let key = self.insert(tag, RequestStage::Stable);
+                self.submit_op(key, DiskOp::Flush);
             }
-            Part::Epoch(epoch) => {
-                self.memory.tail.lock().ended(*epoch);
-                done.push(answer(Ok(Vec::new())));
+            ReplicaOp::Epoch(epoch) => {
+                self.shared.undo_log.lock().end_epoch(*epoch);
+                done.push(reply(Ok(Vec::new())));
             }
-            Part::Miss(replica) => self.note(self.ledger.marks().miss(*replica), tag, done),
-            Part::Lacks(replica, lacks) => self.note(self.ledger.marks().note(*replica, lacks), tag, done),
-            Part::Regained(replica) => match self.check(&ask.range) {
-                Ok(()) => self.tell(Record::Regained(*replica, ask.range), tag, done),
-                Err(failure) => done.push(answer(Err(failure))),
+            ReplicaOp::RecordLeave(replica) => {
+                self.append_sync(self.activity.dirty_map().record_leave(*replica), tag, done)
+            }
+            ReplicaOp::RecordMissing(replica, missing) => {
+                self.append_sync(self.activity.dirty_map().record_missing(*replica, missing), tag, done)
+            }
+            ReplicaOp::Resynced(replica) => match self.check(&request.range) {
+                Ok(()) => self.append_lazy(DirtyRecord::Regained(*replica, request.range), tag, done),
+                Err(failure) => done.push(reply(Err(failure))),
             },
-            Part::Returned(replica) => self.tell(Record::Returned(*replica), tag, done),
-            Part::Welcome(hot) => {
-                let record = self.ledger.welcome(hot.clone());
-                self.tell(record, tag, done);
+            ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyRecord::Returned(*replica), tag, done),
+            ReplicaOp::Joined(hot) => {
+                let record = self.activity.on_join(hot.clone());
+                self.append_lazy(record, tag, done);
             }
-            Part::Settled(extents) => {
-                let record = self.ledger.settle(extents);
-                self.tell(record, tag, done);
+            ReplicaOp::Settled(extents) => {
+                let record = self.activity.settle(extents);
+                self.append_lazy(record, tag, done);
             }
         }
     }
 
     /// Checks that the range is within the volume.
-    fn check(&self, range: &Range<u64>) -> Result<(), Failure> {
+    fn check(&self, range: &Range<u64>) -> Result<(), ReplicaFailure> {
         if range.start < range.end && range.end <= self.size {
             return Ok(());
         }
         let Range { start, end } = range;
-        Err(Failure::Io(format!("{start}..{end} is outside a replica of {} bytes", self.size)))
+        Err(ReplicaFailure::Io(format!("{start}..{end} is outside a replica of {} bytes", self.size)))
     }
 
-    fn note(&mut self, record: Result<Record, MarksError>, tag: Tag, done: &mut Vec<Done>) {
+    fn append_sync(&mut self, record: Result<DirtyRecord, DirtyMapError>, tag: OpTag, done: &mut Vec<ReplicaReply>) {
         match record {
             Ok(record) => {
-                let who = self.insert(tag, Waits::Note);
-                self.ledger.note(record, who);
+                let key = self.insert(tag, RequestStage::LogSync);
+                self.activity.append_sync(record, key);
             }
-            Err(error) => done.push(Done { tag, outcome: Err(Failure::Io(error.to_string())) }),
+            Err(error) => done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(error.to_string())) }),
         }
     }
 
-    fn tell(&mut self, record: Record, tag: Tag, done: &mut Vec<Done>) {
-        let who = self.insert(tag, Waits::Note);
-        if self.ledger.tell(record, who) {
-            self.open.remove(who);
-            done.push(Done { tag, outcome: Ok(Vec::new()) });
+    fn append_lazy(&mut self, record: DirtyRecord, tag: OpTag, done: &mut Vec<ReplicaReply>) {
+        let key = self.insert(tag, RequestStage::LogSync);
+        if self.activity.append_lazy(record, key) {
+            self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Ok(Vec::new()) });
         }
     }
 
     /// Changes a range once it is marked: now, or when the mark is on stable storage.
-    fn change(&mut self, who: usize, ask: Ask) {
-        if !self.ledger.change(&ask.range, who) {
-            self.open[who].waits = Waits::Mark(ask);
-        } else if matches!(ask.part, Part::Change { .. }) && self.memory.tail.lock().is_kept() {
+    fn begin_write(&mut self, key: usize, request: ReplicaRequest) {
+        if !self.activity.begin_write(&request.range, key) {
+            self.pending[key].stage = RequestStage::Mark(request);
+        } else if matches!(request.op, ReplicaOp::Modify { .. }) && self.shared.undo_log.lock().is_enabled() {
             // A copy of another replica's data is correct at whichever epoch the guest continues.
-            let start = ask.range.start;
-            self.read_before(who, ask, start);
+            let start = request.range.start;
+            self.read_old_data(key, request, start);
         } else {
-            self.change_now(who, ask);
+            self.submit_write(key, request);
         }
     }
 
     /// Reads the data that a change replaces, from `at` on, as much as one read returns.
-    fn read_before(&mut self, who: usize, ask: Ask, at: u64) {
-        let bytes = u32::try_from(ask.range.end - at).unwrap_or(u32::MAX).min(TRANSFER_BYTES_MAX);
-        self.open[who].waits = Waits::Before(ask, at);
-        self.operation(who, Operation::Read { offset: at, bytes });
+    fn read_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64) {
+        let bytes = u32::try_from(request.range.end - at).unwrap_or(u32::MAX).min(TRANSFER_BYTES_MAX);
+        self.pending[key].stage = RequestStage::OldData(request, at);
+        self.submit_op(key, DiskOp::Read { offset: at, bytes });
     }
 
     /// Keeps the data that was read, and continues.
-    fn have_before(&mut self, who: usize, ask: Ask, at: u64, done: &mut Vec<Done>) {
-        let held = std::mem::take(&mut self.open[who].pieces);
-        let end = at + held.iter().map(|piece| u64::from(piece.bytes())).sum::<u64>();
-        let data = held.iter().map(|piece| u64::from(piece.bytes()) - piece.hole_bytes()).sum();
-        let kept = self.memory.tail.lock().keep(at..end, held, data);
+    fn save_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64, done: &mut Vec<ReplicaReply>) {
+        let old_data = std::mem::take(&mut self.pending[key].pieces);
+        let end = at + old_data.iter().map(|piece| u64::from(piece.bytes())).sum::<u64>();
+        let data = old_data.iter().map(|piece| u64::from(piece.bytes()) - piece.hole_bytes()).sum();
+        let kept = self.shared.undo_log.lock().record(at..end, old_data, data);
         if let Err(full) = kept {
-            let Open { tag, .. } = self.open.remove(who);
-            done.push(Done { tag, outcome: Err(Failure::Io(full.to_string())) });
-        } else if end < ask.range.end {
-            self.read_before(who, ask, end);
+            let PendingRequest { tag, .. } = self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(full.to_string())) });
+        } else if end < request.range.end {
+            self.read_old_data(key, request, end);
         } else {
-            self.change_now(who, ask);
+            self.submit_write(key, request);
         }
     }
 
     /// Changes a range that is marked and whose old data is kept if necessary.
-    fn change_now(&mut self, who: usize, ask: Ask) {
-        let Ask { part, range, data, .. } = ask;
+    fn submit_write(&mut self, key: usize, request: ReplicaRequest) {
+        let ReplicaRequest { op, range, data, .. } = request;
         let (offset, bytes) = (range.start, range.end - range.start);
-        let durably = matches!(part, Part::Change { durable: true, .. });
-        self.open[who].waits = if durably { Waits::Stable } else { Waits::Disk };
-        match part {
-            Part::Change { change: Change::Write, durable } => self.write(who, offset, data, durable),
-            Part::Copy { .. } => self.write(who, offset, data, false),
-            Part::Change { change: Change::Zero { punch }, durable } => {
-                let zeroes = Operation::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable };
-                self.operation(who, zeroes);
+        let durably = matches!(op, ReplicaOp::Modify { durable: true, .. });
+        self.pending[key].stage = if durably { RequestStage::Stable } else { RequestStage::Disk };
+        match op {
+            ReplicaOp::Modify { change: WriteKind::Write, durable } => self.write(key, offset, data, durable),
+            ReplicaOp::Copy { .. } => self.write(key, offset, data, false),
+            ReplicaOp::Modify { change: WriteKind::Zero { punch }, durable } => {
+                let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable };
+                self.submit_op(key, zeroes);
             }
-            Part::Change { change: Change::Trim, durable } => {
-                self.operation(who, Operation::Trim { offset, bytes, durable });
+            ReplicaOp::Modify { change: WriteKind::Trim, durable } => {
+                self.submit_op(key, DiskOp::Trim { offset, bytes, durable });
             }
-            Part::Read
-            | Part::Flush
-            | Part::Miss(_)
-            | Part::Regained(_)
-            | Part::Returned(_)
-            | Part::Welcome(_)
-            | Part::Settled(_)
-            | Part::Lacks(..)
-            | Part::Epoch(_)
-            | Part::Digest(_) => unreachable!("nothing is changed by it"),
+            ReplicaOp::Read
+            | ReplicaOp::Flush
+            | ReplicaOp::RecordLeave(_)
+            | ReplicaOp::Resynced(_)
+            | ReplicaOp::RemoveBitmap(_)
+            | ReplicaOp::Joined(_)
+            | ReplicaOp::Settled(_)
+            | ReplicaOp::RecordMissing(..)
+            | ReplicaOp::Epoch(_)
+            | ReplicaOp::Digest(_) => unreachable!("not a write"),
         }
     }
 
-    fn write(&mut self, who: usize, mut offset: u64, data: Vec<Piece>, durable: bool) {
+    fn write(&mut self, key: usize, mut offset: u64, data: Vec<ReadSegment>, durable: bool) {
         for piece in data {
             let bytes = u64::from(piece.bytes());
             let operation = match piece {
-                Piece::Data(data) => Operation::Write { offset, data, durable },
-                Piece::Zeroes(_) => {
-                    Operation::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable }
+                ReadSegment::Data(data) => DiskOp::Write { offset, data, durable },
+                ReadSegment::Zeroes(_) => {
+                    DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable }
                 }
             };
-            self.operation(who, operation);
+            self.submit_op(key, operation);
             offset += bytes;
         }
     }
 
-    fn operation(&mut self, who: usize, operation: Operation) {
-        let open = &mut self.open[who];
+    fn submit_op(&mut self, key: usize, operation: DiskOp) {
+        let pending = &mut self.pending[key];
         // The number distinguishes the operations of one request; nobody interprets it.
-        let tag = DiskTag(who as u64 | u64::from(open.under_way) << 32);
-        open.under_way += 1;
+        let tag = DiskTag(key as u64 | u64::from(pending.in_flight) << 32);
+        pending.in_flight += 1;
         self.replica.submit(tag, operation);
     }
 
-    /// Continues with everything, and appends results.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) {
+    /// Drives the log and the disk, and appends replies.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) {
         while self.poll_log(cx, done) {}
         // A completion may be the first part of a request whose next part only begins when polled.
         while self.replica.poll(cx, &mut self.completions).is_ready() {
             let mut completions = std::mem::take(&mut self.completions);
             for completion in completions.drain(..) {
-                self.completed(completion, done);
+                self.on_completion(completion, done);
             }
             self.completions = completions;
         }
     }
 
-    fn completed(&mut self, completion: Completion, done: &mut Vec<Done>) {
-        let who = usize::try_from(completion.tag.0 & u64::from(u32::MAX)).expect("a slot's number");
-        let open = &mut self.open[who];
-        open.under_way -= 1;
+    fn on_completion(&mut self, completion: IoCompletion, done: &mut Vec<ReplicaReply>) {
+        let key = usize::try_from(completion.tag.0 & u64::from(u32::MAX)).expect("a slot index");
+        let pending = &mut self.pending[key];
+        pending.in_flight -= 1;
         match completion.result {
-            Ok(Outcome::Read(pieces)) => open.pieces = pieces,
-            Ok(Outcome::Done | Outcome::Extents(_)) => {}
+            Ok(DiskOutput::Read(pieces)) => pending.pieces = pieces,
+            Ok(DiskOutput::Done | DiskOutput::Extents(_)) => {}
             Err(error) => {
                 let failure = failure(&error);
-                if failure == Failure::NoSpace {
-                    self.memory.shortage.begins();
+                if failure == ReplicaFailure::NoSpace {
+                    self.shared.space_backoff.start();
                 }
-                open.failure.get_or_insert(failure);
+                pending.failure.get_or_insert(failure);
             }
         }
-        if open.under_way > 0 {
+        if pending.in_flight > 0 {
             return;
         }
-        match std::mem::replace(&mut open.waits, Waits::Disk) {
-            Waits::Before(ask, at) if open.failure.is_none() => return self.have_before(who, ask, at, done),
-            Waits::Digest(hash) => open.pieces = digest::of(hash, &open.pieces),
-            Waits::Stable if open.failure.is_none() => self.memory.tail.lock().is_stable(),
-            Waits::Disk | Waits::Stable | Waits::Mark(_) | Waits::Before(..) | Waits::Note => {}
+        match std::mem::replace(&mut pending.stage, RequestStage::Disk) {
+            RequestStage::OldData(request, at) if pending.failure.is_none() => {
+                return self.save_old_data(key, request, at, done);
+            }
+            RequestStage::Digest(hash) => pending.pieces = digest::encode(hash, &pending.pieces),
+            RequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
+            RequestStage::Disk
+            | RequestStage::Stable
+            | RequestStage::Mark(_)
+            | RequestStage::OldData(..)
+            | RequestStage::LogSync => {}
         }
-        let Open { tag, failure, pieces, .. } = self.open.remove(who);
-        done.push(Done { tag, outcome: failure.map_or(Ok(pieces), Err) });
+        let PendingRequest { tag, failure, pieces, .. } = self.pending.remove(key);
+        done.push(ReplicaReply { tag, outcome: failure.map_or(Ok(pieces), Err) });
     }
 
     /// Begins the next step of undoing writes back to the end of an epoch, when nothing is in flight. [`Done`] for
@@ -334,102 +355,110 @@ impl ReplicaServer {
     ///
     /// # Errors
     /// The reason why that is impossible.
-    pub(crate) fn undo(&mut self, to: u64, tag: Tag, done: &mut Vec<Done>) -> Result<bool, TailError> {
-        let mut tail = self.memory.tail.lock();
-        let ask = match tail.undo(to)? {
+    pub(crate) fn undo(&mut self, to: u64, tag: OpTag, done: &mut Vec<ReplicaReply>) -> Result<bool, UndoLogError> {
+        let mut undo_log = self.shared.undo_log.lock();
+        let request = match undo_log.undo(to)? {
             None => return Ok(false),
-            Some(Undo::Flush) => Ask { tag, part: Part::Flush, range: 0..0, data: Vec::new() },
-            Some(Undo::Restore(range, held)) => {
-                Ask { tag, part: Part::Copy { read: tag }, range: range.clone(), data: held.clone() }
+            Some(UndoStep::Flush) => ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() },
+            Some(UndoStep::Restore(range, old_data)) => {
+                ReplicaRequest { tag, op: ReplicaOp::Copy { read: tag }, range: range.clone(), data: old_data.clone() }
             }
         };
-        drop(tail);
-        self.begin(ask, done);
+        drop(undo_log);
+        self.begin(request, done);
         Ok(true)
     }
 
     /// Takes the result of the log's job. `true` if it has ended.
-    fn poll_log(&mut self, cx: &mut Context<'_>, done: &mut Vec<Done>) -> bool {
+    fn poll_log(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> bool {
         if self.job.is_none() && self.failed.is_none() {
-            match self.ledger.job() {
+            match self.activity.next_job() {
                 Ok(Some(job)) => {
                     let log = self.log.clone();
-                    self.job = Some(tokio::task::spawn_blocking(move || log.work(&job)));
+                    self.job = Some(tokio::task::spawn_blocking(move || log.run_job(&job)));
                 }
                 Ok(None) => {}
-                Err(error) => self.fail(format!("its marks cannot be written to its log: {error}"), done),
+                Err(error) => self.fail(format!("its dirty bitmaps cannot be written to its log: {error}"), done),
             }
         }
         let Some(job) = &mut self.job else { return false };
-        let Poll::Ready(worked) = Pin::new(job).poll(cx) else { return false };
+        let Poll::Ready(result) = Pin::new(job).poll(cx) else { return false };
         self.job = None;
-        match worked {
-            Ok(Worked { end, error, file }) => {
+        match result {
+            Ok(LogJobResult { status, error, file }) => {
                 self.log = file;
-                self.log_ended(end, error, done);
+                self.on_log_done(status, error, done);
             }
             // The job did not run, or its effect is unknown, because the runtime ends or the job panicked. The log
             // itself may be sound.
             Err(error) => {
-                let why = format!("it is unknown whether its log was written: {error}");
-                self.failed = Some(why.clone());
-                self.go_on(JobEnd::Failed, Some(&Failure::Io(why)), done);
+                let reason = format!("it is unknown whether its log was written: {error}");
+                self.failed = Some(reason.clone());
+                self.resume_waiters(LogJobStatus::Failed, Some(&ReplicaFailure::Io(reason)), done);
             }
         }
         true
     }
 
-    fn log_ended(&mut self, end: JobEnd, error: Option<std::io::Error>, done: &mut Vec<Done>) {
+    fn on_log_done(&mut self, end: LogJobStatus, error: Option<std::io::Error>, done: &mut Vec<ReplicaReply>) {
         let failure = match end {
-            JobEnd::Done => None,
-            JobEnd::Full => {
-                self.memory.shortage.begins();
-                Some(Failure::NoSpace)
+            LogJobStatus::Done => None,
+            LogJobStatus::Full => {
+                self.shared.space_backoff.start();
+                Some(ReplicaFailure::NoSpace)
             }
-            JobEnd::Failed => {
-                let said = error.map(|error| format!(": {error}")).unwrap_or_default();
-                let why = format!("writing its log failed{said}");
-                self.out_of_use(&why);
-                Some(Failure::Io(why))
+            LogJobStatus::Failed => {
+                let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+                let reason = format!("writing its log failed{cause}");
+                self.mark_failed(&reason);
+                Some(ReplicaFailure::Io(reason))
             }
         };
-        self.go_on(end, failure.as_ref(), done);
+        self.resume_waiters(end, failure.as_ref(), done);
     }
 
     /// Requests that waited for the job continue, or fail.
-    fn go_on(&mut self, end: JobEnd, failure: Option<&Failure>, done: &mut Vec<Done>) {
-        for who in self.ledger.ended(end) {
-            match (failure, std::mem::replace(&mut self.open[who].waits, Waits::Disk)) {
-                (None, Waits::Mark(ask)) => self.change(who, ask),
+    fn resume_waiters(&mut self, end: LogJobStatus, failure: Option<&ReplicaFailure>, done: &mut Vec<ReplicaReply>) {
+        for key in self.activity.finish_job(end) {
+            match (failure, std::mem::replace(&mut self.pending[key].stage, RequestStage::Disk)) {
+                (None, RequestStage::Mark(request)) => self.begin_write(key, request),
                 (
                     _,
-                    Waits::Disk | Waits::Digest(_) | Waits::Stable | Waits::Note | Waits::Mark(_) | Waits::Before(..),
+                    RequestStage::Disk
+                    | RequestStage::Digest(_)
+                    | RequestStage::Stable
+                    | RequestStage::LogSync
+                    | RequestStage::Mark(_)
+                    | RequestStage::OldData(..),
                 ) => {
-                    let Open { tag, .. } = self.open.remove(who);
-                    done.push(Done { tag, outcome: failure.map_or(Ok(Vec::new()), |failure| Err(failure.clone())) });
+                    let PendingRequest { tag, .. } = self.pending.remove(key);
+                    done.push(ReplicaReply {
+                        tag,
+                        outcome: failure.map_or(Ok(Vec::new()), |failure| Err(failure.clone())),
+                    });
                 }
             }
         }
     }
 
     /// No more extents can be marked: requests that wait for that fail.
-    fn fail(&mut self, why: String, done: &mut Vec<Done>) {
-        self.out_of_use(&why);
-        let waiting = self.open.iter().filter(|(_, open)| open.under_way == 0).map(|(who, _)| who);
-        for who in waiting.collect::<Vec<_>>() {
-            let Open { tag, .. } = self.open.remove(who);
-            done.push(Done { tag, outcome: Err(Failure::Io(why.clone())) });
+    fn fail(&mut self, reason: String, done: &mut Vec<ReplicaReply>) {
+        self.mark_failed(&reason);
+        let waiting = self.pending.iter().filter(|(_, pending)| pending.in_flight == 0).map(|(key, _)| key);
+        for key in waiting.collect::<Vec<_>>() {
+            let PendingRequest { tag, .. } = self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(reason.clone())) });
         }
     }
 
-    fn out_of_use(&mut self, why: &str) {
-        tracing::error!(log = ?self.log, why, "the replica is out of use");
-        self.failed = Some(format!("the replica is out of use: {why}; delete it, and make a copy of another"));
+    fn mark_failed(&mut self, why: &str) {
+        tracing::error!(log = ?self.log, why, "the replica has failed");
+        self.failed = Some(format!("the replica has failed: {why}; delete it, and copy another replica"));
         let (log, why) = (self.log.clone(), why.to_owned());
         // The owner of the log owns the replica: it is not opened again before the failure is recorded.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = log.mark_failed(&why) {
-                tracing::error!(%error, "cannot record the failure; it holds until the replica is closed");
+                tracing::error!(%error, "cannot record the failure; it is remembered only until the replica is closed");
             }
         });
     }
@@ -437,35 +466,44 @@ impl ReplicaServer {
 
 impl std::fmt::Debug for ReplicaServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReplicaServer").field("log", &self.log).field("open", &self.open.len()).finish_non_exhaustive()
+        f.debug_struct("ReplicaServer")
+            .field("log", &self.log)
+            .field("open", &self.pending.len())
+            .finish_non_exhaustive()
     }
 }
 
 /// Checks that there is data where it is needed, of the length of the range.
-fn check_data(ask: &Ask) -> Result<(), Failure> {
-    let wanted = match ask.part {
-        Part::Change { change: Change::Write, .. } | Part::Copy { .. } => ask.range.end - ask.range.start,
-        Part::Change { change: Change::Zero { .. } | Change::Trim, .. }
-        | Part::Read
-        | Part::Flush
-        | Part::Miss(_)
-        | Part::Regained(_)
-        | Part::Returned(_)
-        | Part::Welcome(_)
-        | Part::Settled(_)
-        | Part::Lacks(..)
-        | Part::Epoch(_)
-        | Part::Digest(_) => 0,
+fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
+    let wanted = match request.op {
+        ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. } => {
+            request.range.end - request.range.start
+        }
+        ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
+        | ReplicaOp::Read
+        | ReplicaOp::Flush
+        | ReplicaOp::RecordLeave(_)
+        | ReplicaOp::Resynced(_)
+        | ReplicaOp::RemoveBitmap(_)
+        | ReplicaOp::Joined(_)
+        | ReplicaOp::Settled(_)
+        | ReplicaOp::RecordMissing(..)
+        | ReplicaOp::Epoch(_)
+        | ReplicaOp::Digest(_) => 0,
     };
-    let bytes: u64 = ask.data.iter().map(|piece| u64::from(piece.bytes())).sum();
-    if bytes == wanted { Ok(()) } else { Err(Failure::Io(format!("{bytes} bytes of data for a range of {wanted}"))) }
+    let bytes: u64 = request.data.iter().map(|piece| u64::from(piece.bytes())).sum();
+    if bytes == wanted {
+        Ok(())
+    } else {
+        Err(ReplicaFailure::Io(format!("{bytes} bytes of data for a range of {wanted}")))
+    }
 }
 
-fn failure(error: &DiskError) -> Failure {
+fn failure(error: &DiskError) -> ReplicaFailure {
     match error {
-        DiskError::NoSpace { .. } => Failure::NoSpace,
-        DiskError::Fenced => Failure::Fenced,
-        DiskError::Io { source, .. } | DiskError::Failed { source } => Failure::Io(format!("{error}: {source}")),
-        DiskError::NotFast | DiskError::OutOfRange { .. } | DiskError::Closed => Failure::Io(error.to_string()),
+        DiskError::NoSpace { .. } => ReplicaFailure::NoSpace,
+        DiskError::Fenced => ReplicaFailure::Fenced,
+        DiskError::Io { source, .. } | DiskError::Failed { source } => ReplicaFailure::Io(format!("{error}: {source}")),
+        DiskError::NotFast | DiskError::OutOfRange { .. } | DiskError::Closed => ReplicaFailure::Io(error.to_string()),
     }
 }

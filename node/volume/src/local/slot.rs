@@ -7,41 +7,41 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use pollux_mirror::{Failure, Tag};
+use pollux_mirror::{OpTag, ReplicaFailure};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::server::ReplicaServer;
 use crate::{
-    claim::Claim,
-    client::{Ask, Done},
+    claim::ReplicaClaim,
+    client::{ReplicaReply, ReplicaRequest},
 };
 
-/// See the module's text.
+/// A session's revocable hold on a replica server.
 #[derive(Debug)]
 pub(crate) struct SessionSlot {
-    pub(crate) claim: Claim,
+    pub(crate) claim: ReplicaClaim,
     /// Runs the cleanup after a session has left.
     tasks: TaskTracker,
-    /// Lock order: the replica's registry entry, this, then the server's tail or shortage.
-    state: Mutex<State>,
+    /// Lock order: the replica's registry entry, this, then the server's undo log or space backoff.
+    state: Mutex<SlotState>,
 }
 
 #[derive(Debug)]
-enum State {
+enum SlotState {
     /// The session has the server. The waker tells it when it is taken.
-    Has { server: Box<ReplicaServer>, waker: Option<Waker> },
+    Active { server: Box<ReplicaServer>, waker: Option<Waker> },
     /// A newer generation has the server: everything is refused. These requests have not been answered yet.
-    Fenced(Vec<Tag>),
-    /// The session has ended; `told` once it knows.
-    Ended { why: String, told: bool },
+    Fenced(Vec<OpTag>),
+    /// The session has ended; `reported` once it knows.
+    Ended { reason: String, reported: bool },
     /// The session has left.
     Empty,
 }
 
 /// The reason why the server is taken from a session.
 #[derive(Debug, Clone)]
-pub(crate) enum Why {
+pub(crate) enum RevokeReason {
     /// A newer generation needs it.
     Fenced,
     /// Any other reason.
@@ -50,28 +50,33 @@ pub(crate) enum Why {
 
 /// The server was taken: the session is over.
 #[derive(Debug)]
-pub(crate) struct Taken {
-    pub(crate) why: String,
+pub(crate) struct SessionRevoked {
+    pub(crate) reason: String,
 }
 
 impl SessionSlot {
-    pub(crate) fn new(claim: Claim, server: Box<ReplicaServer>, tasks: TaskTracker) -> Arc<Self> {
-        Arc::new(Self { claim, tasks, state: Mutex::new(State::Has { server, waker: None }) })
+    pub(crate) fn new(claim: ReplicaClaim, server: Box<ReplicaServer>, tasks: TaskTracker) -> Arc<Self> {
+        Arc::new(Self { claim, tasks, state: Mutex::new(SlotState::Active { server, waker: None }) })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SlotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins the requests in the inbox, continues with all others, and appends results. `true` if there was anything
     /// to do.
-    pub(super) fn poll(&self, cx: &mut Context<'_>, inbox: &mut Vec<Ask>, done: &mut Vec<Done>) -> Result<bool, Taken> {
+    pub(super) fn poll(
+        &self,
+        cx: &mut Context<'_>,
+        inbox: &mut Vec<ReplicaRequest>,
+        done: &mut Vec<ReplicaReply>,
+    ) -> Result<bool, SessionRevoked> {
         let before = done.len();
         let mut state = self.state();
         match &mut *state {
-            State::Has { server, waker } => {
-                for ask in inbox.drain(..) {
-                    server.begin(ask, done);
+            SlotState::Active { server, waker } => {
+                for request in inbox.drain(..) {
+                    server.begin(request, done);
                 }
                 server.poll(cx, done);
                 match waker {
@@ -79,33 +84,33 @@ impl SessionSlot {
                     _ => *waker = Some(cx.waker().clone()),
                 }
             }
-            State::Fenced(tags) => {
-                let tags = tags.drain(..).chain(inbox.drain(..).map(|ask| ask.tag));
-                done.extend(tags.map(|tag| Done { tag, outcome: Err(Failure::Fenced) }));
+            SlotState::Fenced(tags) => {
+                let tags = tags.drain(..).chain(inbox.drain(..).map(|request| request.tag));
+                done.extend(tags.map(|tag| ReplicaReply { tag, outcome: Err(ReplicaFailure::Fenced) }));
             }
-            State::Ended { why, told } => {
+            SlotState::Ended { reason, reported } => {
                 inbox.clear();
-                if !mem::replace(told, true) {
-                    return Err(Taken { why: mem::take(why) });
+                if !mem::replace(reported, true) {
+                    return Err(SessionRevoked { reason: mem::take(reason) });
                 }
             }
-            State::Empty => unreachable!("who has left does not come back"),
+            SlotState::Empty => unreachable!("polled after the session left"),
         }
         Ok(done.len() > before)
     }
 
     /// Takes the server from the session, with its requests in flight, and wakes it. `None`: it has left, or it was
     /// taken before.
-    pub(crate) fn take(&self, why: Why) -> Option<Box<ReplicaServer>> {
+    pub(crate) fn take(&self, reason: RevokeReason) -> Option<Box<ReplicaServer>> {
         let mut state = self.state();
-        let next = match (&*state, why) {
-            (State::Has { server, .. }, Why::Fenced) => State::Fenced(server.tags()),
-            (State::Has { .. }, Why::Ended(why)) => State::Ended { why, told: false },
+        let next = match (&*state, reason) {
+            (SlotState::Active { server, .. }, RevokeReason::Fenced) => SlotState::Fenced(server.tags()),
+            (SlotState::Active { .. }, RevokeReason::Ended(reason)) => SlotState::Ended { reason, reported: false },
             // A newer session of the same generation took it, and now there is a newer generation.
-            (State::Ended { .. }, Why::Fenced) => State::Fenced(Vec::new()),
-            (State::Fenced(_) | State::Ended { .. } | State::Empty, _) => return None,
+            (SlotState::Ended { .. }, RevokeReason::Fenced) => SlotState::Fenced(Vec::new()),
+            (SlotState::Fenced(_) | SlotState::Ended { .. } | SlotState::Empty, _) => return None,
         };
-        let State::Has { server, waker } = mem::replace(&mut *state, next) else { return None };
+        let SlotState::Active { server, waker } = mem::replace(&mut *state, next) else { return None };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -117,9 +122,9 @@ impl SessionSlot {
     pub(super) fn leave(self: &Arc<Self>) {
         let mut state = self.state();
         match &*state {
-            State::Has { server, .. } if !server.is_idle() => {}
-            State::Has { .. } | State::Fenced(_) | State::Ended { .. } | State::Empty => {
-                let left = mem::replace(&mut *state, State::Empty);
+            SlotState::Active { server, .. } if !server.is_idle() => {}
+            SlotState::Active { .. } | SlotState::Fenced(_) | SlotState::Ended { .. } | SlotState::Empty => {
+                let left = mem::replace(&mut *state, SlotState::Empty);
                 drop(state);
                 drop(left);
                 return;
@@ -133,11 +138,11 @@ impl SessionSlot {
             poll_fn(move |cx| {
                 let mut done = Vec::new();
                 let mut state = slot.state();
-                let State::Has { server, waker } = &mut *state else { return Poll::Ready(()) };
+                let SlotState::Active { server, waker } = &mut *state else { return Poll::Ready(()) };
                 server.poll(cx, &mut done);
                 *waker = Some(cx.waker().clone());
                 if server.is_idle() {
-                    let left = mem::replace(&mut *state, State::Empty);
+                    let left = mem::replace(&mut *state, SlotState::Empty);
                     drop(state);
                     drop(left);
                     return Poll::Ready(());

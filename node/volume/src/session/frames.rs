@@ -1,30 +1,31 @@
-//! The protocol of a session's streams. Pure.
+//! Wire format of a replica session. Pure.
 //!
 //! ```text
-//! Ask, 32 bytes                                   End, 16 bytes
-//!  0  1 read, 2 write, 3 zeros, 4 zeros that       0  1 done, 2 no room, 3 failed: a text, 4 fenced,
-//!     may become a hole, 5 trim, 6 copy,              5 the session is over: a text, 6 a digest
-//!     7 flush, 8 note: a Note, 9 SHA-256,          1  zero
+//! Request, 32 bytes                               Reply, 16 bytes
+//!  0  1 read, 2 write, 3 zeros, 4 zeros that       0  1 done, 2 no space, 3 failed: a text, 4 fenced,
+//!     may become a hole, 5 trim, 6 copy,              5 session closed: a text, 6 a digest
+//!     7 flush, 8 metadata update, 9 SHA-256,       1  zero
 //!     10 BLAKE3
 //!  1  1: durable                                   2  number of pieces
 //!  2  number of pieces                             4  length of the data, text or digest, bytes
-//!  4  length of the data or note, bytes            8  tag
+//!  4  length of the data or update, bytes          8  tag
 //!  8  tag
 //! 16  offset, bytes
 //! 24  length of the range, bytes
 //!
 //! then 4 bytes for each piece: its length, with the highest bit set if it is zeros; then the data of the others, or
-//! the text, the note or the digest
+//! the text, the update or the digest
 //! ```
-//! Integers are little-endian. A frame that breaks a rule ends the session, because the start of the next one is then
-//! unknown.
+//! Integers are little-endian. A malformed frame ends the session, because the start of the next one is then unknown.
 
 use std::{collections::VecDeque, ops::Range};
 
 use bytes::{Bytes, BytesMut};
-use pollux_disk::{Buffer, Buffers, Piece, SECTOR_BYTES, TRANSFER_BYTES_MAX};
-use pollux_mirror::{Change, Digest, Epoch, Extents, Failure, Grains, Hash, Part, Tag};
-use pollux_wire::{id::ReplicaId, limits::Limit, record};
+use pollux_disk::{BufferPool, IoBuffer, ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX};
+use pollux_mirror::{
+    ChunkSet, Digest, EpochBoundary, ExtentSet, HashAlgorithm, OpTag, ReplicaFailure, ReplicaOp, WriteKind,
+};
+use pollux_wire::{id::ReplicaId, limits::SizeLimit, record};
 use serde::{Deserialize, Serialize};
 use zerocopy::{
     FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned,
@@ -32,7 +33,7 @@ use zerocopy::{
 };
 
 use crate::{
-    client::{Ask, Done},
+    client::{ReplicaReply, ReplicaRequest},
     digest::{self, DIGEST_BYTES},
 };
 
@@ -41,36 +42,36 @@ use crate::{
 pub(crate) const PIECES_MAX: usize = 4096;
 /// Maximum length of a text, in bytes; longer ones are cut.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Maximum length of a note.
-const NOTE: Limit = Limit::Control;
+/// Maximum length of a metadata update.
+const METADATA_LIMIT: SizeLimit = SizeLimit::Control;
 const ZEROES: u32 = 1 << 31;
 /// Number of chunks that are passed to a stream at a time.
-const CHUNKS_AT_ONCE: usize = 64;
+const SEND_BATCH_CHUNKS: usize = 64;
 
 /// The bytes violate the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the other side broke the protocol: {0}")]
-pub(crate) struct Malformed(&'static str);
+#[error("the peer violated the protocol: {0}")]
+pub(crate) struct MalformedFrame(&'static str);
 
-/// Information for a replica, about others and itself.
+/// An update to a replica's dirty map or epoch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-enum Note {
+enum MetadataUpdate {
     Miss(ReplicaId),
     Regained(ReplicaId),
     Returned(ReplicaId),
-    Welcome(Extents),
-    Settled(Extents),
-    Lacks(ReplicaId, Grains),
-    Epoch(Option<Epoch>),
+    Welcome(ExtentSet),
+    Settled(ExtentSet),
+    Lacks(ReplicaId, ChunkSet),
+    Epoch(Option<EpochBoundary>),
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-pub(crate) struct AskHeader {
+pub(crate) struct RequestHeader {
     kind: u8,
     durable: u8,
     pieces: U16,
-    rest: U32,
+    payload_len: U32,
     tag: U64,
     offset: U64,
     bytes: U64,
@@ -78,11 +79,11 @@ pub(crate) struct AskHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-pub(crate) struct EndHeader {
+pub(crate) struct ReplyHeader {
     outcome: u8,
     zero: u8,
     pieces: U16,
-    rest: U32,
+    payload_len: U32,
     tag: U64,
 }
 
@@ -93,7 +94,7 @@ const PUNCH: u8 = 4;
 const TRIM: u8 = 5;
 const COPY: u8 = 6;
 const FLUSH: u8 = 7;
-const NOTED: u8 = 8;
+const METADATA: u8 = 8;
 const SHA256: u8 = 9;
 const BLAKE3: u8 = 10;
 
@@ -101,11 +102,11 @@ const DONE: u8 = 1;
 const NO_SPACE: u8 = 2;
 const FAILED: u8 = 3;
 const FENCED: u8 = 4;
-const OVER: u8 = 5;
-const DIGESTED: u8 = 6;
+const CLOSED: u8 = 5;
+const DIGEST: u8 = 6;
 
 /// The fixed beginning of a frame.
-pub(crate) trait Header: Copy + FromBytes + IntoBytes + Immutable + KnownLayout {
+pub(crate) trait FrameHeader: Copy + FromBytes + IntoBytes + Immutable + KnownLayout {
     /// The frame that begins with this header.
     type Frame;
 
@@ -116,117 +117,119 @@ pub(crate) trait Header: Copy + FromBytes + IntoBytes + Immutable + KnownLayout 
     fn body_max(&self) -> usize;
 
     /// Builds the frame from its parts.
-    fn read(self, pieces: Vec<Piece>, body: &[u8]) -> Result<Self::Frame, Malformed>;
+    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<Self::Frame, MalformedFrame>;
 }
 
 /// A message from the replica's side.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
-    Of(Done),
+pub(crate) enum ReplyFrame {
+    Reply(ReplicaReply),
     /// The session is over, for this reason.
-    Over(String),
+    Closed(String),
 }
 
-impl Header for AskHeader {
-    type Frame = Ask;
+impl FrameHeader for RequestHeader {
+    type Frame = ReplicaRequest;
 
     fn sizes(&self) -> (usize, usize) {
-        (self.pieces.get().into(), self.rest.get() as usize)
+        (self.pieces.get().into(), self.payload_len.get() as usize)
     }
 
     fn body_max(&self) -> usize {
-        if self.kind == NOTED { NOTE.bytes() } else { 0 }
+        if self.kind == METADATA { METADATA_LIMIT.bytes() } else { 0 }
     }
 
-    fn read(self, data: Vec<Piece>, body: &[u8]) -> Result<Ask, Malformed> {
+    fn read(self, data: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaRequest, MalformedFrame> {
         let (start, bytes) = (self.offset.get(), self.bytes.get());
-        let end = start.checked_add(bytes).ok_or(Malformed("a range that overflows"))?;
+        let end = start.checked_add(bytes).ok_or(MalformedFrame("a range that overflows"))?;
         let durable = match self.durable {
             0 => false,
             1 if matches!(self.kind, WRITE | ZERO | PUNCH | TRIM) => true,
-            _ => return Err(Malformed("a durable ask of a kind that cannot be")),
+            _ => return Err(MalformedFrame("an invalid durable flag")),
         };
-        let change = |change| Part::Change { change, durable };
-        let part = match self.kind {
-            READ => Part::Read,
-            WRITE => change(Change::Write),
-            ZERO => change(Change::Zero { punch: false }),
-            PUNCH => change(Change::Zero { punch: true }),
-            TRIM => change(Change::Trim),
-            COPY => Part::Copy { read: Tag(0) },
-            FLUSH => Part::Flush,
-            SHA256 => Part::Digest(Hash::Sha256),
-            BLAKE3 => Part::Digest(Hash::Blake3),
-            NOTED => match record::decode(body, NOTE).map_err(|_| Malformed("a malformed note"))? {
-                Note::Miss(replica) => Part::Miss(replica),
-                Note::Regained(replica) => Part::Regained(replica),
-                Note::Returned(replica) => Part::Returned(replica),
-                Note::Welcome(extents) => Part::Welcome(extents),
-                Note::Settled(extents) => Part::Settled(extents),
-                Note::Lacks(replica, lacks) => Part::Lacks(replica, lacks),
-                Note::Epoch(epoch) => Part::Epoch(epoch),
-            },
-            _ => return Err(Malformed("an ask of an unknown kind")),
+        let change = |change| ReplicaOp::Modify { change, durable };
+        let op = match self.kind {
+            READ => ReplicaOp::Read,
+            WRITE => change(WriteKind::Write),
+            ZERO => change(WriteKind::Zero { punch: false }),
+            PUNCH => change(WriteKind::Zero { punch: true }),
+            TRIM => change(WriteKind::Trim),
+            COPY => ReplicaOp::Copy { read: OpTag(0) },
+            FLUSH => ReplicaOp::Flush,
+            SHA256 => ReplicaOp::Digest(HashAlgorithm::Sha256),
+            BLAKE3 => ReplicaOp::Digest(HashAlgorithm::Blake3),
+            METADATA => {
+                match record::decode(body, METADATA_LIMIT).map_err(|_| MalformedFrame("a malformed metadata update"))? {
+                    MetadataUpdate::Miss(replica) => ReplicaOp::RecordLeave(replica),
+                    MetadataUpdate::Regained(replica) => ReplicaOp::Resynced(replica),
+                    MetadataUpdate::Returned(replica) => ReplicaOp::RemoveBitmap(replica),
+                    MetadataUpdate::Welcome(extents) => ReplicaOp::Joined(extents),
+                    MetadataUpdate::Settled(extents) => ReplicaOp::Settled(extents),
+                    MetadataUpdate::Lacks(replica, missing) => ReplicaOp::RecordMissing(replica, missing),
+                    MetadataUpdate::Epoch(epoch) => ReplicaOp::Epoch(epoch),
+                }
+            }
+            _ => return Err(MalformedFrame("an unknown request type")),
         };
         let written = if matches!(self.kind, WRITE | COPY) { bytes } else { 0 };
         if length(&data) != written {
-            return Err(Malformed("data that is not as long as its range"));
+            return Err(MalformedFrame("data length does not match the range"));
         }
         if matches!(self.kind, READ | SHA256 | BLAKE3) && bytes > u64::from(TRANSFER_BYTES_MAX) {
-            return Err(Malformed("a read above the maximum length"));
+            return Err(MalformedFrame("a read above the maximum length"));
         }
-        Ok(Ask { tag: Tag(self.tag.get()), part, range: start..end, data })
+        Ok(ReplicaRequest { tag: OpTag(self.tag.get()), op, range: start..end, data })
     }
 }
 
-impl Header for EndHeader {
-    type Frame = End;
+impl FrameHeader for ReplyHeader {
+    type Frame = ReplyFrame;
 
     fn sizes(&self) -> (usize, usize) {
-        (self.pieces.get().into(), self.rest.get() as usize)
+        (self.pieces.get().into(), self.payload_len.get() as usize)
     }
 
     fn body_max(&self) -> usize {
         match self.outcome {
-            FAILED | OVER => TEXT_BYTES_MAX,
-            DIGESTED => DIGEST_BYTES,
+            FAILED | CLOSED => TEXT_BYTES_MAX,
+            DIGEST => DIGEST_BYTES,
             _ => 0,
         }
     }
 
-    fn read(self, pieces: Vec<Piece>, body: &[u8]) -> Result<End, Malformed> {
+    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<ReplyFrame, MalformedFrame> {
         if self.zero != 0 {
-            return Err(Malformed("an end with unused fields set"));
+            return Err(MalformedFrame("a reply with reserved fields set"));
         }
         if self.outcome != DONE && !pieces.is_empty() {
-            return Err(Malformed("an end with both a failure and data"));
+            return Err(MalformedFrame("a reply with both a failure and data"));
         }
         let text = || String::from_utf8_lossy(body).into_owned();
         let outcome = match self.outcome {
             DONE => Ok(pieces),
-            DIGESTED if body.len() == DIGEST_BYTES => Ok(vec![Piece::Data(Bytes::copy_from_slice(body))]),
-            NO_SPACE => Err(Failure::NoSpace),
-            FAILED => Err(Failure::Io(text())),
-            FENCED => Err(Failure::Fenced),
-            OVER => return Ok(End::Over(text())),
-            _ => return Err(Malformed("an end of an unknown kind")),
+            DIGEST if body.len() == DIGEST_BYTES => Ok(vec![ReadSegment::Data(Bytes::copy_from_slice(body))]),
+            NO_SPACE => Err(ReplicaFailure::NoSpace),
+            FAILED => Err(ReplicaFailure::Io(text())),
+            FENCED => Err(ReplicaFailure::Fenced),
+            CLOSED => return Ok(ReplyFrame::Closed(text())),
+            _ => return Err(MalformedFrame("an unknown reply type")),
         };
-        Ok(End::Of(Done { tag: Tag(self.tag.get()), outcome }))
+        Ok(ReplyFrame::Reply(ReplicaReply { tag: OpTag(self.tag.get()), outcome }))
     }
 }
 
-pub(crate) fn length(pieces: &[Piece]) -> u64 {
+pub(crate) fn length(pieces: &[ReadSegment]) -> u64 {
     pieces.iter().map(|piece| u64::from(piece.bytes())).sum()
 }
 
 /// The queue of data to send, in order.
 #[derive(Debug, Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct SendQueue {
     chunks: VecDeque<Bytes>,
     bytes: usize,
 }
 
-impl Outgoing {
+impl SendQueue {
     fn push(&mut self, chunk: Bytes) {
         self.bytes += chunk.len();
         self.chunks.push_back(chunk);
@@ -244,8 +247,8 @@ impl Outgoing {
     /// Sends some of the front: `send` returns the number of chunks sent, and shortens a partly sent one.
     pub(crate) fn send<E>(&mut self, send: impl FnOnce(&mut [Bytes]) -> Result<usize, E>) -> Result<(), E> {
         let chunks = self.chunks.make_contiguous();
-        let most = chunks.len().min(CHUNKS_AT_ONCE);
-        let some = &mut chunks[..most];
+        let max = chunks.len().min(SEND_BATCH_CHUNKS);
+        let some = &mut chunks[..max];
         let bytes = |chunks: &[Bytes]| chunks.iter().map(Bytes::len).sum::<usize>();
         let before = bytes(some);
         let sent = send(some)?;
@@ -257,55 +260,55 @@ impl Outgoing {
 
 /// Encodes frames as chunks, to be sent in order.
 #[derive(Debug, Default)]
-pub(crate) struct Encoder {
+pub(crate) struct FrameEncoder {
     /// Buffer for everything but data.
     scratch: BytesMut,
 }
 
-impl Encoder {
-    /// Appends an ask.
+impl FrameEncoder {
+    /// Appends a request.
     ///
     /// # Errors
     /// If it does not fit into a frame.
-    pub(crate) fn ask(&mut self, ask: Ask, out: &mut Outgoing) -> Result<(), Failure> {
-        let Ask { tag, part, range: Range { start, end }, data } = ask;
+    pub(crate) fn request(&mut self, request: ReplicaRequest, out: &mut SendQueue) -> Result<(), ReplicaFailure> {
+        let ReplicaRequest { tag, op, range: Range { start, end }, data } = request;
         let mut durably = false;
-        let mut note = None;
-        let mut noted = |what| {
-            note = Some(what);
-            NOTED
+        let mut update = None;
+        let mut metadata = |what| {
+            update = Some(what);
+            METADATA
         };
-        let kind = match part {
-            Part::Read => READ,
-            Part::Change { change, durable } => {
+        let kind = match op {
+            ReplicaOp::Read => READ,
+            ReplicaOp::Modify { change, durable } => {
                 durably = durable;
                 match change {
-                    Change::Write => WRITE,
-                    Change::Zero { punch: false } => ZERO,
-                    Change::Zero { punch: true } => PUNCH,
-                    Change::Trim => TRIM,
+                    WriteKind::Write => WRITE,
+                    WriteKind::Zero { punch: false } => ZERO,
+                    WriteKind::Zero { punch: true } => PUNCH,
+                    WriteKind::Trim => TRIM,
                 }
             }
-            Part::Copy { .. } => COPY,
-            Part::Flush => FLUSH,
-            Part::Digest(Hash::Sha256) => SHA256,
-            Part::Digest(Hash::Blake3) => BLAKE3,
-            Part::Miss(replica) => noted(Note::Miss(replica)),
-            Part::Regained(replica) => noted(Note::Regained(replica)),
-            Part::Returned(replica) => noted(Note::Returned(replica)),
-            Part::Welcome(extents) => noted(Note::Welcome(extents)),
-            Part::Settled(extents) => noted(Note::Settled(extents)),
-            Part::Lacks(replica, lacks) => noted(Note::Lacks(replica, lacks)),
-            Part::Epoch(epoch) => noted(Note::Epoch(epoch)),
+            ReplicaOp::Copy { .. } => COPY,
+            ReplicaOp::Flush => FLUSH,
+            ReplicaOp::Digest(HashAlgorithm::Sha256) => SHA256,
+            ReplicaOp::Digest(HashAlgorithm::Blake3) => BLAKE3,
+            ReplicaOp::RecordLeave(replica) => metadata(MetadataUpdate::Miss(replica)),
+            ReplicaOp::Resynced(replica) => metadata(MetadataUpdate::Regained(replica)),
+            ReplicaOp::RemoveBitmap(replica) => metadata(MetadataUpdate::Returned(replica)),
+            ReplicaOp::Joined(extents) => metadata(MetadataUpdate::Welcome(extents)),
+            ReplicaOp::Settled(extents) => metadata(MetadataUpdate::Settled(extents)),
+            ReplicaOp::RecordMissing(replica, missing) => metadata(MetadataUpdate::Lacks(replica, missing)),
+            ReplicaOp::Epoch(epoch) => metadata(MetadataUpdate::Epoch(epoch)),
         };
-        let body = note.map(|note| record::encode(&note, NOTE)).transpose();
-        let body = body.map_err(|error| Failure::Io(error.to_string()))?.unwrap_or_default();
-        let (pieces, rest) = sizes(&data, &body)?;
-        let header = AskHeader {
+        let body = update.map(|update| record::encode(&update, METADATA_LIMIT)).transpose();
+        let body = body.map_err(|error| ReplicaFailure::Io(error.to_string()))?.unwrap_or_default();
+        let (pieces, payload_len) = sizes(&data, &body)?;
+        let header = RequestHeader {
             kind,
             durable: durably.into(),
             pieces,
-            rest,
+            payload_len,
             tag: U64::new(tag.0),
             offset: U64::new(start),
             bytes: U64::new(end.saturating_sub(start)),
@@ -314,64 +317,66 @@ impl Encoder {
         Ok(())
     }
 
-    /// Appends the end of an ask.
-    pub(crate) fn end(&mut self, done: Done, out: &mut Outgoing) {
+    /// Appends a reply.
+    pub(crate) fn reply(&mut self, done: ReplicaReply, out: &mut SendQueue) {
         let tag = done.tag;
         if let Ok(pieces) = &done.outcome
-            && let Some(Digest(bytes)) = digest::read(pieces)
+            && let Some(Digest(bytes)) = digest::decode(pieces)
         {
-            let rest = U32::new(u32::try_from(bytes.len()).expect("a digest is short"));
-            return self.ended(DIGESTED, tag, (U16::ZERO, rest), Vec::new(), &bytes, out);
+            let payload_len = U32::new(u32::try_from(bytes.len()).expect("a digest is short"));
+            return self.reply_frame(DIGEST, tag, (U16::ZERO, payload_len), Vec::new(), &bytes, out);
         }
         match done.outcome {
             Ok(data) => match sizes(&data, &[]) {
-                Ok(sizes) => self.ended(DONE, tag, sizes, data, &[], out),
+                Ok(sizes) => self.reply_frame(DONE, tag, sizes, data, &[], out),
                 Err(failure) => self.text(FAILED, tag, &failure.to_string(), out),
             },
-            Err(Failure::NoSpace) => self.text(NO_SPACE, tag, "", out),
-            Err(Failure::Fenced) => self.text(FENCED, tag, "", out),
-            Err(failure @ (Failure::Io(_) | Failure::Silent(_))) => self.text(FAILED, tag, &failure.to_string(), out),
+            Err(ReplicaFailure::NoSpace) => self.text(NO_SPACE, tag, "", out),
+            Err(ReplicaFailure::Fenced) => self.text(FENCED, tag, "", out),
+            Err(failure @ (ReplicaFailure::Io(_) | ReplicaFailure::Timeout(_))) => {
+                self.text(FAILED, tag, &failure.to_string(), out)
+            }
         }
     }
 
     /// Appends the end of the session.
-    pub(crate) fn over(&mut self, why: &str, out: &mut Outgoing) {
-        self.text(OVER, Tag(0), why, out);
+    pub(crate) fn close(&mut self, reason: &str, out: &mut SendQueue) {
+        self.text(CLOSED, OpTag(0), reason, out);
     }
 
-    fn text(&mut self, outcome: u8, tag: Tag, text: &str, out: &mut Outgoing) {
+    fn text(&mut self, outcome: u8, tag: OpTag, text: &str, out: &mut SendQueue) {
         let mut end = text.len().min(TEXT_BYTES_MAX);
         while !text.is_char_boundary(end) {
             end -= 1;
         }
         let text = &text.as_bytes()[..end];
-        let rest = U32::new(u32::try_from(text.len()).expect("it was cut"));
-        self.ended(outcome, tag, (U16::ZERO, rest), Vec::new(), text, out);
+        let payload_len = U32::new(u32::try_from(text.len()).expect("it was cut"));
+        self.reply_frame(outcome, tag, (U16::ZERO, payload_len), Vec::new(), text, out);
     }
 
-    fn ended(
+    fn reply_frame(
         &mut self,
         outcome: u8,
-        tag: Tag,
-        (pieces, rest): (U16, U32),
-        data: Vec<Piece>,
+        tag: OpTag,
+        (pieces, payload_len): (U16, U32),
+        data: Vec<ReadSegment>,
         body: &[u8],
-        out: &mut Outgoing,
+        out: &mut SendQueue,
     ) {
-        let header = EndHeader { outcome, zero: 0, pieces, rest, tag: U64::new(tag.0) };
+        let header = ReplyHeader { outcome, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
         self.frame(header.as_bytes(), data, body, out);
     }
 
-    fn frame(&mut self, header: &[u8], data: Vec<Piece>, body: &[u8], out: &mut Outgoing) {
+    fn frame(&mut self, header: &[u8], data: Vec<ReadSegment>, body: &[u8], out: &mut SendQueue) {
         self.scratch.extend_from_slice(header);
         for piece in &data {
-            let zeroes = if matches!(piece, Piece::Zeroes(_)) { ZEROES } else { 0 };
+            let zeroes = if matches!(piece, ReadSegment::Zeroes(_)) { ZEROES } else { 0 };
             self.scratch.extend_from_slice(&(piece.bytes() | zeroes).to_le_bytes());
         }
         self.scratch.extend_from_slice(body);
         out.push(self.scratch.split().freeze());
         for piece in data {
-            if let Piece::Data(data) = piece {
+            if let ReadSegment::Data(data) = piece {
                 out.push(data);
             }
         }
@@ -379,45 +384,48 @@ impl Encoder {
 }
 
 /// The header fields for the pieces and the body, of which at most one is present.
-fn sizes(data: &[Piece], body: &[u8]) -> Result<(U16, U32), Failure> {
-    let rest = if data.is_empty() { body.len() as u64 } else { data_bytes(data) };
-    let (pieces, rest_bytes) = (u16::try_from(data.len()), u32::try_from(rest));
+fn sizes(data: &[ReadSegment], body: &[u8]) -> Result<(U16, U32), ReplicaFailure> {
+    let payload_len = if data.is_empty() { body.len() as u64 } else { data_bytes(data) };
+    let (pieces, rest_bytes) = (u16::try_from(data.len()), u32::try_from(payload_len));
     match (pieces, rest_bytes) {
-        (Ok(pieces), Ok(rest)) if usize::from(pieces) <= PIECES_MAX && rest <= TRANSFER_BYTES_MAX => {
-            Ok((U16::new(pieces), U32::new(rest)))
+        (Ok(pieces), Ok(payload_len)) if usize::from(pieces) <= PIECES_MAX && payload_len <= TRANSFER_BYTES_MAX => {
+            Ok((U16::new(pieces), U32::new(payload_len)))
         }
-        _ => Err(Failure::Io(format!("{rest} bytes in {} pieces are too many for one message", data.len()))),
+        _ => Err(ReplicaFailure::Io(format!(
+            "{payload_len} bytes in {} pieces are too many for one message",
+            data.len()
+        ))),
     }
 }
 
-fn data_bytes(pieces: &[Piece]) -> u64 {
-    let data = |piece: &Piece| if let Piece::Data(data) = piece { data.len() as u64 } else { 0 };
+fn data_bytes(pieces: &[ReadSegment]) -> u64 {
+    let data = |piece: &ReadSegment| if let ReadSegment::Data(data) = piece { data.len() as u64 } else { 0 };
     pieces.iter().map(data).sum()
 }
 
 /// Decodes frames from chunks.
-pub(crate) struct Decoder<H> {
-    chunks: Chunks,
-    buffers: Buffers,
-    stage: Stage<H>,
+pub(crate) struct FrameDecoder<H> {
+    chunks: RecvBuffer,
+    buffers: BufferPool,
+    stage: DecodeStage<H>,
 }
 
-enum Stage<H> {
-    Header,
+enum DecodeStage<H> {
+    FrameHeader,
     Table(H),
     /// The lengths of the pieces are known, and their data is being read; `filling` is a partly filled buffer.
     Data {
         header: H,
         table: Vec<u32>,
-        pieces: Vec<Piece>,
-        filling: Option<(Buffer, usize)>,
+        pieces: Vec<ReadSegment>,
+        filling: Option<(IoBuffer, usize)>,
     },
     Body(H),
 }
 
-impl<H: Header> Decoder<H> {
-    pub(crate) fn new(buffers: Buffers) -> Self {
-        Self { chunks: Chunks::default(), buffers, stage: Stage::Header }
+impl<H: FrameHeader> FrameDecoder<H> {
+    pub(crate) fn new(buffers: BufferPool) -> Self {
+        Self { chunks: RecvBuffer::default(), buffers, stage: DecodeStage::FrameHeader }
     }
 
     /// Adds a chunk.
@@ -429,44 +437,44 @@ impl<H: Header> Decoder<H> {
     }
 
     /// The next frame, if it is complete.
-    pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, Malformed> {
+    pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, MalformedFrame> {
         loop {
-            match std::mem::replace(&mut self.stage, Stage::Header) {
-                Stage::Header => {
+            match std::mem::replace(&mut self.stage, DecodeStage::FrameHeader) {
+                DecodeStage::FrameHeader => {
                     let mut header = H::new_zeroed();
                     if !self.chunks.read(header.as_mut_bytes()) {
                         return Ok(None);
                     }
-                    let (pieces, rest) = header.sizes();
-                    let most = if pieces > 0 { TRANSFER_BYTES_MAX as usize } else { header.body_max() };
-                    if pieces > PIECES_MAX || rest > most {
-                        return Err(Malformed("a message above the maximum length"));
+                    let (pieces, payload_len) = header.sizes();
+                    let max = if pieces > 0 { TRANSFER_BYTES_MAX as usize } else { header.body_max() };
+                    if pieces > PIECES_MAX || payload_len > max {
+                        return Err(MalformedFrame("a message above the maximum length"));
                     }
-                    self.stage = if pieces > 0 { Stage::Table(header) } else { Stage::Body(header) };
+                    self.stage = if pieces > 0 { DecodeStage::Table(header) } else { DecodeStage::Body(header) };
                 }
-                Stage::Table(header) => {
-                    let (count, rest) = header.sizes();
+                DecodeStage::Table(header) => {
+                    let (count, payload_len) = header.sizes();
                     let mut bytes = vec![0; count * 4];
                     if !self.chunks.read(&mut bytes) {
-                        self.stage = Stage::Table(header);
+                        self.stage = DecodeStage::Table(header);
                         return Ok(None);
                     }
                     // Reversed, so that the next one can be popped.
                     let (entries, _) = bytes.as_chunks::<4>();
                     let table: Vec<u32> = entries.iter().rev().map(|entry| u32::from_le_bytes(*entry)).collect();
-                    check_table(&table, rest)?;
+                    check_table(&table, payload_len)?;
                     let pieces = Vec::with_capacity(count);
-                    self.stage = Stage::Data { header, table, pieces, filling: None };
+                    self.stage = DecodeStage::Data { header, table, pieces, filling: None };
                 }
-                Stage::Data { header, mut table, mut pieces, mut filling } => {
+                DecodeStage::Data { header, mut table, mut pieces, mut filling } => {
                     while let Some(entry) = table.last() {
                         let piece = if entry & ZEROES != 0 {
-                            Some(Piece::Zeroes(entry & !ZEROES))
+                            Some(ReadSegment::Zeroes(entry & !ZEROES))
                         } else {
-                            self.chunks.piece(*entry as usize, &self.buffers, &mut filling).map(Piece::Data)
+                            self.chunks.piece(*entry as usize, &self.buffers, &mut filling).map(ReadSegment::Data)
                         };
                         let Some(piece) = piece else {
-                            self.stage = Stage::Data { header, table, pieces, filling };
+                            self.stage = DecodeStage::Data { header, table, pieces, filling };
                             return Ok(None);
                         };
                         pieces.push(piece);
@@ -474,13 +482,13 @@ impl<H: Header> Decoder<H> {
                     }
                     return header.read(pieces, &[]).map(Some);
                 }
-                Stage::Body(header) => {
-                    let (_, rest) = header.sizes();
-                    if self.chunks.bytes < rest {
-                        self.stage = Stage::Body(header);
+                DecodeStage::Body(header) => {
+                    let (_, payload_len) = header.sizes();
+                    if self.chunks.bytes < payload_len {
+                        self.stage = DecodeStage::Body(header);
                         return Ok(None);
                     }
-                    let mut body = vec![0; rest];
+                    let mut body = vec![0; payload_len];
                     self.chunks.read(&mut body);
                     return header.read(Vec::new(), &body).map(Some);
                 }
@@ -490,26 +498,26 @@ impl<H: Header> Decoder<H> {
 }
 
 /// Checks that the pieces are whole sectors, not too many, and as long as the data.
-fn check_table(table: &[u32], rest: usize) -> Result<(), Malformed> {
+fn check_table(table: &[u32], payload_len: usize) -> Result<(), MalformedFrame> {
     let bytes = |entry: &u32| u64::from(entry & !ZEROES);
     if table.iter().any(|entry| bytes(entry) == 0 || !bytes(entry).is_multiple_of(u64::from(SECTOR_BYTES))) {
-        return Err(Malformed("a piece that is not whole sectors"));
+        return Err(MalformedFrame("a segment that is not sector-aligned"));
     }
     if table.iter().map(bytes).sum::<u64>() > u64::from(TRANSFER_BYTES_MAX) {
-        return Err(Malformed("more bytes than one transfer may have"));
+        return Err(MalformedFrame("more bytes than one transfer may have"));
     }
     let data: u64 = table.iter().filter(|entry| *entry & ZEROES == 0).map(bytes).sum();
-    if data == rest as u64 { Ok(()) } else { Err(Malformed("data that is not as long as its pieces")) }
+    if data == payload_len as u64 { Ok(()) } else { Err(MalformedFrame("data length does not match the segments")) }
 }
 
 /// Received bytes, in order.
 #[derive(Debug, Default)]
-struct Chunks {
+struct RecvBuffer {
     queue: VecDeque<Bytes>,
     bytes: usize,
 }
 
-impl Chunks {
+impl RecvBuffer {
     /// Fills `out`, if there are enough bytes.
     fn read(&mut self, out: &mut [u8]) -> bool {
         if self.bytes < out.len() {
@@ -526,8 +534,8 @@ impl Chunks {
     fn read_some(&mut self, out: &mut [u8]) -> usize {
         let Some(first) = self.queue.front_mut() else { return 0 };
         let count = first.len().min(out.len());
-        let part = first.split_to(count);
-        out[..count].copy_from_slice(&part);
+        let op = first.split_to(count);
+        out[..count].copy_from_slice(&op);
         self.bytes -= count;
         if first.is_empty() {
             self.queue.pop_front();
@@ -537,7 +545,7 @@ impl Chunks {
 
     /// Takes this many bytes as one piece, without copying if they arrived in one chunk. `filling` keeps a partly
     /// filled buffer.
-    fn piece(&mut self, bytes: usize, buffers: &Buffers, filling: &mut Option<(Buffer, usize)>) -> Option<Bytes> {
+    fn piece(&mut self, bytes: usize, buffers: &BufferPool, filling: &mut Option<(IoBuffer, usize)>) -> Option<Bytes> {
         if filling.is_none()
             && let Some(first) = self.queue.front_mut()
             && first.len() >= bytes

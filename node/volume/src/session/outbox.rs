@@ -1,14 +1,14 @@
-//! Sends the queue as the stream accepts it.
+//! Writes queued frames to a stream without blocking.
 
 use std::task::{Context, Poll};
 
 use pollux_link::{SendStream, StreamError};
 
-use super::frames::Outgoing;
+use super::frames::SendQueue;
 
 /// Sends as much as the stream accepts now. `true` if that was anything.
-pub(super) fn send(out: &mut Outgoing, cx: &mut Context<'_>, stream: &mut SendStream) -> Result<bool, StreamError> {
-    let (mut moved, mut pending) = (false, false);
+pub(super) fn send(out: &mut SendQueue, cx: &mut Context<'_>, stream: &mut SendStream) -> Result<bool, StreamError> {
+    let (mut progress, mut pending) = (false, false);
     while out.bytes() > 0 && !pending {
         out.send(|chunks| match stream.poll_send(cx, chunks) {
             Poll::Pending => {
@@ -16,10 +16,10 @@ pub(super) fn send(out: &mut Outgoing, cx: &mut Context<'_>, stream: &mut SendSt
                 Ok(0)
             }
             Poll::Ready(sent) => {
-                moved = true;
+                progress = true;
                 sent
             }
         })?;
     }
-    Ok(moved)
+    Ok(progress)
 }

@@ -1,4 +1,4 @@
-//! The replica's end of a session.
+//! The server side of a replica session.
 
 use std::{
     collections::HashMap,
@@ -7,20 +7,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::Buffers;
-use pollux_link::{Peer, RecvStream, SendStream, StreamError};
-use pollux_mirror::{Part, Tag};
-use pollux_wire::{codec, id::Owner, limits::Limit, record};
+use pollux_disk::BufferPool;
+use pollux_link::{RecvStream, SendStream, StreamError, VerifiedPeer};
+use pollux_mirror::{OpTag, ReplicaOp};
+use pollux_wire::{codec, id::Owner, limits::SizeLimit, record};
 use tokio::time::timeout;
 
 use super::{
-    Answer, BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_MAX, Open, REQUESTS_IN_FLIGHT_MAX,
-    frames::{AskHeader, Decoder, Encoder, Malformed, Outgoing, length},
+    BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_TIMEOUT, OpenRequest, OpenResponse, REQUESTS_IN_FLIGHT_MAX,
+    frames::{FrameDecoder, FrameEncoder, MalformedFrame, RequestHeader, SendQueue, length},
     outbox,
 };
 use crate::{
-    claim::{Claim, Door, Opened},
-    client::{Ask, Broken, Done, ReplicaClient},
+    claim::{OpenedSession, ReplicaClaim, SessionAuthorizer},
+    client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost},
     local::LocalReplica,
     refusal::Refusal,
     registry::ReplicaRegistry,
@@ -30,14 +30,14 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub enum SessionEnd {
     /// The other side left.
-    #[error("the other side left")]
-    Left,
+    #[error("the peer disconnected")]
+    Disconnected,
     /// It was refused.
     #[error("refused: {0}")]
     Refused(Refusal),
     /// Its first message cannot be decoded.
-    #[error("the session's beginning cannot be read")]
-    Greeting(#[source] codec::DecodeError),
+    #[error("cannot decode the session header")]
+    Handshake(#[source] codec::DecodeError),
     /// A later message violates the protocol.
     #[error("{0}")]
     Malformed(String),
@@ -46,48 +46,53 @@ pub enum SessionEnd {
     Stream(#[from] StreamError),
     /// A newer session took the replica.
     #[error("{0}")]
-    Taken(Broken),
+    Revoked(SessionLost),
 }
 
 /// Serves a session that `peer` has opened with this `header`, until it ends. Runs on the stream's task.
 pub async fn serve(
     registry: &ReplicaRegistry,
-    door: &dyn Door,
-    peer: &Peer,
+    authorizer: &dyn SessionAuthorizer,
+    peer: &VerifiedPeer,
     header: &Bytes,
     mut send: SendStream,
     recv: RecvStream,
 ) -> SessionEnd {
-    let claim = match record::decode::<Open>(header, Limit::Small) {
-        Ok(Open { volume, replica, generation, incarnation, session, size }) => {
-            Claim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
+    let claim = match record::decode::<OpenRequest>(header, SizeLimit::Small) {
+        Ok(OpenRequest { volume, replica, generation, incarnation, session, size }) => {
+            ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
         }
-        Err(error) => return SessionEnd::Greeting(error),
+        Err(error) => return SessionEnd::Handshake(error),
     };
-    let opened = timeout(OPEN_MAX, open(registry, door, peer, &claim)).await.unwrap_or_else(|_| {
-        let why = format!("requests of the previous session are still in flight after {} s", OPEN_MAX.as_secs());
+    let opened = timeout(OPEN_TIMEOUT, open(registry, authorizer, peer, &claim)).await.unwrap_or_else(|_| {
+        let why = format!("requests of the previous session are still in flight after {} s", OPEN_TIMEOUT.as_secs());
         Err(Refusal::Unavailable { replica: claim.replica, why })
     });
     match opened {
-        Ok(Opened { client, report, boot, written }) => {
-            if let Err(error) = say(&mut send, &Answer::Opened { report, boot, written, blake3: true }).await {
+        Ok(OpenedSession { client, dirty_map, boot_id, written }) => {
+            if let Err(error) = send_response(
+                &mut send,
+                &OpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true },
+            )
+            .await
+            {
                 return SessionEnd::Stream(error);
             }
-            let mut session = Session::new(client, send, recv);
-            let end = poll_fn(|cx| session.turn(cx)).await;
-            session.say_goodbye(&end).await;
+            let mut session = ServerSession::new(client, send, recv);
+            let end = poll_fn(|cx| session.poll_io(cx)).await;
+            session.send_close(&end).await;
             end
         }
         Err(refusal) => {
             tracing::info!(peer = %peer.node, replica = %claim.replica, %refusal, "refused a session with a replica");
-            let saying = async {
-                say(&mut send, &Answer::Refused(refusal.clone())).await?;
+            let sending = async {
+                send_response(&mut send, &OpenResponse::Refused(refusal.clone())).await?;
                 send.finish()?;
                 // Dropping the stream would discard the answer.
-                send.delivered().await
+                send.wait_delivered().await
             };
             // A peer that does not listen notices when the stream closes.
-            let _ = timeout(OPEN_MAX, saying).await;
+            let _ = timeout(OPEN_TIMEOUT, sending).await;
             SessionEnd::Refused(refusal)
         }
     }
@@ -95,43 +100,44 @@ pub async fn serve(
 
 async fn open(
     registry: &ReplicaRegistry,
-    door: &dyn Door,
-    peer: &Peer,
-    claim: &Claim,
-) -> Result<Opened<LocalReplica>, Refusal> {
-    let place = door.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why: why.to_string() })?;
-    registry.open(claim, &place).await
+    authorizer: &dyn SessionAuthorizer,
+    peer: &VerifiedPeer,
+    claim: &ReplicaClaim,
+) -> Result<OpenedSession<LocalReplica>, Refusal> {
+    let location =
+        authorizer.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why: why.to_string() })?;
+    registry.open(claim, &location).await
 }
 
-async fn say(send: &mut SendStream, answer: &Answer) -> Result<(), StreamError> {
-    let body = record::encode(answer, Limit::State).map_err(|_| StreamError::Closed)?;
+async fn send_response(send: &mut SendStream, response: &OpenResponse) -> Result<(), StreamError> {
+    let body = record::encode(response, SizeLimit::State).map_err(|_| StreamError::Closed)?;
     let bytes = u32::try_from(body.len()).map_err(|_| StreamError::Closed)?;
     send.send(Bytes::copy_from_slice(&bytes.to_le_bytes())).await?;
     send.send(Bytes::from(body)).await
 }
 
-struct Session {
+struct ServerSession {
     replica: LocalReplica,
     send: SendStream,
     recv: RecvStream,
-    decoder: Decoder<AskHeader>,
-    encoder: Encoder,
-    out: Outgoing,
-    /// Bytes of data of each ask in flight.
-    in_flight: HashMap<Tag, usize>,
+    decoder: FrameDecoder<RequestHeader>,
+    encoder: FrameEncoder,
+    out: SendQueue,
+    /// Bytes of data of each request in flight.
+    in_flight: HashMap<OpTag, usize>,
     bytes: usize,
-    done: Vec<Done>,
+    done: Vec<ReplicaReply>,
 }
 
-impl Session {
+impl ServerSession {
     fn new(replica: LocalReplica, send: SendStream, recv: RecvStream) -> Self {
         Self {
             replica,
             send,
             recv,
-            decoder: Decoder::new(Buffers::default()),
-            encoder: Encoder::default(),
-            out: Outgoing::default(),
+            decoder: FrameDecoder::new(BufferPool::default()),
+            encoder: FrameEncoder::default(),
+            out: SendQueue::default(),
             in_flight: HashMap::new(),
             bytes: 0,
             done: Vec::new(),
@@ -139,12 +145,12 @@ impl Session {
     }
 
     /// Does everything that can be done now.
-    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<SessionEnd> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<SessionEnd> {
         loop {
-            let moved = self
-                .take(cx)
+            let progress = self
+                .read_requests(cx)
                 .and_then(|taken| Ok(taken | self.complete(cx)? | outbox::send(&mut self.out, cx, &mut self.send)?));
-            match moved {
+            match progress {
                 Ok(true) => {}
                 Ok(false) => return Poll::Pending,
                 Err(end) => return Poll::Ready(end),
@@ -152,76 +158,82 @@ impl Session {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX && self.bytes + self.out.bytes() < BYTES_IN_FLIGHT_MAX
     }
 
-    /// Reads received bytes and passes complete asks on. `true` if there were any.
-    fn take(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
-        let mut moved = false;
-        while self.has_room() {
-            if let Some(ask) = self.decoder.next().map_err(malformed)? {
-                self.submit(ask)?;
-                moved = true;
+    /// Reads received bytes and submits complete requests. `true` if there were any.
+    fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
+        let mut progress = false;
+        while self.has_capacity() {
+            if let Some(request) = self.decoder.next().map_err(malformed)? {
+                self.submit(request)?;
+                progress = true;
                 continue;
             }
             match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
                 Poll::Pending => break,
                 Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
-                Poll::Ready(Ok(None)) => return Err(SessionEnd::Left),
+                Poll::Ready(Ok(None)) => return Err(SessionEnd::Disconnected),
                 Poll::Ready(Err(error)) => return Err(error.into()),
             }
         }
-        Ok(moved)
+        Ok(progress)
     }
 
-    fn submit(&mut self, ask: Ask) -> Result<(), SessionEnd> {
-        let read = if matches!(ask.part, Part::Read | Part::Digest(_)) { ask.range.end - ask.range.start } else { 0 };
-        let bytes = usize::try_from(length(&ask.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
-        if self.in_flight.insert(ask.tag, bytes).is_some() {
-            return Err(SessionEnd::Malformed(format!("ask {} came twice", ask.tag.0)));
+    fn submit(&mut self, request: ReplicaRequest) -> Result<(), SessionEnd> {
+        let read = if matches!(request.op, ReplicaOp::Read | ReplicaOp::Digest(_)) {
+            request.range.end - request.range.start
+        } else {
+            0
+        };
+        let bytes = usize::try_from(length(&request.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
+        if self.in_flight.insert(request.tag, bytes).is_some() {
+            return Err(SessionEnd::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }
         self.bytes += bytes;
-        self.replica.submit(ask);
+        self.replica.submit(request);
         Ok(())
     }
 
-    /// Continues with the asks and sends their ends. `true` if there were any.
+    /// Polls the replica and queues its replies. `true` if there were any.
     fn complete(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
         match self.replica.poll(cx, &mut self.done) {
             Poll::Pending => return Ok(false),
             Poll::Ready(Ok(())) => {}
-            Poll::Ready(Err(broken)) => return Err(SessionEnd::Taken(broken)),
+            Poll::Ready(Err(broken)) => return Err(SessionEnd::Revoked(broken)),
         }
         for done in self.done.drain(..) {
             self.bytes -= self.in_flight.remove(&done.tag).unwrap_or(0);
-            self.encoder.end(done, &mut self.out);
+            self.encoder.reply(done, &mut self.out);
         }
         Ok(true)
     }
 
     /// Tells the other side the reason, unless it knows.
-    async fn say_goodbye(&mut self, end: &SessionEnd) {
-        let why = match end {
-            SessionEnd::Taken(Broken { why }) | SessionEnd::Malformed(why) => why,
-            SessionEnd::Left | SessionEnd::Refused(_) | SessionEnd::Greeting(_) | SessionEnd::Stream(_) => return,
+    async fn send_close(&mut self, end: &SessionEnd) {
+        let reason = match end {
+            SessionEnd::Revoked(SessionLost { reason }) | SessionEnd::Malformed(reason) => reason,
+            SessionEnd::Disconnected | SessionEnd::Refused(_) | SessionEnd::Handshake(_) | SessionEnd::Stream(_) => {
+                return;
+            }
         };
-        self.encoder.over(why, &mut self.out);
-        let goodbye = async {
-            let said = poll_fn(|cx| match outbox::send(&mut self.out, cx, &mut self.send) {
+        self.encoder.close(reason, &mut self.out);
+        let closing = async {
+            let sent = poll_fn(|cx| match outbox::send(&mut self.out, cx, &mut self.send) {
                 Ok(_) if self.out.bytes() == 0 => Poll::Ready(Ok(())),
                 Ok(_) => Poll::Pending,
                 Err(error) => Poll::Ready(Err(error)),
             });
-            said.await?;
+            sent.await?;
             self.send.finish()?;
-            self.send.delivered().await
+            self.send.wait_delivered().await
         };
         // A peer that does not listen notices when the stream closes.
-        let _ = timeout(OPEN_MAX, goodbye).await;
+        let _ = timeout(OPEN_TIMEOUT, closing).await;
     }
 }
 
-fn malformed(error: Malformed) -> SessionEnd {
+fn malformed(error: MalformedFrame) -> SessionEnd {
     SessionEnd::Malformed(error.to_string())
 }

@@ -1,22 +1,21 @@
-//! A volume on the node that runs its VM: the shell around [`Mirror`], and the disk that QEMU is served.
+//! A volume on its VM's node: the shell around [`Mirror`], and the disk that is served to QEMU.
 //!
-//! The node with the right to write starts it ([`Volume::start`]); dropping it ends it. It is a [`Disk`]: the task that
-//! serves it polls it, and everything happens in that poll, in this order: the owner's requests, decisions from the
-//! log, answers from replicas, new sessions, time. Each is an event for the mirror, whose effects are carried out at
-//! once.
+//! The writer starts it ([`Volume::start`]); dropping it stops it. It is a [`Disk`]: the serving task polls it, and
+//! everything happens in that poll, in this order: the owner's commands, committed set changes, replica replies, new
+//! sessions, time. Each is an event for the mirror, whose effects are executed immediately.
 //!
 //! ```text
-//!   guest's requests --> submit --> +--------+ -- asks --> ReplicaClient (one per replica that can be reached)
-//!   completions <------- poll ----- | Volume | <- done --
+//!   guest's requests --> submit --> +--------+ -- requests --> ReplicaClient (one per reachable replica)
+//!   completions <------- poll ----- | Volume | <-- replies ---
 //!                                   +--------+ -- leave, join --> ReplicaConnector --> the log
 //!      owner (VolumeHandle) <------------'    <- the set ------------------'
 //! ```
 
-mod comparing;
-mod copies;
-mod growing;
+mod compare;
+mod connections;
 mod handle;
-mod peers;
+mod resize;
+mod resync_rate;
 mod start;
 
 use std::{
@@ -26,9 +25,10 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Completion, Disk, DiskError, Extent, Operation, Outcome, Piece};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, ReadSegment};
 use pollux_mirror::{
-    Answer, Change, Effect, Event, Failure, Kind, Millis, Mirror, Over, Part, Request, RequestId, Tag,
+    GuestRequest, Millis, Mirror, MirrorEffect, MirrorEvent, MirrorStopReason, OpTag, ReplicaFailure, ReplicaOp,
+    RequestId, RequestKind, RequestResult, WriteKind,
 };
 use pollux_wire::id::{Generation, ReplicaId};
 use rustix::io::Errno;
@@ -39,261 +39,264 @@ use tokio::{
 use tokio_stream::wrappers::WatchStream;
 
 use self::{
-    copies::Copying,
-    growing::Growing,
-    handle::Wish,
-    peers::{Peers, TakingBack},
+    connections::{PendingTakeBack, ReplicaConnections},
+    handle::VolumeControl,
+    resize::PendingResize,
+    resync_rate::ResyncThrottle,
 };
 use crate::{
-    client::{Ask, Done},
+    client::{ReplicaReply, ReplicaRequest},
     digest,
 };
 
-pub use comparing::{Comparison, Difference};
-pub use handle::{Handover, ReplicaState, VolumeHandle, VolumeStatus};
-pub use start::{Plan, Reached, ReplicaConnector, Set, SetChange, StartError};
+pub use compare::{ReplicaComparison, ReplicaMismatch};
+pub use handle::{ReplicaState, VolumeHandle, VolumeHandover, VolumeStatus};
+pub use start::{ConnectedReplica, InSyncSet, ReplicaConnector, SetChange, VolumeStartError, VolumeStartParams};
 
-/// Interval at which the mirror gets the time while something waits, in milliseconds; and otherwise.
+/// Tick interval while something is pending, in milliseconds; and while idle.
 const TICK_MS: Millis = 20;
 const IDLE_TICK_MS: Millis = 1_000;
 
-/// See the module's text.
+/// A mirrored volume that this node writes.
 pub struct Volume {
     name: String,
     size: u64,
     generation: Generation,
     mirror: Mirror,
-    peers: Peers,
-    set: WatchStream<Set>,
-    wishes: mpsc::Receiver<Wish>,
+    peers: ReplicaConnections,
+    set: WatchStream<InSyncSet>,
+    control: mpsc::Receiver<VolumeControl>,
     status: watch::Sender<VolumeStatus>,
-    copying: Copying,
+    throttle: ResyncThrottle,
     /// The end of the range to compare, and the receiver of the results.
-    comparing: Option<(u64, watch::Sender<Comparison>)>,
+    comparison: Option<(u64, watch::Sender<ReplicaComparison>)>,
     /// A new size that not all replicas have yet.
-    growing: Option<Growing>,
+    resize: Option<PendingResize>,
 
-    open: BTreeMap<RequestId, Open>,
+    pending: BTreeMap<RequestId, PendingRequest>,
     /// Flushes that its owner asked for.
     flushes: BTreeMap<RequestId, oneshot::Sender<bool>>,
     last_request: u64,
     /// Reads in flight, with the guest's request for which they are, if any.
-    reads: BTreeMap<Tag, Option<RequestId>>,
+    reads: BTreeMap<OpTag, Option<RequestId>>,
     /// Data that was read for copying, until the mirror asks for the copy.
-    read: BTreeMap<Tag, Vec<Piece>>,
+    copy_data: BTreeMap<OpTag, Vec<ReadSegment>>,
     /// Buffer for the answers of replicas.
-    heard: Vec<Done>,
-    todo: VecDeque<Event>,
-    done: Vec<Completion>,
+    replies: Vec<ReplicaReply>,
+    events: VecDeque<MirrorEvent>,
+    done: Vec<IoCompletion>,
 
-    began: Instant,
+    started_at: Instant,
     tick: Pin<Box<Sleep>>,
-    ticked: Millis,
+    last_tick: Millis,
     /// The log's last decision about the set since the volume came into use.
-    latest: Option<Set>,
+    latest_set: Option<InSyncSet>,
     /// Replicas that are to be removed.
     released: BTreeSet<ReplicaId>,
     /// The time by which the replicas have to be equal, and the receiver of the handover.
-    handing_over: Option<(Instant, oneshot::Sender<Handover>)>,
+    handing_over: Option<(Instant, oneshot::Sender<VolumeHandover>)>,
     /// The guest continues here after all, once the sessions are open again.
-    taking_back: Option<TakingBack>,
+    taking_back: Option<PendingTakeBack>,
     /// True if everything was put on stable storage at the end, false if that failed. Reset by the next request.
     settled: Option<bool>,
     /// The caller that waits for it.
     finishing: Option<oneshot::Sender<bool>>,
     /// The reason why it can no longer be used.
-    over: Option<Over>,
+    stopped: Option<MirrorStopReason>,
     /// It has all acknowledged writes, and only the right to write went elsewhere.
-    given_up: bool,
-    /// The error of the last failed request, for people.
-    trouble: Option<String>,
+    relinquished: bool,
+    /// The error of the last failed request, for display.
+    last_error: Option<String>,
 }
 
 /// A request of the guest.
-struct Open {
-    tag: pollux_disk::Tag,
-    operation: Operation,
-    read: Vec<Piece>,
+struct PendingRequest {
+    tag: pollux_disk::IoTag,
+    operation: DiskOp,
+    read: Vec<ReadSegment>,
     /// The time at which it came, unless it waits for stable storage.
     since: Option<Instant>,
 }
 
 impl Volume {
-    /// True after [`VolumeHandle::give_up`], unless it had ended before.
-    pub(crate) fn is_given_up(&self) -> bool {
-        self.given_up
+    /// True after [`VolumeHandle::relinquish`], unless it had ended before.
+    pub(crate) fn is_relinquished(&self) -> bool {
+        self.relinquished
     }
 
     fn now(&self) -> Millis {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(Millis::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(Millis::MAX)
     }
 
-    fn apply(&mut self, event: Event) {
-        if self.comparing.is_some() {
-            self.mirror.compare_by(self.peers.hash());
+    fn apply(&mut self, event: MirrorEvent) {
+        if self.comparison.is_some() {
+            self.mirror.set_hash(self.peers.hash());
         }
         let effects = self.mirror.on(self.now(), event);
         for effect in effects {
-            self.carry_out(effect);
+            self.execute(effect);
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: MirrorEffect) {
         match effect {
-            Effect::Ask { replica, tag, of, part, range } => {
-                let data = match &part {
-                    Part::Change { change: Change::Write, .. } => self.written(of, &range),
-                    Part::Copy { read } => {
-                        let pieces = self.read.remove(read).unwrap_or_default();
-                        self.peers.copies(replica, &pieces);
+            MirrorEffect::Submit { replica, tag, request: of, op, range } => {
+                let data = match &op {
+                    ReplicaOp::Modify { change: WriteKind::Write, .. } => self.write_data(of, &range),
+                    ReplicaOp::Copy { read } => {
+                        let pieces = self.copy_data.remove(read).unwrap_or_default();
+                        self.peers.count_copied(replica, &pieces);
                         pieces
                     }
-                    Part::Read => {
+                    ReplicaOp::Read => {
                         self.reads.insert(tag, of);
                         Vec::new()
                     }
-                    Part::Change { change: Change::Zero { .. } | Change::Trim, .. }
-                    | Part::Flush
-                    | Part::Miss(_)
-                    | Part::Regained(_)
-                    | Part::Returned(_)
-                    | Part::Lacks(..)
-                    | Part::Digest(_)
-                    | Part::Epoch(_)
-                    | Part::Welcome(_)
-                    | Part::Settled(_) => Vec::new(),
+                    ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
+                    | ReplicaOp::Flush
+                    | ReplicaOp::RecordLeave(_)
+                    | ReplicaOp::Resynced(_)
+                    | ReplicaOp::RemoveBitmap(_)
+                    | ReplicaOp::RecordMissing(..)
+                    | ReplicaOp::Digest(_)
+                    | ReplicaOp::Epoch(_)
+                    | ReplicaOp::Joined(_)
+                    | ReplicaOp::Settled(_) => Vec::new(),
                 };
-                if let Err(failure) = self.peers.ask(replica, Ask { tag, part, range, data }) {
-                    self.todo.push_back(Event::Done { tag, outcome: Err(failure) });
+                if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
+                    self.events.push_back(MirrorEvent::Done { tag, outcome: Err(failure) });
                 }
             }
-            Effect::Answer { request, answer } => self.answer(request, answer),
-            Effect::Drop { replica } => self.peers.let_go(replica, "it has failed"),
-            Effect::Leave { replica, version, why } => {
-                tracing::warn!(volume = self.name, %replica, why, "a replica is to leave the in-sync set");
-                self.peers.note(replica, &why);
+            MirrorEffect::Reply { request, result } => self.complete(request, result),
+            MirrorEffect::Disconnect { replica } => self.peers.disconnect(replica, "it has failed"),
+            MirrorEffect::Leave { replica, version, reason: why } => {
+                tracing::warn!(volume = self.name, %replica, why, "removing a replica from the in-sync set");
+                self.peers.set_error(replica, &why);
                 self.peers.leave(replica, version, why);
             }
-            Effect::Join { replica, version } => {
+            MirrorEffect::Join { replica, version } => {
                 tracing::info!(volume = self.name, %replica, "a replica has caught up");
                 self.peers.join(replica, version);
             }
-            Effect::Behind { replica, why } => {
-                tracing::warn!(volume = self.name, %replica, why, "a replica that was catching up has failed");
-                self.peers.note(replica, &why);
+            MirrorEffect::ResyncFailed { replica, reason: why } => {
+                tracing::warn!(volume = self.name, %replica, why, "a replica failed during resync");
+                self.peers.set_error(replica, &why);
             }
-            Effect::Sealed(seal) => self.sealed(Some(seal)),
-            Effect::NotSealed { why } => self.not_sealed(why),
-            Effect::Compared { range, outcome, digest } => self.compared(&range, outcome, digest),
-            Effect::Finished { settled } => self.finished(settled),
-            Effect::Over { why } => {
+            MirrorEffect::Sealed(seal) => self.on_sealed(Some(seal)),
+            MirrorEffect::NotSealed { reason: why } => self.on_seal_failed(why),
+            MirrorEffect::Compared { range, outcome, digest } => self.on_compared(&range, outcome, digest),
+            MirrorEffect::Finished { settled } => self.on_finished(settled),
+            MirrorEffect::Stopped { reason: why } => {
                 if self.settled == Some(true) {
-                    tracing::info!(volume = self.name, %why, "the volume was already out of use here");
+                    tracing::info!(volume = self.name, %why, "the volume was already stopped on this node");
                 } else {
-                    tracing::error!(volume = self.name, %why, "the volume can no longer be used from here");
+                    tracing::error!(volume = self.name, %why, "the volume can no longer be used on this node");
                 }
-                self.over = Some(why);
-                self.finished(false);
+                self.stopped = Some(why);
+                self.on_finished(false);
                 // Dropping the sender tells the caller.
-                self.comparing = None;
+                self.comparison = None;
             }
         }
     }
 
     /// The data of a write, or of a part of it.
-    fn written(&self, of: Option<RequestId>, range: &std::ops::Range<u64>) -> Vec<Piece> {
-        let Some(Operation::Write { offset, data, .. }) =
-            of.and_then(|of| self.open.get(&of)).map(|open| &open.operation)
+    fn write_data(&self, of: Option<RequestId>, range: &std::ops::Range<u64>) -> Vec<ReadSegment> {
+        let Some(DiskOp::Write { offset, data, .. }) =
+            of.and_then(|of| self.pending.get(&of)).map(|open| &open.operation)
         else {
-            unreachable!("only a write of the guest's is asked to be written");
+            unreachable!("only guest writes cause replica writes");
         };
-        let place = |at: u64| usize::try_from(at - offset).expect("within what was in memory");
-        vec![Piece::Data(data.slice(place(range.start)..place(range.end)))]
+        let index = |at: u64| usize::try_from(at - offset).expect("within the write's buffer");
+        vec![ReadSegment::Data(data.slice(index(range.start)..index(range.end)))]
     }
 
-    fn answer(&mut self, request: RequestId, answer: Answer) {
+    fn complete(&mut self, request: RequestId, answer: RequestResult) {
         if let Some(done) = self.flushes.remove(&request) {
             // The caller may have stopped waiting.
             let _ = done.send(answer.is_ok());
             return;
         }
-        let Some(Open { tag, operation, read, since }) = self.open.remove(&request) else { return };
+        let Some(PendingRequest { tag, operation, read, since }) = self.pending.remove(&request) else { return };
         if let Some(since) = since {
-            self.copying.guest_waited(since.elapsed());
+            self.throttle.record_latency(since.elapsed());
         }
         let result = match answer {
-            Ok(()) if matches!(operation, Operation::Read { .. }) => Ok(Outcome::Read(read)),
-            Ok(()) => Ok(Outcome::Done),
+            Ok(()) if matches!(operation, DiskOp::Read { .. }) => Ok(DiskOutput::Read(read)),
+            Ok(()) => Ok(DiskOutput::Done),
             Err(failure) => {
-                tracing::warn!(volume = self.name, %failure, "a request of the guest's failed");
-                self.trouble = Some(failure.to_string());
-                Err(refused(&operation, &failure))
+                tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
+                self.last_error = Some(failure.to_string());
+                Err(to_disk_error(&operation, &failure))
             }
         };
         if result.is_ok() {
-            self.trouble = None;
+            self.last_error = None;
         }
-        self.done.push(Completion { tag, result });
+        self.done.push(IoCompletion { tag, result });
     }
 
-    fn part_done(&mut self, Done { tag, outcome }: Done) {
-        if let Some(digest) = outcome.as_ref().ok().and_then(|pieces| digest::read(pieces)) {
-            return self.apply(Event::Digest { tag, digest });
+    fn on_reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply) {
+        if let Some(digest) = outcome.as_ref().ok().and_then(|pieces| digest::decode(pieces)) {
+            return self.apply(MirrorEvent::Digest { tag, digest });
         }
         let of = self.reads.remove(&tag);
         let outcome = match (outcome, of) {
             (Ok(pieces), Some(Some(request))) => {
-                if let Some(open) = self.open.get_mut(&request) {
+                if let Some(open) = self.pending.get_mut(&request) {
                     open.read = pieces;
                 }
                 Ok(())
             }
             (Ok(pieces), Some(None)) => {
-                let of_bytes = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
-                self.todo.push_back(Event::Holes { of_bytes, bytes: pieces.iter().map(Piece::hole_bytes).sum() });
-                self.read.insert(tag, pieces);
+                let total_bytes = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
+                self.events.push_back(MirrorEvent::Holes {
+                    total_bytes,
+                    bytes: pieces.iter().map(ReadSegment::hole_bytes).sum(),
+                });
+                self.copy_data.insert(tag, pieces);
                 Ok(())
             }
             (Ok(_), None) => Ok(()),
             (Err(failure), _) => Err(failure),
         };
-        self.apply(Event::Done { tag, outcome });
-        // The mirror asks for the copy at once, or never.
-        self.read.remove(&tag);
+        self.apply(MirrorEvent::Done { tag, outcome });
+        // The mirror requests the copy immediately or never.
+        self.copy_data.remove(&tag);
     }
 
     /// Handles everything that may have arrived. `true` if there was anything.
-    fn turn(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut moved = false;
-        while let Some(event) = self.todo.pop_front() {
+    fn poll_once(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut progress = false;
+        while let Some(event) = self.events.pop_front() {
             self.apply(event);
-            moved = true;
+            progress = true;
         }
-        while let Poll::Ready(Some(wish)) = self.wishes.poll_recv(cx) {
-            self.wished(wish);
-            moved = true;
+        while let Poll::Ready(Some(command)) = self.control.poll_recv(cx) {
+            self.on_control(command);
+            progress = true;
         }
-        moved |= self.take_decisions(cx);
-        moved |= self.take_done(cx);
-        moved |= self.take_ways(cx);
-        moved |= self.take_back_goes_on(cx);
-        moved |= self.take_time(cx);
-        moved |= self.take_leave(cx);
-        moved
+        progress |= self.poll_set(cx);
+        progress |= self.poll_replies(cx);
+        progress |= self.poll_sessions(cx);
+        progress |= self.poll_take_back(cx);
+        progress |= self.poll_tick(cx);
+        progress |= self.poll_grant(cx);
+        progress
     }
 
-    /// Takes the node's permission to copy, and asks for the next part. It asks only when there is a use: bytes granted
-    /// to a replica that accepts nothing are lost to everybody else.
-    fn take_leave(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(leave) = &mut self.copying.leave else {
-            let asks = self.copying.owed > 0 && self.mirror.is_out_of_credit();
-            self.copying.leave = asks.then(|| self.peers.may_send(self.copying.owed));
-            return asks;
+    /// Takes the node's bandwidth grant, and requests the next one. It requests only what it can use: bytes granted to
+    /// a stalled replica are lost to other transfers.
+    fn poll_grant(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(grant) = &mut self.throttle.grant else {
+            let needs_grant = self.throttle.owed > 0 && self.mirror.is_out_of_credit();
+            self.throttle.grant = needs_grant.then(|| self.peers.may_send(self.throttle.owed));
+            return needs_grant;
         };
-        let Poll::Ready(bytes) = leave.as_mut().poll(cx) else { return false };
-        self.copying.leave = None;
-        self.copying.owed = self.copying.owed.saturating_sub(bytes);
-        self.apply(Event::Credit(bytes));
+        let Poll::Ready(bytes) = grant.as_mut().poll(cx) else { return false };
+        self.throttle.grant = None;
+        self.throttle.owed = self.throttle.owed.saturating_sub(bytes);
+        self.apply(MirrorEvent::Credit(bytes));
         true
     }
 
@@ -305,34 +308,34 @@ impl Volume {
         }
     }
 
-    fn take_time(&mut self, cx: &mut Context<'_>) -> bool {
+    fn poll_tick(&mut self, cx: &mut Context<'_>) -> bool {
         if self.tick.as_mut().poll(cx).is_pending() {
             return false;
         }
         let now = self.now();
-        if let Some(oldest) = self.open.values().find_map(|open| open.since) {
-            self.copying.guest_waited(oldest.elapsed());
+        if let Some(oldest) = self.pending.values().find_map(|open| open.since) {
+            self.throttle.record_latency(oldest.elapsed());
         }
-        let credit = self.copying.credit(now.saturating_sub(self.ticked), self.last_request);
-        self.ticked = now;
-        self.compare_for_somebody();
-        self.grow_on();
-        self.apply(Event::Tick);
+        let credit = self.throttle.credit(now.saturating_sub(self.last_tick), self.last_request);
+        self.last_tick = now;
+        self.stop_unwatched_comparison();
+        self.retry_resize();
+        self.apply(MirrorEvent::Tick);
         // Credit that was not granted in its time expires: others are using the links.
-        if self.peers.copies_far(&self.mirror) {
-            self.copying.owed = credit;
+        if self.peers.has_remote_resync(&self.mirror) {
+            self.throttle.owed = credit;
         } else {
-            (self.copying.leave, self.copying.owed) = (None, 0);
+            (self.throttle.grant, self.throttle.owed) = (None, 0);
             if credit > 0 {
-                self.apply(Event::Credit(credit));
+                self.apply(MirrorEvent::Credit(credit));
             }
         }
         self.peers.tick(&self.mirror, now);
-        self.try_to_seal();
+        self.try_seal();
         self.publish();
-        // Copying and comparing are paid for by time, in many small parts rather than a few large ones.
-        let copies = self.comparing.is_some() || self.peers.any_outside(&self.mirror);
-        let busy = !self.open.is_empty() || copies || self.growing.is_some();
+        // Resync and comparison get credit per tick, in many small amounts rather than a few large ones.
+        let copies = self.comparison.is_some() || self.peers.any_out_of_sync(&self.mirror);
+        let busy = !self.pending.is_empty() || copies || self.resize.is_some();
         let next = Duration::from_millis(if busy { TICK_MS } else { IDLE_TICK_MS });
         if self.handing_over.is_none() {
             self.tick.as_mut().reset(Instant::now() + next);
@@ -350,25 +353,25 @@ impl Disk for Volume {
         true
     }
 
-    fn submit(&mut self, tag: pollux_disk::Tag, operation: Operation) {
-        let whole = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
+    fn submit(&mut self, tag: pollux_disk::IoTag, operation: DiskOp) {
+        let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
         let (kind, range) = match &operation {
-            Operation::Read { offset, bytes } => (Kind::Read, whole(*offset, u64::from(*bytes))),
-            Operation::Write { offset, data, durable } => {
-                (Kind::Change { change: Change::Write, durable: *durable }, whole(*offset, data.len() as u64))
+            DiskOp::Read { offset, bytes } => (RequestKind::Read, span(*offset, u64::from(*bytes))),
+            DiskOp::Write { offset, data, durable } => {
+                (RequestKind::Modify { change: WriteKind::Write, durable: *durable }, span(*offset, data.len() as u64))
             }
-            Operation::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
-                let change = Change::Zero { punch: *may_punch };
-                (Kind::Change { change, durable: *durable }, whole(*offset, *bytes))
+            DiskOp::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
+                let change = WriteKind::Zero { punch: *may_punch };
+                (RequestKind::Modify { change, durable: *durable }, span(*offset, *bytes))
             }
-            Operation::Trim { offset, bytes, durable } => {
-                (Kind::Change { change: Change::Trim, durable: *durable }, whole(*offset, *bytes))
+            DiskOp::Trim { offset, bytes, durable } => {
+                (RequestKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
             }
-            Operation::Flush => (Kind::Flush, 0..0),
+            DiskOp::Flush => (RequestKind::Flush, 0..0),
             // "No data" would have to hold for all later reads; "maybe data" is always true.
-            Operation::BlockStatus { bytes, .. } => {
-                let result = Ok(Outcome::Extents(vec![Extent { bytes: *bytes, data: true }]));
-                return self.done.push(Completion { tag, result });
+            DiskOp::BlockStatus { bytes, .. } => {
+                let result = Ok(DiskOutput::Extents(vec![Extent { bytes: *bytes, data: true }]));
+                return self.done.push(IoCompletion { tag, result });
             }
         };
         // It may have to wait, and the next tick notices that.
@@ -376,14 +379,14 @@ impl Disk for Volume {
         self.settled = None;
         self.last_request += 1;
         let id = RequestId(self.last_request);
-        let since = matches!(kind, Kind::Read | Kind::Change { durable: false, .. }).then(Instant::now);
-        self.open.insert(id, Open { tag, operation, read: Vec::new(), since });
-        self.todo.push_back(Event::Request(Request { id, kind, range }));
+        let since = matches!(kind, RequestKind::Read | RequestKind::Modify { durable: false, .. }).then(Instant::now);
+        self.pending.insert(id, PendingRequest { tag, operation, read: Vec::new(), since });
+        self.events.push_back(MirrorEvent::Request(GuestRequest { id, kind, range }));
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completion>) -> Poll<()> {
-        while self.turn(cx) {}
-        self.copying.is_under_way(self.mirror.copies_now());
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        while self.poll_once(cx) {}
+        self.throttle.set_busy(self.mirror.is_syncing());
         if self.done.is_empty() {
             return Poll::Pending;
         }
@@ -393,19 +396,19 @@ impl Disk for Volume {
 }
 
 /// The error for the guest's device.
-fn refused(operation: &Operation, failure: &Failure) -> DiskError {
-    let (doing, offset, bytes) = match operation {
-        Operation::Read { offset, bytes } => ("reading", *offset, u64::from(*bytes)),
-        Operation::Write { offset, data, .. } => ("writing", *offset, data.len() as u64),
-        Operation::WriteZeroes { offset, bytes, .. } => ("zeroing", *offset, *bytes),
-        Operation::Trim { offset, bytes, .. } => ("trimming", *offset, *bytes),
-        Operation::Flush => ("flushing", 0, 0),
-        Operation::BlockStatus { offset, bytes, .. } => ("looking at", *offset, *bytes),
+fn to_disk_error(operation: &DiskOp, failure: &ReplicaFailure) -> DiskError {
+    let (action, offset, bytes) = match operation {
+        DiskOp::Read { offset, bytes } => ("reading", *offset, u64::from(*bytes)),
+        DiskOp::Write { offset, data, .. } => ("writing", *offset, data.len() as u64),
+        DiskOp::WriteZeroes { offset, bytes, .. } => ("zeroing", *offset, *bytes),
+        DiskOp::Trim { offset, bytes, .. } => ("trimming", *offset, *bytes),
+        DiskOp::Flush => ("flushing", 0, 0),
+        DiskOp::BlockStatus { offset, bytes, .. } => ("querying", *offset, *bytes),
     };
     match failure {
-        Failure::NoSpace => DiskError::NoSpace { offset, bytes },
-        Failure::Fenced => DiskError::Fenced,
-        Failure::Silent(_) => DiskError::Io { doing, offset, bytes, source: Errno::TIMEDOUT },
-        Failure::Io(_) => DiskError::Io { doing, offset, bytes, source: Errno::IO },
+        ReplicaFailure::NoSpace => DiskError::NoSpace { offset, bytes },
+        ReplicaFailure::Fenced => DiskError::Fenced,
+        ReplicaFailure::Timeout(_) => DiskError::Io { action, offset, bytes, source: Errno::TIMEDOUT },
+        ReplicaFailure::Io(_) => DiskError::Io { action, offset, bytes, source: Errno::IO },
     }
 }

@@ -1,4 +1,4 @@
-//! Brings a volume into use. First it has to learn the state of the replicas.
+//! Starts a volume: connects to its replicas, reads their dirty maps and creates the mirror.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -10,7 +10,9 @@ use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use pollux_mirror::{Event, Grains, Limits, Marks, Mirror, Report, Unfit, reunite, take_over};
+use pollux_mirror::{
+    ChunkSet, DirtyMap, Mirror, MirrorEvent, MirrorLimits, ReplicaDirtyMap, VolumeTakeoverError, plan_resync, take_over,
+};
 use pollux_wire::{
     fault::BoxError,
     id::{Generation, ReplicaId},
@@ -23,30 +25,30 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     IDLE_TICK_MS, TICK_MS, Volume,
-    copies::Copying,
-    handle::{Handover, VolumeHandle, VolumeStatus, WISHES_MAX},
-    peers::Peers,
+    connections::ReplicaConnections,
+    handle::{CONTROL_QUEUE_MAX, VolumeHandle, VolumeHandover, VolumeStatus},
+    resync_rate::ResyncThrottle,
 };
 use crate::client::ReplicaClient;
 
 /// Time to wait for further in-sync replicas once one has answered: those left out have to leave the set.
-const OTHERS: Duration = Duration::from_secs(2);
+const OTHER_REPLICAS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time to wait if none has answered.
-const ANY: Duration = Duration::from_secs(10);
+const FIRST_REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The reason why the others leave the set when a guest in lockstep continues on its secondary.
-const NEWER: &str = "what it holds may be newer than the guest, which goes on as it was a moment ago";
+const ROLLBACK_REASON: &str = "its data may be newer than the guest, which resumes from its last checkpoint";
 
 /// The in-sync set, from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Set {
+pub struct InSyncSet {
     /// Rises with each entry about the set.
     pub version: u64,
     /// The in-sync replicas.
     pub members: BTreeSet<ReplicaId>,
-    /// All replicas of the volume that are made.
+    /// All replicas of the volume that have been created.
     pub replicas: BTreeSet<ReplicaId>,
     /// Replicas that are to be removed once the set can do without them.
-    pub going: BTreeSet<ReplicaId>,
+    pub retiring: BTreeSet<ReplicaId>,
 }
 
 /// A change of the set.
@@ -58,8 +60,8 @@ pub enum SetChange {
         replica: ReplicaId,
         /// The version of the set that the writer knows.
         version: u64,
-        /// The reason, for people.
-        why: String,
+        /// Human-readable reason.
+        reason: String,
     },
     /// Take a replica into the set.
     Join {
@@ -71,13 +73,13 @@ pub enum SetChange {
 }
 
 /// A new session with a replica, at the caller's generation.
-pub struct Reached {
+pub struct ConnectedReplica {
     /// The session.
     pub client: Box<dyn ReplicaClient>,
-    /// The marks in its log.
-    pub report: Marks,
+    /// The dirty map from its activity log.
+    pub dirty_map: DirtyMap,
     /// The boot id of its host.
-    pub boot: String,
+    pub boot_id: String,
     /// The highest generation under which a guest may have written to it, if its node says so.
     pub written: Option<Generation>,
 }
@@ -85,17 +87,17 @@ pub struct Reached {
 /// The services that a volume needs from its node: sessions with replicas, at one generation, and access to the log.
 pub trait ReplicaConnector: Send + Sync + 'static {
     /// Opens a session with a replica. Has a time limit of its own.
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>>;
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>>;
 
     /// Proposes a change of the set until the log answers. The set shows the result.
-    fn change(&self, change: SetChange) -> BoxFuture<'static, ()>;
+    fn propose_change(&self, change: SetChange) -> BoxFuture<'static, ()>;
 
     /// Waits until some of `bytes` may be copied to replicas on other nodes. Returns their number.
-    fn may_send(&self, bytes: u64) -> BoxFuture<'static, u64>;
+    fn acquire_bandwidth(&self, bytes: u64) -> BoxFuture<'static, u64>;
 }
 
-/// The parameters for bringing a volume into use.
-pub struct Plan {
+/// The parameters for starting a volume.
+pub struct VolumeStartParams {
     /// Its name, for logs.
     pub name: String,
     /// Its size, in bytes.
@@ -103,227 +105,227 @@ pub struct Plan {
     /// The generation at which it is used.
     pub generation: Generation,
     /// The information from the previous user of a live guest's volume; `None`: the guest is being started.
-    pub handover: Option<Handover>,
-    /// The replica whose content counts, if it can be reached. For a guest that continues from an epoch it is the only
-    /// choice, and [`ReplicaConnector::open`] has it rolled back.
+    pub handover: Option<VolumeHandover>,
+    /// The authoritative replica, if reachable. For a guest that resumes from an epoch it is the only choice, and
+    /// [`ReplicaConnector::open`] has it rolled back.
     pub authority: ReplicaId,
     /// Replicas to read from, the nearest first.
     pub prefer: Vec<ReplicaId>,
     /// The limits of the mirror.
-    pub limits: Limits,
+    pub limits: MirrorLimits,
 }
 
 /// The reason why a volume cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum VolumeStartError {
     /// No replica that has all acknowledged writes can be reached.
-    #[error("no replica of volume {volume} that has everything can be reached: {}", listed(.why))]
+    #[error("cannot reach any in-sync replica of volume {volume}: {}", list_reasons(.reason))]
     NoReplica {
         /// The volume.
         volume: String,
         /// The reason for each in-sync replica.
-        why: Vec<(ReplicaId, String)>,
+        reason: Vec<(ReplicaId, String)>,
     },
     /// The guest is live, and writes that it had not flushed are lost, or may be.
     #[error("volume {volume}: {source}")]
-    Unfit {
+    Takeover {
         /// The volume.
         volume: String,
         /// The cause.
-        source: Unfit,
+        source: VolumeTakeoverError,
     },
 }
 
-fn listed(why: &[(ReplicaId, String)]) -> String {
-    let one = |(replica, why): &(ReplicaId, String)| format!("{replica}: {why}");
-    why.iter().map(one).collect::<Vec<_>>().join("; ")
+fn list_reasons(reason: &[(ReplicaId, String)]) -> String {
+    let one = |(replica, reason): &(ReplicaId, String)| format!("{replica}: {reason}");
+    reason.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
 impl Volume {
     /// Opens sessions with the replicas that can be reached, learns what each of them lacks, and begins.
     ///
     /// # Errors
-    /// See [`StartError`].
+    /// See [`VolumeStartError`].
     pub async fn start(
-        plan: Plan,
+        plan: VolumeStartParams,
         connector: Arc<dyn ReplicaConnector>,
-        mut set: watch::Receiver<Set>,
-    ) -> Result<(Self, VolumeHandle), StartError> {
-        let Set { version, members, replicas, going } = set.borrow_and_update().clone();
-        let as_of_an_epoch = plan.handover.as_ref().is_some_and(|handover| handover.epoch.is_some());
-        let (mut reached, failed) = if as_of_an_epoch {
+        mut set: watch::Receiver<InSyncSet>,
+    ) -> Result<(Self, VolumeHandle), VolumeStartError> {
+        let InSyncSet { version, members, replicas, retiring } = set.borrow_and_update().clone();
+        let from_epoch = plan.handover.as_ref().is_some_and(|handover| handover.epoch.is_some());
+        let (mut connected, failed) = if from_epoch {
             // Waits for no other replica: their hosts may be dead, and they all have to follow this one.
             let only = BTreeSet::from([plan.authority]);
-            let (reached, mut failed) = reach(&only, &*connector, &only).await;
-            failed.extend(replicas.difference(&only).map(|other| (*other, NEWER.to_owned())));
-            (reached, failed)
+            let (connected, mut failed) = connect_all(&only, &*connector, &only).await;
+            failed.extend(replicas.difference(&only).map(|other| (*other, ROLLBACK_REASON.to_owned())));
+            (connected, failed)
         } else {
-            reach(&replicas, &*connector, &members).await
+            connect_all(&replicas, &*connector, &members).await
         };
-        let with_everything: BTreeSet<ReplicaId> =
-            members.iter().copied().filter(|member| reached.contains_key(member)).collect();
+        let in_sync: BTreeSet<ReplicaId> =
+            members.iter().copied().filter(|member| connected.contains_key(member)).collect();
         // Every in-sync replica has all acknowledged writes. The log's choice is preferred, so that two starts choose
         // the same one.
-        let authority = if with_everything.contains(&plan.authority) {
+        let authority = if in_sync.contains(&plan.authority) {
             plan.authority
         } else {
-            let missing = |member: &ReplicaId| {
-                (*member, failed.get(member).cloned().unwrap_or_else(|| "no answer in time".to_owned()))
-            };
-            *with_everything.first().ok_or_else(|| StartError::NoReplica {
+            let missing =
+                |member: &ReplicaId| (*member, failed.get(member).cloned().unwrap_or_else(|| "timed out".to_owned()));
+            *in_sync.first().ok_or_else(|| VolumeStartError::NoReplica {
                 volume: plan.name.clone(),
-                why: members.iter().map(missing).collect(),
+                reason: members.iter().map(missing).collect(),
             })?
         };
-        let reports: BTreeMap<ReplicaId, Report> =
-            reached.iter().map(|(id, reached)| (*id, reached.report.clone())).collect();
-        let lacks = lacks_at_first(&plan, &replicas, (version, &members), authority, &reached, &reports)
-            .map_err(|source| StartError::Unfit { volume: plan.name.clone(), source })?;
+        let reports: BTreeMap<ReplicaId, ReplicaDirtyMap> =
+            connected.iter().map(|(id, connected)| (*id, connected.dirty_map.clone())).collect();
+        let resync = initial_resync_plan(&plan, &replicas, (version, &members), authority, &connected, &reports)
+            .map_err(|source| VolumeStartError::Takeover { volume: plan.name.clone(), source })?;
         let mirror = Mirror::new(
             plan.size,
             plan.limits,
             (version, members.clone()),
-            lacks.lacks.clone(),
-            &lacks.active,
+            resync.missing.clone(),
+            &resync.active,
             plan.prefer.clone(),
         );
-        let (send, wishes) = mpsc::channel(WISHES_MAX);
-        let (status, seen) = watch::channel(VolumeStatus::default());
+        let (send, control) = mpsc::channel(CONTROL_QUEUE_MAX);
+        let (status, status_rx) = watch::channel(VolumeStatus::default());
         let mut volume = Self {
             name: plan.name,
             size: plan.size,
             generation: plan.generation,
             mirror,
-            peers: Peers::new(connector, &replicas),
+            peers: ReplicaConnections::new(connector, &replicas),
             set: WatchStream::from_changes(set),
-            wishes,
+            control,
             status,
-            copying: Copying::new(),
-            comparing: None,
-            growing: None,
-            open: BTreeMap::new(),
+            throttle: ResyncThrottle::new(),
+            comparison: None,
+            resize: None,
+            pending: BTreeMap::new(),
             flushes: BTreeMap::new(),
             last_request: 0,
             reads: BTreeMap::new(),
-            read: BTreeMap::new(),
-            heard: Vec::new(),
-            todo: VecDeque::new(),
+            copy_data: BTreeMap::new(),
+            replies: Vec::new(),
+            events: VecDeque::new(),
             done: Vec::new(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             tick: Box::pin(sleep_until(Instant::now() + Duration::from_millis(TICK_MS.min(IDLE_TICK_MS)))),
-            ticked: 0,
-            latest: None,
+            last_tick: 0,
+            latest_set: None,
             released: BTreeSet::new(),
             handing_over: None,
             taking_back: None,
             settled: None,
             finishing: None,
-            over: None,
-            given_up: false,
-            trouble: None,
+            stopped: None,
+            relinquished: false,
+            last_error: None,
         };
-        for (id, boot) in plan.handover.into_iter().flat_map(|handover| handover.boots) {
-            if !reached.contains_key(&id) && replicas.contains(&id) {
-                volume.peers.booted(id, boot);
+        for (id, boot_id) in plan.handover.into_iter().flat_map(|handover| handover.boots) {
+            if !connected.contains_key(&id) && replicas.contains(&id) {
+                volume.peers.seed_boot_id(id, boot_id);
             }
         }
-        for (id, why) in &failed {
-            volume.peers.note(*id, why);
+        for (id, reason) in &failed {
+            volume.peers.set_error(*id, reason);
         }
         for id in &replicas {
-            let whole = lacks.lacks.get(id).is_some_and(Grains::is_empty);
-            match reached.remove(id) {
-                Some(Reached { client, boot, .. }) if members.contains(id) && whole => {
-                    volume.peers.attach(*id, client, boot);
+            let complete = resync.missing.get(id).is_some_and(ChunkSet::is_empty);
+            match connected.remove(id) {
+                Some(ConnectedReplica { client, boot_id, .. }) if members.contains(id) && complete => {
+                    volume.peers.attach(*id, client, boot_id);
                 }
                 // It leaves the set, or is outside: it gets a session when it catches up.
                 Some(_) => {}
                 None if members.contains(id) => {
-                    let why = failed.get(id).cloned().unwrap_or_else(|| "it cannot be reached".to_owned());
-                    volume.todo.push_back(Event::Lost { replica: *id, why });
+                    let reason = failed.get(id).cloned().unwrap_or_else(|| "it cannot be reached".to_owned());
+                    volume.events.push_back(MirrorEvent::Disconnected { replica: *id, reason });
                 }
                 None => {}
             }
         }
-        volume.todo.extend(lacks.gone.iter().map(|gone| Event::Removed { replica: *gone }));
-        volume.todo.extend(going.into_iter().map(|replica| Event::Release { replica }));
+        volume.events.extend(resync.removed.iter().map(|gone| MirrorEvent::Removed { replica: *gone }));
+        volume.events.extend(retiring.into_iter().map(|replica| MirrorEvent::Release { replica }));
         volume.publish();
-        Ok((volume, VolumeHandle { generation: plan.generation, wishes: send, status: seen }))
+        Ok((volume, VolumeHandle { generation: plan.generation, control: send, status: status_rx }))
     }
 }
 
 /// The data that each replica lacks, as far as is known. For an unreachable replica outside the set this omits what
 /// only its own log knows; it is asked before anything is copied to it.
-fn lacks_at_first(
-    plan: &Plan,
+fn initial_resync_plan(
+    plan: &VolumeStartParams,
     replicas: &BTreeSet<ReplicaId>,
     (version, members): (u64, &BTreeSet<ReplicaId>),
     authority: ReplicaId,
-    reached: &BTreeMap<ReplicaId, Reached>,
-    reports: &BTreeMap<ReplicaId, Report>,
-) -> Result<pollux_mirror::Plan, Unfit> {
+    connected: &BTreeMap<ReplicaId, ConnectedReplica>,
+    reports: &BTreeMap<ReplicaId, ReplicaDirtyMap>,
+) -> Result<pollux_mirror::ResyncPlan, VolumeTakeoverError> {
     let mut all = reports.clone();
     for outside in replicas.difference(members) {
         all.entry(*outside).or_default();
     }
     let Some(handover) = plan.handover.as_ref().filter(|handover| handover.epoch.is_none()) else {
-        return Ok(reunite(plan.size, replicas, members, authority, &all));
+        return Ok(plan_resync(plan.size, replicas, members, authority, &all));
     };
-    let newer = |reached: &Reached| reached.written > handover.under;
-    // Under the next generation only this guest can have written. A restarted daemon knows no more than that its replica
-    // was opened then, perhaps by an earlier attempt to go on with this guest.
+    let newer = |connected: &ConnectedReplica| connected.written > handover.under;
+    // Under the next generation only this guest can have written. A restarted daemon knows only that its replica was
+    // opened then, perhaps by an earlier attempt to resume this guest.
     let others_wrote = handover.under.is_some_and(|under| plan.generation > under.next());
-    if others_wrote && reached.values().any(newer) {
-        return Err(Unfit::Newer);
+    if others_wrote && connected.values().any(newer) {
+        return Err(VolumeTakeoverError::StaleGuest);
     }
-    let forgot = |(id, reached): (&ReplicaId, &Reached)| handover.boots.get(id) != Some(&reached.boot);
-    let forgot = reached.iter().filter(|it| forgot(*it)).map(|(id, _)| *id);
-    // A target that gave the guest back without having written leaves a seal as good as it was.
+    let rebooted =
+        |(id, connected): (&ReplicaId, &ConnectedReplica)| handover.boots.get(id) != Some(&connected.boot_id);
+    let rebooted = connected.iter().filter(|it| rebooted(*it)).map(|(id, _)| *id);
+    // The seal stays valid if the target handed the guest back without writing.
     let seal = handover.seal.as_ref();
     let untouched = |since: Generation| {
-        let members = members.iter().filter_map(|member| reached.get(member));
+        let members = members.iter().filter_map(|member| connected.get(member));
         plan.generation > since && members.map(|it| it.written).all(|written| written.is_some_and(|it| it <= since))
     };
-    let holds = seal.map(|seal| seal.generation).filter(|since| untouched(*since));
+    let sealed_at = seal.map(|seal| seal.generation).filter(|since| untouched(*since));
     take_over(
-        (plan.size, holds.map_or(plan.generation, Generation::next)),
+        (plan.size, sealed_at.map_or(plan.generation, Generation::next)),
         replicas,
         (version, members),
         authority,
         seal,
-        &forgot.collect(),
+        &rebooted.collect(),
         &all,
     )
 }
 
 /// Opens sessions with all replicas that answer in time. Returns the reasons for the others.
-async fn reach(
+async fn connect_all(
     replicas: &BTreeSet<ReplicaId>,
     connector: &dyn ReplicaConnector,
     members: &BTreeSet<ReplicaId>,
-) -> (BTreeMap<ReplicaId, Reached>, BTreeMap<ReplicaId, String>) {
+) -> (BTreeMap<ReplicaId, ConnectedReplica>, BTreeMap<ReplicaId, String>) {
     let open = |id: &ReplicaId| {
         let (id, opening) = (*id, connector.open(*id));
         async move { (id, opening.await) }
     };
     let mut opening: FuturesUnordered<_> = replicas.iter().map(open).collect();
-    let (mut reached, mut failed) = (BTreeMap::new(), BTreeMap::new());
-    let mut until = Instant::now() + ANY;
+    let (mut connected, mut failed) = (BTreeMap::new(), BTreeMap::new());
+    let mut until = Instant::now() + FIRST_REPLICA_TIMEOUT;
     loop {
         let next = tokio::time::timeout_at(until, opening.next()).await;
-        let Ok(Some((id, opened))) = next else { return (reached, failed) };
+        let Ok(Some((id, opened))) = next else { return (connected, failed) };
         match opened {
             Ok(it) => {
                 if members.contains(&id) {
-                    until = until.min(Instant::now() + OTHERS);
+                    until = until.min(Instant::now() + OTHER_REPLICAS_TIMEOUT);
                 }
-                reached.insert(id, it);
+                connected.insert(id, it);
             }
-            Err(why) => drop(failed.insert(id, why.to_string())),
+            Err(reason) => drop(failed.insert(id, reason.to_string())),
         }
         // Replicas outside the set are not waited for.
-        if members.iter().all(|member| reached.contains_key(member) || failed.contains_key(member)) {
-            return (reached, failed);
+        if members.iter().all(|member| connected.contains_key(member) || failed.contains_key(member)) {
+            return (connected, failed);
         }
     }
 }

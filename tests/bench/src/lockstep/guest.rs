@@ -1,53 +1,53 @@
-//! The guest that is protected, with a disk of which every node has a replica.
+//! The protected guest, with a disk replica on every node.
 
 use anyhow::Result;
-use pollux_lab::Host;
+use pollux_lab::LabHost;
 
 use crate::{
-    stage::Stage,
-    vm::{self, DISK, NAME, place},
+    testbed::BenchTestbed,
+    vm::{self, DISK, NAME, pool_on},
 };
 
-/// One guest on one stage.
-pub(crate) struct Vm<'a> {
-    stage: &'a Stage,
+/// A guest on the testbed.
+pub(crate) struct ProtectedVm<'a> {
+    testbed: &'a BenchTestbed,
 }
 
-impl<'a> Vm<'a> {
-    /// Boots it on the stage's first node.
-    pub(crate) fn start(stage: &'a Stage) -> Result<Self> {
-        Self::of(stage, vm::MEMORY_MIB)
+impl<'a> ProtectedVm<'a> {
+    /// Boots it on the first node.
+    pub(crate) fn start(testbed: &'a BenchTestbed) -> Result<Self> {
+        Self::with_memory(testbed, vm::MEMORY_MIB)
     }
 
     /// The same with this much memory.
-    pub(crate) fn of(stage: &'a Stage, memory_mib: u32) -> Result<Self> {
-        vm::make_pools(stage, stage.nodes())?;
-        let places = stage.nodes().map(|node| place(node.name()));
-        let mut words = vec!["volume", "create", DISK, "--size", "64M"];
-        words.extend(places.iter().flat_map(|place| ["--pool", place]));
-        stage.pollux(&words)?;
-        vm::start(stage, memory_mib)?;
-        stage.booted()?;
-        Ok(Self { stage })
+    pub(crate) fn with_memory(testbed: &'a BenchTestbed, memory_mib: u32) -> Result<Self> {
+        vm::create_pools(testbed, testbed.nodes())?;
+        let pools = testbed.nodes().map(|node| pool_on(node.name()));
+        let mut args = vec!["volume", "create", DISK, "--size", "64M"];
+        args.extend(pools.iter().flat_map(|place| ["--pool", place]));
+        testbed.pollux(&args)?;
+        vm::start(testbed, memory_mib)?;
+        testbed.wait_booted()?;
+        Ok(Self { testbed })
     }
 
-    /// Gives it a second node and waits for that, or takes it away.
+    /// Enables lockstep and waits for a secondary, or disables it.
     pub(crate) fn protect(&self, lockstep: bool) -> Result<()> {
         let kind = if lockstep { "lockstep" } else { "none" };
-        self.stage.pollux(&["vm", "protect", NAME, kind]).map(drop)
+        self.testbed.pollux(&["vm", "protect", NAME, kind]).map(drop)
     }
 
-    /// The same, asked of another node; where it runs and where its copy is.
-    pub(crate) fn protected(&self, via: &Host) -> Result<(String, String)> {
-        let program = self.stage.programs.pollux.to_string_lossy();
-        let told = Stage::on(via, &[&*program, "vm", "protect", NAME, "lockstep", "-o", "json"])?;
-        let vm: serde_json::Value = serde_json::from_str(&told)?;
-        let word = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-        Ok((word(&vm["node"]), word(&vm["secondary"]["node"])))
+    /// Enables lockstep through node `via`. Returns the primary and the secondary.
+    pub(crate) fn protect_via(&self, via: &LabHost) -> Result<(String, String)> {
+        let program = self.testbed.programs.pollux.to_string_lossy();
+        let output = BenchTestbed::run_on(via, &[&*program, "vm", "protect", NAME, "lockstep", "-o", "json"])?;
+        let vm: serde_json::Value = serde_json::from_str(&output)?;
+        let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+        Ok((text(&vm["node"]), text(&vm["secondary"]["node"])))
     }
 
-    /// Ends it.
-    pub(crate) fn end(self) -> Result<()> {
-        vm::end(self.stage)
+    /// Deletes the VM and its volume.
+    pub(crate) fn destroy(self) -> Result<()> {
+        vm::destroy(self.testbed)
     }
 }

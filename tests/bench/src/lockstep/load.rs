@@ -1,20 +1,21 @@
-//! Other work of the guest during the measurement.
+//! Background load in the guest during a measurement.
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use super::ANSWER_MAX;
-use crate::stage::Stage;
+use super::RESPONSE_TIMEOUT;
+use crate::testbed::BenchTestbed;
 
-/// Many short processes that read, pack, unpack and write files, as when something is compiled. It goes on until its mark is gone.
+/// Many short processes that read, compress, decompress and write files, like a build. Runs until its marker file is
+/// removed.
 const COMPILE: &str = "mkdir -p /compile && cd /compile && touch goes-on && { (while [ -e goes-on ]; do \
     gzip -1 -c /bin/busybox > object; gunzip -c < object > source; sha256sum source; rm source; \
     done) > /dev/null 2>&1 < /dev/null & }";
-const COMPILED: &str = "rm /compile/goes-on";
+const STOP_COMPILE: &str = "rm /compile/goes-on";
 
-/// See the module's text.
+/// A kind of background load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Load {
+pub(crate) enum GuestLoad {
     /// Nothing.
     Idle,
     /// Rewrites 64 MiB of its memory at 20 MB/s.
@@ -25,7 +26,7 @@ pub(crate) enum Load {
     Compile,
 }
 
-impl Load {
+impl GuestLoad {
     pub(super) const ALL: [Self; 4] = [Self::Idle, Self::Dirty20, Self::Disk, Self::Compile];
 
     pub(super) fn name(self) -> &'static str {
@@ -37,33 +38,35 @@ impl Load {
         }
     }
 
-    pub(crate) fn begin(self, stage: &Stage) -> Result<()> {
+    pub(crate) fn start(self, testbed: &BenchTestbed) -> Result<()> {
         match self {
             Self::Idle => Ok(()),
-            Self::Dirty20 => ["FILL 64 text", "DIRTY 64 20"].iter().try_for_each(|request| ask(stage, request)),
-            Self::Disk => ask(stage, "DISK /dev/vda 2048 200"),
-            Self::Compile => run(stage, COMPILE),
+            Self::Dirty20 => {
+                ["FILL 64 text", "DIRTY 64 20"].iter().try_for_each(|request| request_ok(testbed, request))
+            }
+            Self::Disk => request_ok(testbed, "DISK /dev/vda 2048 200"),
+            Self::Compile => run(testbed, COMPILE),
         }
     }
 
-    pub(super) fn end(self, stage: &Stage) -> Result<()> {
+    pub(super) fn stop(self, testbed: &BenchTestbed) -> Result<()> {
         match self {
             Self::Idle => Ok(()),
-            Self::Dirty20 => ask(stage, "DIRTY 64 0"),
-            Self::Disk => ask(stage, "DISK /dev/vda 2048 0"),
-            Self::Compile => run(stage, COMPILED),
+            Self::Dirty20 => request_ok(testbed, "DIRTY 64 0"),
+            Self::Disk => request_ok(testbed, "DISK /dev/vda 2048 0"),
+            Self::Compile => run(testbed, STOP_COMPILE),
         }
     }
 }
 
-fn ask(stage: &Stage, request: &str) -> Result<()> {
-    let answer = stage.talk(ANSWER_MAX)?.ask(request)?;
-    ensure!(answer.starts_with("OK"), "the guest answered {request} by {answer:?}");
+fn request_ok(testbed: &BenchTestbed, request: &str) -> Result<()> {
+    let response = testbed.connect(RESPONSE_TIMEOUT)?.request(request)?;
+    ensure!(response.starts_with("OK"), "unexpected guest response to {request}: {response:?}");
     Ok(())
 }
 
-fn run(stage: &Stage, command: &str) -> Result<()> {
-    let ran = stage.talk(ANSWER_MAX)?.run(command)?;
+fn run(testbed: &BenchTestbed, command: &str) -> Result<()> {
+    let ran = testbed.connect(RESPONSE_TIMEOUT)?.run(command)?;
     ensure!(ran.code == 0, "the guest could not run {command}: {ran:?}");
     Ok(())
 }

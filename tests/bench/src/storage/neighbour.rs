@@ -1,5 +1,5 @@
-//! No move at all: a program writes to the disk under the guest, as much as a move would and at its rate. Waits that the guest has then come from
-//! that disk, whoever copies.
+//! A baseline without migration: a program writes to the host's disk with the volume and rate of one. Any guest stalls
+//! are then due to that disk, not to the copier.
 
 use std::{
     fs::{self, File},
@@ -11,39 +11,41 @@ use std::{
 
 use anyhow::Result;
 
-use super::{Guest, MIB};
+use super::{DiskMigrator, MIB};
 
-/// The rate of a move without a limit on the machine of docs/performance.md, in 10^6 bytes per second.
+/// The rate of an unlimited migration on the machine of docs/performance.md, in MB/s.
 pub(super) const MB_PER_S: u64 = 200;
-/// Each piece is put on stable storage before the next, so no flush of the guest's finds more than this in its way.
-const PIECE_BYTES: u64 = 4 * MIB;
+/// Each chunk is synced before the next, so a guest flush never waits behind more than this.
+const CHUNK_BYTES: u64 = 4 * MIB;
 
-pub(super) struct Neighbour<'a> {
+pub(super) struct NoisyNeighbour<'a> {
     /// Its disk stays where it is.
-    pub(super) guest: Box<dyn Guest + 'a>,
+    pub(super) guest: Box<dyn DiskMigrator + 'a>,
     pub(super) file: PathBuf,
     pub(super) bytes: u64,
     pub(super) mb_per_s: u64,
 }
 
-impl Guest for Neighbour<'_> {
-    fn move_disk(&mut self) -> Result<Duration> {
-        let (mut file, piece) = (File::create(&self.file)?, vec![0x5a; usize::try_from(PIECE_BYTES)?]);
-        let begun = Instant::now();
-        for pieces in 1..=self.bytes / PIECE_BYTES {
-            file.write_all(&piece)?;
+impl DiskMigrator for NoisyNeighbour<'_> {
+    fn migrate_disk(&mut self) -> Result<Duration> {
+        let (mut file, chunk) = (File::create(&self.file)?, vec![0x5a; usize::try_from(CHUNK_BYTES)?]);
+        let started = Instant::now();
+        for chunks in 1..=self.bytes / CHUNK_BYTES {
+            file.write_all(&chunk)?;
             file.sync_data()?;
-            thread::sleep(Duration::from_micros(pieces * PIECE_BYTES / self.mb_per_s).saturating_sub(begun.elapsed()));
+            thread::sleep(
+                Duration::from_micros(chunks * CHUNK_BYTES / self.mb_per_s).saturating_sub(started.elapsed()),
+            );
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 
-    fn uses_the_cable(&self) -> bool {
+    fn uses_network(&self) -> bool {
         false
     }
 
-    fn end(self: Box<Self>) -> Result<()> {
+    fn destroy(self: Box<Self>) -> Result<()> {
         fs::remove_file(&self.file)?;
-        self.guest.end()
+        self.guest.destroy()
     }
 }

@@ -1,58 +1,60 @@
-//! Pollux: a volume that is made of the image in a pool of the source, moved into one of the target.
+//! Storage migration with Pollux: the image is imported into a pool of the source and migrated to one of the target.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::Guest;
+use super::DiskMigrator;
 use crate::{
-    stage::Stage,
-    vm::{self, DISK, place},
+    testbed::BenchTestbed,
+    vm::{self, DISK, pool_on},
 };
 
-pub(super) struct Vm<'a> {
-    stage: &'a Stage,
+pub(super) struct PolluxVm<'a> {
+    testbed: &'a BenchTestbed,
     /// Limit of the copy, in 10^6 bytes per second.
     mb_per_s: Option<u64>,
 }
 
 /// The result in the output of `volume move -o json`, as far as it is of interest.
 #[derive(Debug, Deserialize)]
-struct Ended {
+struct VolumeMoveOutput {
     result: Option<String>,
-    copy: Option<Copied>,
+    copy: Option<CopyStats>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Copied {
+struct CopyStats {
     copy_ms: u64,
 }
 
-impl<'a> Vm<'a> {
-    pub(super) fn start(stage: &'a Stage, image: &Path, mb_per_s: Option<u64>) -> Result<Self> {
-        let vm = Self { stage, mb_per_s };
-        let from = place(stage.source.name());
-        let words = ["volume", "import", DISK, "--format", "raw", "--pool", &from, "--from", &image.to_string_lossy()];
-        stage.pollux(&words)?;
-        vm::start(stage, vm::MEMORY_MIB)?;
+impl<'a> PolluxVm<'a> {
+    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, mb_per_s: Option<u64>) -> Result<Self> {
+        let vm = Self { testbed, mb_per_s };
+        let from = pool_on(testbed.source.name());
+        let args = ["volume", "import", DISK, "--format", "raw", "--pool", &from, "--from", &image.to_string_lossy()];
+        testbed.pollux(&args)?;
+        vm::start(testbed, vm::MEMORY_MIB)?;
         Ok(vm)
     }
 }
 
-impl Guest for Vm<'_> {
-    fn move_disk(&mut self) -> Result<Duration> {
-        let (from, to) = (place(self.stage.source.name()), place(self.stage.target.name()));
+impl DiskMigrator for PolluxVm<'_> {
+    fn migrate_disk(&mut self) -> Result<Duration> {
+        let (from, to) = (pool_on(self.testbed.source.name()), pool_on(self.testbed.target.name()));
         let limit = self.mb_per_s.map(|rate| format!("--bandwidth={rate}MB"));
-        let words = ["volume", "move", DISK, "--from", &from, "--to", &to].into_iter().chain(limit.as_deref());
-        let answer = self.stage.pollux(&words.collect::<Vec<_>>())?;
-        let ended: Ended = serde_json::from_str(&answer).with_context(|| format!("pollux answered {answer:?}"))?;
-        ensure!(ended.result.as_deref() == Some("succeeded"), "the move ended as {answer}");
-        let copied = ended.copy.with_context(|| format!("a move that succeeded told no costs: {answer}"))?;
+        let args = ["volume", "move", DISK, "--from", &from, "--to", &to].into_iter().chain(limit.as_deref());
+        let json = self.testbed.pollux(&args.collect::<Vec<_>>())?;
+        let output: VolumeMoveOutput =
+            serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))?;
+        ensure!(output.result.as_deref() == Some("succeeded"), "the storage migration ended as {json}");
+        let copied =
+            output.copy.with_context(|| format!("a successful storage migration has no statistics: {json}"))?;
         Ok(Duration::from_millis(copied.copy_ms))
     }
 
-    fn end(self: Box<Self>) -> Result<()> {
-        vm::end(self.stage)
+    fn destroy(self: Box<Self>) -> Result<()> {
+        vm::destroy(self.testbed)
     }
 }

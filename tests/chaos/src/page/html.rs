@@ -1,4 +1,4 @@
-//! HTML under construction.
+//! An HTML builder that escapes text.
 
 use std::fmt::{Display, Write as _};
 
@@ -20,10 +20,10 @@ impl Html {
         self
     }
 
-    /// Adds the place and width of a box on a line of `whole_ms`, as an attribute.
-    pub(super) fn place(&mut self, from_ms: u64, to_ms: u64, whole_ms: u64) -> &mut Self {
-        // In thousandths of the whole, which is finer than any screen.
-        let part = |ms: u64| ms.min(whole_ms).saturating_mul(100_000) / whole_ms.max(1);
+    /// Adds the position and width of a box on a timeline of `total_ms`, as an attribute.
+    pub(super) fn position(&mut self, from_ms: u64, to_ms: u64, total_ms: u64) -> &mut Self {
+        // In thousandths of a percent, which is finer than any screen.
+        let part = |ms: u64| ms.min(total_ms).saturating_mul(100_000) / total_ms.max(1);
         let (left, right) = (part(from_ms), part(to_ms));
         let percent = |part: u64| format!("{}.{:03}%", part / 1_000, part % 1_000);
         self.tag(" style=\"left:")
@@ -42,7 +42,7 @@ impl Html {
         self.tag("</tr></thead>\n<tbody>\n");
     }
 
-    /// Adds a cell, which says the name of its column where there is no room for the table's head.
+    /// Adds a cell, labelled with its column for screens too narrow for the header.
     pub(super) fn cell(&mut self, column: &'static str, text: impl Display) {
         self.tag("<td data-column=\"").tag(column).tag("\">").text(text).tag("</td>");
     }
@@ -65,7 +65,7 @@ impl std::fmt::Write for Escaped<'_> {
                 '"' => self.0.push_str("&quot;"),
                 '\'' => self.0.push_str("&#39;"),
                 '\n' | '\t' => self.0.push(letter),
-                // These turn the text around that follows.
+                // Bidirectional controls would reverse the text that follows.
                 '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => self.0.push('\u{fffd}'),
                 _ if letter.is_control() => self.0.push('\u{fffd}'),
                 _ => self.0.push(letter),
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_text_wherever_it_stands() {
+    fn text_is_escaped_in_content_and_attributes() {
         let mut html = Html::default();
         html.tag("<b title=\"").text("\" onclick='x'").tag("\">").text("<script>&\u{0}\u{202e}").tag("</b>");
         let wanted = "<b title=\"&quot; onclick=&#39;x&#39;\">&lt;script&gt;&amp;\u{fffd}\u{fffd}</b>";
@@ -91,7 +91,7 @@ mod tests {
     fn a_box_stays_on_its_line() {
         let placed = |from, to, whole| {
             let mut html = Html::default();
-            html.place(from, to, whole);
+            html.position(from, to, whole);
             html.into_text()
         };
         assert_eq!(placed(2_500, 5_000, 10_000), " style=\"left:25.000%;width:25.000%\"");

@@ -1,8 +1,8 @@
 use super::*;
-use crate::{guests::Protection, record::Again};
+use crate::{guests::Protection, record::RecoveryResult};
 
 /// The made-up run of `examples/report.rs`.
-fn example() -> Record {
+fn example() -> RunRecord {
     serde_json::from_str(include_str!("../../examples/fail.json")).unwrap()
 }
 
@@ -12,7 +12,7 @@ fn tags(page: &str) -> Vec<&str> {
     inside.map(|tag| tag.split([' ', '\n']).next().unwrap_or_default()).collect()
 }
 
-/// Every tag ends where it has to, and none is there that the program does not write.
+/// Asserts that tags are balanced, and that only the program's own appear.
 #[track_caller]
 fn check(page: &str) {
     let known =
@@ -34,15 +34,15 @@ fn check(page: &str) {
 
 #[test]
 fn a_report_says_what_happened_and_what_to_do() {
-    let page = page(&example());
+    let page = render_html(&example());
     check(&page);
     for wanted in [
-        "<title>FAIL: db was silent for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s (and 2 more)</title>",
-        "<b>What to do:</b> protect it by lockstep, or raise the limit",
+        "<title>FAIL: db was down for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s (and 2 more)</title>",
+        "<b>What to do:</b> protect it with lockstep, or raise the limit",
         "2026-01-01T00:00:00Z, 5 min, seed 7",
         "<td data-column=\"Longest\">94 s</td>",
         "kill leader 12s (n2)",
-        "web silent 1.3 s",
+        "web down 1.3 s",
         "<li style=\"flex-grow:88000\">booted 88 s</li>",
         "<li>the replicas of volume db were not compared</li>",
         "pollux chaos run chaos-7/run.toml --lab",
@@ -52,7 +52,7 @@ fn a_report_says_what_happened_and_what_to_do() {
 }
 
 #[test]
-fn names_are_text_whatever_they_are() {
+fn hostile_names_are_escaped() {
     let long = "x".repeat(5_000);
     for name in
         ["<script>alert(1)</script>", "\" onmouseover=\"alert(1)", "</style></title><img src=x>", "'&amp;\u{0}", &long]
@@ -69,7 +69,7 @@ fn names_are_text_whatever_they_are() {
             round.fault = name.into();
             round.victims = vec![name.into()];
             round.leader = Some(name.into());
-            round.again = Again::Never(name.into());
+            round.again = RecoveryResult::Never(name.into());
             round.missed = Some(name.into());
             round.broken = vec![name.into()];
             round.open = vec![name.into()];
@@ -82,25 +82,25 @@ fn names_are_text_whatever_they_are() {
                 parts.for_each(|part| part.name = name.into());
             }
         }
-        let page = page(&record);
+        let page = render_html(&record);
         check(&page);
         assert!(!page.contains("<script") && !page.contains("\" onmouseover") && !page.contains("<img"), "{name}");
     }
 }
 
 #[test]
-fn a_run_of_which_nothing_is_known_has_a_report() {
-    let empty = page(&Record::default());
+fn empty_record_has_a_report() {
+    let empty = render_html(&RunRecord::default());
     check(&empty);
     assert!(empty.contains("<title>INCONCLUSIVE: "), "{empty}");
 }
 
 #[test]
-fn a_run_that_passed_says_so_with_its_figures() {
+fn passing_run_shows_its_totals() {
     let mut record = example();
     record.rounds.truncate(2);
     assert!(record.vms.iter().any(|vm| vm.protection == Protection::Lockstep));
-    let page = page(&record);
+    let page = render_html(&record);
     check(&page);
-    assert!(page.contains("<h1>2 of 2 faults took hold; 11,400 answers, none lost"), "{page}");
+    assert!(page.contains("<h1>2 of 2 faults took effect; 11,400 acknowledged requests, none lost"), "{page}");
 }

@@ -2,104 +2,104 @@
 
 use super::Finding;
 use crate::{
-    figures::span,
+    formatting::format_ms,
     guests::Protection,
-    record::{Again, Effect, Limits, Order, Owners, Record, Round, Silence},
+    record::{ObservedOutage, OrderCheck, OutageLimits, OwnerCheck, RecoveryResult, RoundRecord, RunRecord, VmEffect},
 };
 
 /// Advice for what no cluster may do, whatever happens to it.
-const REPORT: &str = "this is a defect of Pollux: report it, with the directory of this run";
-/// Advice where chance was against the run.
+const REPORT: &str = "this is a bug in Pollux: report it, with the directory of this run";
+/// Advice for an unlucky run.
 const REPEAT: &str = "repeat the run";
 
 /// A rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum VerdictRule {
     /// No VM runs twice.
     OneOwner,
-    /// Acknowledged answers and flushed blocks stay.
+    /// Acknowledged requests and flushed blocks are never lost.
     NothingLost,
-    /// Answers about the same value fit one order, whoever asked whom.
-    OneOrder,
-    /// A VM boots anew only for a reason, and one in lockstep never.
-    NoNeedlessBoot,
+    /// Reads and writes of a value are linearizable across all clients and nodes.
+    Linearizable,
+    /// A VM reboots only for a reason, and a lockstep VM never.
+    NoUnexpectedReboot,
     /// No outage is longer than its limit.
     WithinLimits,
     /// After each fault every VM is protected again in time.
     ProtectedAgain,
-    /// Every other promise is kept.
-    PromisesKept,
-    /// Every fault took hold.
-    FaultsHeld,
+    /// All other guarantees hold.
+    OtherGuarantees,
+    /// Every fault took effect.
+    FaultsApplied,
     /// Every check was made.
     ChecksMade,
     /// A fault hit a protected VM.
     ProtectedHit,
-    /// The watcher was awake.
+    /// The prober did not stall.
     WatcherAwake,
     /// The run was not stopped.
     Finished,
-    /// Every rule about the cluster was looked at.
-    AllLookedAt,
+    /// Every cluster rule was checked.
+    AllChecked,
 }
 
-/// Looks at a record by one rule.
+/// The result of checking a record against one rule.
 #[derive(Debug, Default)]
-pub(super) struct Looked {
+pub(super) struct RuleResult {
     /// Number of times that the rule could have been broken.
     pub(super) times: u64,
-    /// The times that it was.
+    /// The violations.
     pub(super) findings: Vec<Finding>,
 }
 
-/// One look: the number of times that the rule could have been broken, and descriptions of those that it was, each with advice.
-type Look = (u64, Vec<(String, &'static str)>);
+/// One check: the number of chances to violate the rule, and each violation with advice.
+type CheckResult = (u64, Vec<(String, &'static str)>);
 
-impl Rule {
+impl VerdictRule {
     /// All of them: those about the cluster first.
     pub const ALL: [Self; 13] = [
         Self::OneOwner,
         Self::NothingLost,
-        Self::OneOrder,
-        Self::NoNeedlessBoot,
+        Self::Linearizable,
+        Self::NoUnexpectedReboot,
         Self::WithinLimits,
         Self::ProtectedAgain,
-        Self::PromisesKept,
-        Self::FaultsHeld,
+        Self::OtherGuarantees,
+        Self::FaultsApplied,
         Self::ChecksMade,
         Self::ProtectedHit,
         Self::WatcherAwake,
         Self::Finished,
-        Self::AllLookedAt,
+        Self::AllChecked,
     ];
 
-    /// The cluster breaks it, which is a FAIL. The others are about the run, which is INCONCLUSIVE without them.
+    /// True if a violation is the cluster's, and a FAIL. The other rules are about the run, and make it INCONCLUSIVE.
     #[must_use]
     pub const fn is_about_cluster(self) -> bool {
         match self {
             Self::OneOwner
             | Self::NothingLost
-            | Self::OneOrder
-            | Self::NoNeedlessBoot
+            | Self::Linearizable
+            | Self::NoUnexpectedReboot
             | Self::WithinLimits
             | Self::ProtectedAgain
-            | Self::PromisesKept => true,
-            Self::FaultsHeld
+            | Self::OtherGuarantees => true,
+            Self::FaultsApplied
             | Self::ChecksMade
             | Self::ProtectedHit
             | Self::WatcherAwake
             | Self::Finished
-            | Self::AllLookedAt => false,
+            | Self::AllChecked => false,
         }
     }
 
-    /// True if runs like this one look at it.
+    /// True if this kind of run checks the rule.
     #[must_use]
-    pub fn is_for(self, record: &Record) -> bool {
+    pub fn applies_to(self, record: &RunRecord) -> bool {
         let mut effects = record.rounds.iter().flat_map(|round| &round.effects);
-        let are_held = !record.users_own || effects.any(|effect| effect.answers.is_some());
-        // Among users' own VMs only canaries are held to their answers, and to no order.
-        (self != Self::NothingLost || are_held) && (self != Self::OneOrder || !record.users_own)
+        let has_ledger = !record.users_own || effects.any(|effect| effect.answers.is_some());
+        // On the user's hosts only canaries have a ledger, and nothing checks linearizability.
+        (self != Self::NothingLost || has_ledger) && (self != Self::Linearizable || !record.users_own)
     }
 
     /// The rule as a short sentence.
@@ -107,76 +107,82 @@ impl Rule {
     pub const fn text(self) -> &'static str {
         match self {
             Self::OneOwner => "one owner",
-            Self::NothingLost => "no acknowledged answer or flushed block is lost",
-            Self::OneOrder => "each answer fits one order",
-            Self::NoNeedlessBoot => "no VM boots anew without a reason",
+            Self::NothingLost => "no acknowledged request or flushed block is lost",
+            Self::Linearizable => "all responses are linearizable",
+            Self::NoUnexpectedReboot => "no VM reboots unexpectedly",
             Self::WithinLimits => "no outage is longer than its limit",
             Self::ProtectedAgain => "every VM is protected again in time",
-            Self::PromisesKept => "every other promise is kept",
-            Self::FaultsHeld => "every fault took hold",
+            Self::OtherGuarantees => "all other guarantees hold",
+            Self::FaultsApplied => "every fault took effect",
             Self::ChecksMade => "every check was made",
             Self::ProtectedHit => "a protected VM was hit",
-            Self::WatcherAwake => "the watcher was awake",
+            Self::WatcherAwake => "the prober did not stall",
             Self::Finished => "the run was not stopped",
-            Self::AllLookedAt => "every rule was looked at",
+            Self::AllChecked => "every rule was checked",
         }
     }
 
-    pub(super) fn look(self, record: &Record) -> Looked {
+    pub(super) fn check(self, record: &RunRecord) -> RuleResult {
         match self {
-            Self::OneOwner => self.at_effects(record, one_owner),
-            Self::NothingLost => self.at_effects(record, nothing_lost),
-            Self::OneOrder => {
-                let mut looked = self.at_effects(record, |_, effect| one_order(&effect.vm, &effect.order));
-                looked.join(self.at_rounds(record, |_, round| one_order("the cluster", &round.labels)));
-                looked
+            Self::OneOwner => self.check_effects(record, one_owner),
+            Self::NothingLost => self.check_effects(record, nothing_lost),
+            Self::Linearizable => {
+                let mut result = self.check_effects(record, |_, effect| linearizable(&effect.vm, &effect.order));
+                result.merge(self.check_rounds(record, |_, round| linearizable("the cluster", &round.labels)));
+                result
             }
-            Self::NoNeedlessBoot => self.at_effects(record, no_needless_boot),
-            Self::WithinLimits => self.at_effects(record, within_limits),
-            Self::ProtectedAgain => self.at_rounds(record, protected_again),
-            Self::PromisesKept => self.at_rounds(record, |_, round| (1, advised(&round.broken, REPORT))),
-            Self::FaultsHeld => self.at_rounds(record, fault_held).tolerating(&record.limits),
+            Self::NoUnexpectedReboot => self.check_effects(record, no_unexpected_reboot),
+            Self::WithinLimits => self.check_effects(record, within_limits),
+            Self::ProtectedAgain => self.check_rounds(record, protected_again),
+            Self::OtherGuarantees => self.check_rounds(record, |_, round| (1, with_advice(&round.broken, REPORT))),
+            Self::FaultsApplied => self.check_rounds(record, fault_applied).tolerate_misses(&record.limits),
             Self::ChecksMade => {
-                let rounds = self.at_rounds(record, |_, round| (1, advised(&round.open, REPEAT)));
-                let mut looked = rounds.tolerating(&record.limits);
-                looked.add((0, advised(&record.open, REPEAT)), self, None, None);
-                looked
+                let rounds = self.check_rounds(record, |_, round| (1, with_advice(&round.open, REPEAT)));
+                let mut result = rounds.tolerate_misses(&record.limits);
+                result.add((0, with_advice(&record.open, REPEAT)), self, None, None);
+                result
             }
             Self::ProtectedHit => self.once(protected_hit(record)),
-            Self::WatcherAwake => self.at_effects(record, watcher_awake),
+            Self::WatcherAwake => self.check_effects(record, watcher_awake),
             Self::Finished => self.once(finished(record)),
-            Self::AllLookedAt => self.once(all_looked_at(record)),
+            Self::AllChecked => self.once(all_checked(record)),
         }
     }
 
-    /// Looks at each VM in each round.
-    fn at_effects(self, record: &Record, look: fn(&Limits, &Effect) -> Look) -> Looked {
-        let mut looked = Looked::default();
+    /// Checks each VM in each round.
+    fn check_effects(self, record: &RunRecord, check: fn(&OutageLimits, &VmEffect) -> CheckResult) -> RuleResult {
+        let mut result = RuleResult::default();
         for round in &record.rounds {
             for effect in &round.effects {
-                looked.add(look(&record.limits, effect), self, Some(round), Some(effect));
+                result.add(check(&record.limits, effect), self, Some(round), Some(effect));
             }
         }
-        looked
+        result
     }
 
-    fn at_rounds(self, record: &Record, look: fn(&Limits, &Round) -> Look) -> Looked {
-        let mut looked = Looked::default();
+    fn check_rounds(self, record: &RunRecord, check: fn(&OutageLimits, &RoundRecord) -> CheckResult) -> RuleResult {
+        let mut result = RuleResult::default();
         for round in &record.rounds {
-            looked.add(look(&record.limits, round), self, Some(round), None);
+            result.add(check(&record.limits, round), self, Some(round), None);
         }
-        looked
+        result
     }
 
-    fn once(self, look: Look) -> Looked {
-        let mut looked = Looked::default();
-        looked.add(look, self, None, None);
-        looked
+    fn once(self, check: CheckResult) -> RuleResult {
+        let mut result = RuleResult::default();
+        result.add(check, self, None, None);
+        result
     }
 }
 
-impl Looked {
-    fn add(&mut self, (times, broken): Look, rule: Rule, round: Option<&Round>, effect: Option<&Effect>) {
+impl RuleResult {
+    fn add(
+        &mut self,
+        (times, broken): CheckResult,
+        rule: VerdictRule,
+        round: Option<&RoundRecord>,
+        effect: Option<&VmEffect>,
+    ) {
         self.times += times;
         self.findings.extend(broken.into_iter().map(|(what, todo)| Finding {
             rule,
@@ -187,14 +193,14 @@ impl Looked {
         }));
     }
 
-    /// Adds another look by the same rule.
-    fn join(&mut self, other: Self) {
+    /// Merges another result of the same rule.
+    fn merge(&mut self, other: Self) {
         self.times += other.times;
         self.findings.extend(other.findings);
     }
 
-    /// Forgives what may be missing in some rounds of a long run.
-    fn tolerating(mut self, limits: &Limits) -> Self {
+    /// Tolerates occasional misses in a long run.
+    fn tolerate_misses(mut self, limits: &OutageLimits) -> Self {
         let rounds_needed = (self.findings.len() as u64).saturating_mul(limits.rounds_per_miss);
         if rounds_needed > 0 && rounds_needed <= self.times {
             self.findings.clear();
@@ -203,98 +209,100 @@ impl Looked {
     }
 }
 
-fn one_owner(_: &Limits, effect: &Effect) -> Look {
+fn one_owner(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
     match &effect.owners {
-        Owners::Unseen => (0, Vec::new()),
-        Owners::One => (1, Vec::new()),
-        Owners::Two(story) => (1, vec![(format!("{} ran twice at once: {story}", effect.vm), REPORT)]),
+        OwnerCheck::Unseen => (0, Vec::new()),
+        OwnerCheck::One => (1, Vec::new()),
+        OwnerCheck::Two(evidence) => (1, vec![(format!("{} had a split brain: {evidence}", effect.vm), REPORT)]),
     }
 }
 
-fn nothing_lost(_: &Limits, effect: &Effect) -> Look {
+fn nothing_lost(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
     let lost = effect.lost.iter().map(|what| (format!("{}: {what}", effect.vm), REPORT));
     (effect.answers.unwrap_or_default(), lost.collect())
 }
 
-fn one_order(whose: &str, order: &Order) -> Look {
-    let misfits = order.misfits.iter().map(|what| (format!("answers of {whose} fit no order: {what}"), REPORT));
-    (order.answers, misfits.collect())
+fn linearizable(whose: &str, order: &OrderCheck) -> CheckResult {
+    let violations =
+        order.misfits.iter().map(|what| (format!("responses of {whose} are not linearizable: {what}"), REPORT));
+    (order.answers, violations.collect())
 }
 
-fn no_needless_boot(_: &Limits, effect: &Effect) -> Look {
+fn no_unexpected_reboot(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
     if effect.boots == 0 || effect.may_boot {
         return (1, Vec::new());
     }
     let times = if effect.boots == 1 { String::new() } else { format!(" {} times", effect.boots) };
     let how = match effect.protection {
-        Protection::Lockstep => ", although its second node could have gone on with it",
+        Protection::Lockstep => ", although its secondary could have taken over",
         Protection::Restart | Protection::None => "",
     };
-    (1, vec![(format!("{} booted anew{times} without a reason{how}", effect.vm), REPORT)])
+    (1, vec![(format!("{} rebooted{times} unexpectedly{how}", effect.vm), REPORT)])
 }
 
-/// `db was silent for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s`
-fn within_limits(limits: &Limits, effect: &Effect) -> Look {
-    let Some((silence, limit_ms)) = limited(limits, effect) else { return (0, Vec::new()) };
-    if silence.ms.saturating_sub(silence.blind_ms) <= limit_ms {
+/// `db was down for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s`
+fn within_limits(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
+    let Some((outage, limit_ms)) = outage_and_limit(limits, effect) else { return (0, Vec::new()) };
+    if outage.ms.saturating_sub(outage.blind_ms) <= limit_ms {
         return (1, Vec::new());
     }
-    let parts: Vec<String> = silence.parts.iter().map(|part| format!("{} {}", part.name, span(part.ms))).collect();
+    let parts: Vec<String> = outage.parts.iter().map(|part| format!("{} {}", part.name, format_ms(part.ms))).collect();
     let parts = if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) };
-    let what = format!("{} was silent for {}, allowed {}{parts}", effect.vm, span(silence.ms), span(limit_ms));
+    let what = format!("{} was down for {}, allowed {}{parts}", effect.vm, format_ms(outage.ms), format_ms(limit_ms));
     let todo = match effect.protection {
-        Protection::Lockstep => "find out what kept its second node busy, or raise the limit",
-        Protection::Restart | Protection::None => "protect it by lockstep, or raise the limit",
+        Protection::Lockstep => "find out what delayed its secondary, or raise the limit",
+        Protection::Restart | Protection::None => "protect it with lockstep, or raise the limit",
     };
     (1, vec![(what, todo)])
 }
 
-/// A silence within the limit is known to be so, however long the watcher slept. A longer one is not, if the VM may have answered meanwhile.
-fn watcher_awake(limits: &Limits, effect: &Effect) -> Look {
-    let Some((silence, limit_ms)) = limited(limits, effect) else { return (0, Vec::new()) };
-    if silence.ms <= limit_ms || silence.ms.saturating_sub(silence.blind_ms) > limit_ms {
+/// An outage within the limit passes however long the prober stalled. A longer one is uncertain if the VM may have been
+/// up during the stall.
+fn watcher_awake(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
+    let Some((outage, limit_ms)) = outage_and_limit(limits, effect) else { return (0, Vec::new()) };
+    if outage.ms <= limit_ms || outage.ms.saturating_sub(outage.blind_ms) > limit_ms {
         return (1, Vec::new());
     }
-    let (all, blind) = (span(silence.ms), span(silence.blind_ms));
-    let what = format!("{} did not answer for {all}, but nobody asked it for {blind} of that", effect.vm);
+    let (all, blind) = (format_ms(outage.ms), format_ms(outage.blind_ms));
+    let what = format!("{} did not respond for {all}, but was not probed for {blind} of that", effect.vm);
     (1, vec![(what, "watch from a machine that is less busy")])
 }
 
-/// The longest silence of a VM that has a limit, and the limit in milliseconds.
-fn limited<'a>(limits: &Limits, effect: &'a Effect) -> Option<(&'a Silence, u64)> {
-    Some((effect.silence.as_ref()?, limits.silence_ms(effect.protection)?))
+/// The longest outage of a VM that has a limit, and the limit in milliseconds.
+fn outage_and_limit<'a>(limits: &OutageLimits, effect: &'a VmEffect) -> Option<(&'a ObservedOutage, u64)> {
+    Some((effect.silence.as_ref()?, limits.outage_ms(effect.protection)?))
 }
 
-fn protected_again(limits: &Limits, round: &Round) -> Look {
+fn protected_again(limits: &OutageLimits, round: &RoundRecord) -> CheckResult {
     let fault = &round.fault;
     let what = match &round.again {
-        Again::Unseen => return (0, Vec::new()),
-        Again::After(ms) if *ms <= limits.again_ms => return (1, Vec::new()),
-        Again::After(ms) => {
-            let (took, allowed) = (span(*ms), span(limits.again_ms));
+        RecoveryResult::Unseen => return (0, Vec::new()),
+        RecoveryResult::After(ms) if *ms <= limits.again_ms => return (1, Vec::new()),
+        RecoveryResult::After(ms) => {
+            let (took, allowed) = (format_ms(*ms), format_ms(limits.again_ms));
             format!("it took {took} after `{fault}` until every VM was protected again, allowed {allowed}")
         }
-        Again::Never(why) => format!("not every VM was protected again after `{fault}`: {why}"),
+        RecoveryResult::Never(reason) => format!("not every VM was protected again after `{fault}`: {reason}"),
     };
-    (1, vec![(what, "`pollux cluster status` says what is missing")])
+    (1, vec![(what, "`pollux cluster status` shows what is missing")])
 }
 
-fn fault_held(_: &Limits, round: &Round) -> Look {
-    let missed = round.missed.iter().map(|why| format!("`{}` did not take hold: {why}", round.fault));
+fn fault_applied(_: &OutageLimits, round: &RoundRecord) -> CheckResult {
+    let missed = round.missed.iter().map(|reason| format!("`{}` did not take effect: {reason}", round.fault));
     (1, missed.map(|what| (what, REPEAT)).collect())
 }
 
-fn protected_hit(record: &Record) -> Look {
+fn protected_hit(record: &RunRecord) -> CheckResult {
     let held = record.rounds.iter().filter(|round| round.missed.is_none());
-    let is_hit = |effect: &&Effect| effect.hit && effect.protection != Protection::None;
+    let is_hit = |effect: &&VmEffect| effect.hit && effect.protection != Protection::None;
     let times: u64 = held.map(|round| round.effects.iter().filter(is_hit).count() as u64).sum();
-    let todo = "let it run for longer, or name a victim: `on = \"owner:VM\"`";
+    let todo = "run for longer, or name a target: `on = \"owner:VM\"`";
     let missing = (times == 0).then(|| ("no protected VM was hit".to_owned(), todo));
     (times, missing.into_iter().chain(hit_without_secondary(record)).collect())
 }
 
 /// Such a VM is allowed to reboot, so a PASS would say nothing about its lockstep.
-fn hit_without_secondary(record: &Record) -> impl Iterator<Item = (String, &'static str)> {
+fn hit_without_secondary(record: &RunRecord) -> impl Iterator<Item = (String, &'static str)> {
     let wants_lockstep =
         |name: &str| record.vms.iter().any(|vm| vm.name == name && vm.protection == Protection::Lockstep);
     let effects = record
@@ -307,20 +315,21 @@ fn hit_without_secondary(record: &Record) -> impl Iterator<Item = (String, &'sta
     alone.map(move |effect| (format!("{} had no secondary when it was hit", effect.vm), todo))
 }
 
-fn finished(record: &Record) -> Look {
-    let stopped = record.stopped.iter().map(|why| (format!("the run was stopped: {why}"), REPEAT));
+fn finished(record: &RunRecord) -> CheckResult {
+    let stopped = record.stopped.iter().map(|reason| (format!("the run was stopped: {reason}"), REPEAT));
     (1, stopped.collect())
 }
 
-fn all_looked_at(record: &Record) -> Look {
-    let about_cluster = Rule::ALL.into_iter().filter(|rule| rule.is_about_cluster() && rule.is_for(record));
-    let unseen: Vec<&str> = about_cluster.filter(|rule| rule.look(record).times == 0).map(Rule::text).collect();
-    if unseen.is_empty() {
+fn all_checked(record: &RunRecord) -> CheckResult {
+    let about_cluster = VerdictRule::ALL.into_iter().filter(|rule| rule.is_about_cluster() && rule.applies_to(record));
+    let unchecked: Vec<&str> =
+        about_cluster.filter(|rule| rule.check(record).times == 0).map(VerdictRule::text).collect();
+    if unchecked.is_empty() {
         return (1, Vec::new());
     }
-    (1, vec![(format!("nobody could see this: {}", unseen.join("; ")), "let it run for longer")])
+    (1, vec![(format!("not checked: {}", unchecked.join("; ")), "run for longer")])
 }
 
-fn advised(broken: &[String], todo: &'static str) -> Vec<(String, &'static str)> {
+fn with_advice(broken: &[String], todo: &'static str) -> Vec<(String, &'static str)> {
     broken.iter().map(|what| (what.clone(), todo)).collect()
 }

@@ -1,105 +1,110 @@
 use super::*;
 use crate::{
     guests::Protection,
-    record::{Again, Effect, Order, Owners, Part, Silence, Vm},
+    record::{ObservedOutage, OrderCheck, OutagePhase, OwnerCheck, RecordedVm, RecoveryResult, VmEffect},
 };
 
 /// A VM in a round that did it no harm.
-fn effect(vm: &str, protection: Protection) -> Effect {
-    Effect {
+fn effect(vm: &str, protection: Protection) -> VmEffect {
+    VmEffect {
         vm: vm.into(),
         protection,
         excuse: None,
         hit: true,
-        owners: Owners::One,
+        owners: OwnerCheck::One,
         stays: Vec::new(),
         answers: Some(500),
         lost: Vec::new(),
-        order: Order { answers: 90, misfits: Vec::new() },
+        order: OrderCheck { answers: 90, misfits: Vec::new() },
         boots: 0,
         may_boot: protection == Protection::Restart,
-        silence: Some(Silence { at_ms: 41_000, ms: 1_300, ..Silence::default() }),
+        silence: Some(ObservedOutage { at_ms: 41_000, ms: 1_300, ..ObservedOutage::default() }),
     }
 }
 
 /// Two rounds after which nothing is wrong.
-fn held() -> Record {
+fn passing_record() -> RunRecord {
     let effects = vec![effect("web", Protection::Lockstep), effect("db", Protection::Restart)];
-    let round = |number| Round {
+    let round = |number| RoundRecord {
         number,
         fault: "kill leader 12s".into(),
-        again: Again::After(9_000),
+        again: RecoveryResult::After(9_000),
         effects: effects.clone(),
-        ..Round::default()
+        ..RoundRecord::default()
     };
-    let vm = |name: &str, protection| Vm { name: name.into(), protection };
+    let vm = |name: &str, protection| RecordedVm { name: name.into(), protection };
     let vms = vec![vm("web", Protection::Lockstep), vm("db", Protection::Restart)];
-    Record { vms, rounds: vec![round(1), round(2)], ..Record::default() }
+    RunRecord { vms, rounds: vec![round(1), round(2)], ..RunRecord::default() }
 }
 
 /// A record that breaks this rule, and no other.
-fn broken(rule: Rule) -> Record {
-    let mut record = held();
+fn record_violating(rule: VerdictRule) -> RunRecord {
+    let mut record = passing_record();
     let round = &mut record.rounds[0];
     let web = &mut round.effects[0];
     match rule {
-        Rule::OneOwner => web.owners = Owners::Two("n1 at 9.000 s, n2 at 9.030 s".into()),
-        Rule::NothingLost => web.lost.push("3 acknowledged answers are forgotten".into()),
-        Rule::OneOrder => web.order.misfits.push("value 7 was there, and 9".into()),
-        Rule::NoNeedlessBoot => web.boots = 1,
-        Rule::WithinLimits => web.silence = Some(Silence { ms: 2_001, ..Silence::default() }),
-        Rule::ProtectedAgain => round.again = Again::After(300_001),
-        Rule::PromisesKept => round.broken.push("`pollux vm list` hangs".into()),
-        Rule::FaultsHeld => round.missed = Some("n2 did not confirm it".into()),
-        Rule::ChecksMade => round.open.push("the replicas of volume web were not compared".into()),
-        Rule::ProtectedHit => {
+        VerdictRule::OneOwner => web.owners = OwnerCheck::Two("n1 at 9.000 s, n2 at 9.030 s".into()),
+        VerdictRule::NothingLost => web.lost.push("3 acknowledged answers are forgotten".into()),
+        VerdictRule::Linearizable => web.order.misfits.push("value 7 was there, and 9".into()),
+        VerdictRule::NoUnexpectedReboot => web.boots = 1,
+        VerdictRule::WithinLimits => web.silence = Some(ObservedOutage { ms: 2_001, ..ObservedOutage::default() }),
+        VerdictRule::ProtectedAgain => round.again = RecoveryResult::After(300_001),
+        VerdictRule::OtherGuarantees => round.broken.push("`pollux vm list` hangs".into()),
+        VerdictRule::FaultsApplied => round.missed = Some("n2 did not confirm it".into()),
+        VerdictRule::ChecksMade => round.open.push("the replicas of volume web were not compared".into()),
+        VerdictRule::ProtectedHit => {
             record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.hit = false);
         }
-        Rule::WatcherAwake => web.silence = Some(Silence { ms: 2_500, blind_ms: 900, ..Silence::default() }),
-        Rule::Finished => record.stopped = Some("Ctrl-C".into()),
-        Rule::AllLookedAt => {
-            record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.owners = Owners::Unseen);
+        VerdictRule::WatcherAwake => {
+            web.silence = Some(ObservedOutage { ms: 2_500, blind_ms: 900, ..ObservedOutage::default() })
+        }
+        VerdictRule::Finished => record.stopped = Some("Ctrl-C".into()),
+        VerdictRule::AllChecked => {
+            record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.owners = OwnerCheck::Unseen);
         }
     }
     record
 }
 
 #[test]
-fn a_run_in_which_every_rule_was_looked_at_and_none_broken_passes() {
-    let record = held();
+fn fully_checked_clean_run_passes() {
+    let record = passing_record();
     let judgement = judge(&record);
     assert_eq!((judgement.verdict, &judgement.findings), (Verdict::Pass, &Vec::new()));
     assert_eq!(
         judgement.reason(&record),
-        "2 of 2 faults took hold; 2,000 answers, none lost; one owner; protected again each time"
+        "2 of 2 faults took effect; 2,000 acknowledged requests, none lost; one owner; protected again each time"
     );
-    assert_eq!(judge(&Record::default()).verdict, Verdict::Inconclusive, "nothing was looked at");
+    assert_eq!(judge(&RunRecord::default()).verdict, Verdict::Inconclusive, "nothing was checked");
 }
 
 #[test]
-fn users_own_vms_are_not_held_to_their_answers() {
-    let mut record = held();
+fn user_vms_need_no_ledger() {
+    let mut record = passing_record();
     record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.answers = None);
     assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
     record.users_own = true;
     let judgement = judge(&record);
     assert_eq!(judgement.verdict, Verdict::Pass);
-    assert!(judgement.reason(&record).contains("; each VM answered in time; one owner"), "{judgement:?}");
+    assert!(judgement.reason(&record).contains("; each VM responded in time; one owner"), "{judgement:?}");
 }
 
 #[test]
-fn answers_of_all_nodes_have_to_fit_one_order_too() {
-    let mut record = held();
+fn cluster_responses_must_be_linearizable() {
+    let mut record = passing_record();
     record.rounds[1].labels.misfits.push("the labels of n1: value 3 was there, and 4".into());
     let findings = judge(&record).findings;
-    assert_eq!((findings.len(), findings[0].rule, findings[0].round), (1, Rule::OneOrder, Some(2)));
-    assert!(findings[0].what.starts_with("answers of the cluster fit no order: the labels of n1"), "{findings:?}");
+    assert_eq!((findings.len(), findings[0].rule, findings[0].round), (1, VerdictRule::Linearizable, Some(2)));
+    assert!(
+        findings[0].what.starts_with("responses of the cluster are not linearizable: the labels of n1"),
+        "{findings:?}"
+    );
 }
 
 #[test]
-fn each_rule_finds_what_breaks_it() {
-    for rule in Rule::ALL {
-        let judgement = judge(&broken(rule));
+fn each_rule_detects_its_violation() {
+    for rule in VerdictRule::ALL {
+        let judgement = judge(&record_violating(rule));
         let verdict = if rule.is_about_cluster() { Verdict::Fail } else { Verdict::Inconclusive };
         assert_eq!(judgement.verdict, verdict, "{rule:?}");
         assert!(judgement.findings.iter().all(|finding| finding.rule == rule), "{rule:?}: {judgement:?}");
@@ -107,46 +112,46 @@ fn each_rule_finds_what_breaks_it() {
 }
 
 #[test]
-fn without_a_rule_nothing_finds_what_breaks_it() {
-    for rule in Rule::ALL {
-        let others: Vec<Rule> = Rule::ALL.into_iter().filter(|other| *other != rule).collect();
-        assert_eq!(judge_by(&others, &broken(rule)).verdict, Verdict::Pass, "{rule:?}");
+fn no_rule_is_redundant() {
+    for rule in VerdictRule::ALL {
+        let others: Vec<VerdictRule> = VerdictRule::ALL.into_iter().filter(|other| *other != rule).collect();
+        assert_eq!(judge_by(&others, &record_violating(rule)).verdict, Verdict::Pass, "{rule:?}");
     }
 }
 
 #[test]
 fn a_broken_cluster_outweighs_a_run_that_was_stopped() {
-    let stopped = Record { stopped: Some("Ctrl-C".into()), ..broken(Rule::OneOwner) };
+    let stopped = RunRecord { stopped: Some("Ctrl-C".into()), ..record_violating(VerdictRule::OneOwner) };
     let judgement = judge(&stopped);
     assert_eq!(judgement.verdict, Verdict::Fail);
-    assert!(judgement.reason(&stopped).starts_with("web ran twice at once: n1"), "{judgement:?}");
+    assert!(judgement.reason(&stopped).starts_with("web had a split brain: n1"), "{judgement:?}");
 }
 
 #[test]
-fn an_outage_is_told_with_its_parts_and_advice() {
-    let mut record = held();
+fn outage_finding_has_phases_and_advice() {
+    let mut record = passing_record();
     let parts = [("noticed", 2_000), ("decided", 4_000), ("booted", 88_000)];
-    let parts = parts.map(|(name, ms)| Part { name: name.into(), ms }).to_vec();
-    record.rounds[1].effects[1].silence = Some(Silence { ms: 94_000, parts, ..Silence::default() });
+    let parts = parts.map(|(name, ms)| OutagePhase { name: name.into(), ms }).to_vec();
+    record.rounds[1].effects[1].silence = Some(ObservedOutage { ms: 94_000, parts, ..ObservedOutage::default() });
     let findings = judge(&record).findings;
     assert_eq!(findings.len(), 1);
-    assert_eq!(findings[0].what, "db was silent for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s");
+    assert_eq!(findings[0].what, "db was down for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s");
     assert_eq!((findings[0].round, findings[0].vm.as_deref()), (Some(2), Some("db")));
     assert!(findings[0].todo.contains("lockstep"));
 }
 
 #[test]
 fn a_vm_without_protection_may_wait_for_its_host() {
-    let mut record = held();
-    let silence = Some(Silence { ms: 600_000, ..Silence::default() });
-    record.rounds[0].effects.push(Effect { silence, ..effect("cron", Protection::None) });
+    let mut record = passing_record();
+    let silence = Some(ObservedOutage { ms: 600_000, ..ObservedOutage::default() });
+    record.rounds[0].effects.push(VmEffect { silence, ..effect("cron", Protection::None) });
     assert_eq!(judge(&record).verdict, Verdict::Pass);
 }
 
 #[test]
 fn a_cluster_that_never_recovers_fails() {
-    let mut record = held();
-    record.rounds[1].again = Again::Never("volume db is not in sync in n2:fast".into());
+    let mut record = passing_record();
+    record.rounds[1].again = RecoveryResult::Never("volume db is not in sync in n2:fast".into());
     let judgement = judge(&record);
     assert_eq!(judgement.verdict, Verdict::Fail);
     assert!(judgement.reason(&record).ends_with("volume db is not in sync in n2:fast"), "{judgement:?}");
@@ -154,16 +159,16 @@ fn a_cluster_that_never_recovers_fails() {
 
 #[test]
 fn a_vm_in_lockstep_that_is_hit_without_a_secondary_proves_nothing() {
-    let mut record = Record { users_own: true, ..held() };
-    record.rounds[1].effects[0] = Effect { hit: false, ..effect("web", Protection::Restart) };
+    let mut record = RunRecord { users_own: true, ..passing_record() };
+    record.rounds[1].effects[0] = VmEffect { hit: false, ..effect("web", Protection::Restart) };
     assert_eq!(judge(&record).verdict, Verdict::Pass);
-    record.rounds[1].effects[0] = Effect { boots: 1, ..effect("web", Protection::Restart) };
+    record.rounds[1].effects[0] = VmEffect { boots: 1, ..effect("web", Protection::Restart) };
     assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
 }
 
 #[test]
 fn a_long_run_may_miss_a_fault_now_and_then() {
-    let mut record = broken(Rule::FaultsHeld);
+    let mut record = record_violating(VerdictRule::FaultsApplied);
     record.limits.rounds_per_miss = 2;
     assert_eq!(judge(&record).verdict, Verdict::Pass);
     record.rounds[1].missed = record.rounds[0].missed.clone();
@@ -172,12 +177,12 @@ fn a_long_run_may_miss_a_fault_now_and_then() {
 
 #[test]
 fn a_round_is_judged_without_the_others() {
-    let record = broken(Rule::NothingLost);
+    let record = record_violating(VerdictRule::NothingLost);
     let verdicts = record.rounds.iter().map(|round| judge_round(&record, round).verdict);
     assert_eq!(verdicts.collect::<Vec<_>>(), [Verdict::Fail, Verdict::Pass]);
 }
 
 #[test]
-fn scripts_tell_verdicts_apart() {
+fn verdicts_have_distinct_exit_codes() {
     assert_eq!([Verdict::Pass, Verdict::Fail, Verdict::Inconclusive].map(Verdict::exit_code), [0, 11, 12]);
 }

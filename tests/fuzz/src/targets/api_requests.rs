@@ -1,4 +1,4 @@
-//! Requests of a client of the local API: bodies, queries, names in paths; and the answers of a daemon.
+//! Local API requests (bodies, queries, names in paths) and responses.
 
 use std::{fmt::Debug, str};
 
@@ -17,23 +17,23 @@ use pollux_state::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-fn asks<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> Option<T> {
+fn check_request<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> Option<T> {
     let request = body::<T>(bytes).ok()?;
     let written = serde_json::to_vec(&request).expect("it was read");
     assert_eq!(body::<T>(&written).as_ref(), Ok(&request));
     Some(request)
 }
 
-/// Not compared: a number with a point may lose its last digit on the way.
-fn says<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
-    if let Ok(answer) = serde_json::from_slice::<T>(bytes) {
-        let written = serde_json::to_vec(&answer).expect("it was read");
+/// Not compared, because a float may lose its last digit in a round trip.
+fn check_response<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+    if let Ok(response) = serde_json::from_slice::<T>(bytes) {
+        let written = serde_json::to_vec(&response).expect("it was read");
         serde_json::from_slice::<T>(&written).expect("it was written");
     }
 }
 
-/// Also as the log will look at it: what gets through ends up on QEMU's command line.
-fn creates(request: CreateVm) {
+/// Also runs the state machine's validation: whatever passes ends up on QEMU's command line.
+fn check_create_vm(request: CreateVm) {
     let nic = |nic: pollux_api::CreateNic| {
         let mac = nic.mac.as_ref().map_or(Some(MacAddr([0x52, 0x54, 0, 0, 0, 1])), |text| {
             let mac = text.parse::<MacAddr>().ok()?;
@@ -68,16 +68,16 @@ fn creates(request: CreateVm) {
     };
     match spec.validate() {
         Ok(()) => {
-            let words = [&spec.name, &spec.kernel, &spec.initrd, &spec.append, &spec.machine, &spec.cpu];
-            for word in words.into_iter().chain(spec.nics.iter().map(|nic| &nic.bridge)) {
-                assert!(!word.contains(char::is_control), "{word:?} got through");
+            let fields = [&spec.name, &spec.kernel, &spec.initrd, &spec.append, &spec.machine, &spec.cpu];
+            for field in fields.into_iter().chain(spec.nics.iter().map(|nic| &nic.bridge)) {
+                assert!(!field.contains(char::is_control), "{field:?} got through");
             }
         }
-        Err(refusal) => assert!(!refusal.to_string().contains(char::is_control), "{refusal:?} is shown as it is"),
+        Err(refusal) => assert!(!refusal.to_string().contains(char::is_control), "{refusal:?} is shown unescaped"),
     }
 }
 
-fn names(text: &str) {
+fn check_path_segment(text: &str) {
     let segment = segment(text);
     assert!(segment.bytes().all(|byte| byte.is_ascii_graphic() && !b"/?#.:".contains(&byte)), "{segment}");
     assert_eq!(percent_decode_str(&segment).decode_utf8().expect("it was text"), text);
@@ -86,45 +86,45 @@ fn names(text: &str) {
 pub(crate) fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 32 {
-        0 => _ = asks::<TokenRequest>(bytes),
-        1 => _ = asks::<RemoveNode>(bytes),
-        2 => _ = asks::<StartVm>(bytes),
-        3 => _ = asks::<StopVm>(bytes),
-        4 => _ = asks::<ReleaseVm>(bytes),
-        5 => _ = asks::<TakeBack>(bytes),
-        6 => _ = asks::<MigrateVm>(bytes),
-        7 => _ = asks::<Preflight>(bytes),
-        8 => says::<ApiError>(bytes),
-        9 => says::<ClusterView>(bytes),
-        10 => says::<EventsView>(bytes),
-        11 => says::<NodeView>(bytes),
-        12 => says::<RemovedView>(bytes),
-        13 => says::<VmView>(bytes),
-        14 => says::<OperationView>(bytes),
-        15 => says::<PreflightView>(bytes),
-        16 => says::<WhyView>(bytes),
-        17 => says::<TokenView>(bytes),
+        0 => _ = check_request::<TokenRequest>(bytes),
+        1 => _ = check_request::<RemoveNode>(bytes),
+        2 => _ = check_request::<StartVm>(bytes),
+        3 => _ = check_request::<StopVm>(bytes),
+        4 => _ = check_request::<ReleaseVm>(bytes),
+        5 => _ = check_request::<TakeBack>(bytes),
+        6 => _ = check_request::<MigrateVm>(bytes),
+        7 => _ = check_request::<Preflight>(bytes),
+        8 => check_response::<ApiError>(bytes),
+        9 => check_response::<ClusterView>(bytes),
+        10 => check_response::<EventsView>(bytes),
+        11 => check_response::<NodeView>(bytes),
+        12 => check_response::<RemovedView>(bytes),
+        13 => check_response::<VmView>(bytes),
+        14 => check_response::<OperationView>(bytes),
+        15 => check_response::<PreflightView>(bytes),
+        16 => check_response::<WhyView>(bytes),
+        17 => check_response::<TokenView>(bytes),
         18 if bytes.starts_with(b"v") => {
-            asks::<ImportVm>(&bytes[1..]).into_iter().for_each(|request| creates(request.vm));
+            check_request::<ImportVm>(&bytes[1..]).into_iter().for_each(|request| check_create_vm(request.vm));
         }
-        18 if bytes.starts_with(b"i") => _ = asks::<ImportVolume>(&bytes[1..]),
-        19 if bytes.starts_with(b"e") => _ = asks::<ExportVolume>(&bytes[1..]),
-        20 if bytes.starts_with(b"m") => _ = asks::<MoveVolume>(&bytes[1..]),
-        18..=20 => asks::<CreateVm>(bytes).into_iter().for_each(creates),
-        24 => _ = asks::<AddPool>(bytes),
-        25 => _ = asks::<CreateVolume>(bytes),
-        26 => _ = asks::<GrowVolume>(bytes),
-        27 => _ = asks::<DeleteVolume>(bytes),
-        28 => _ = asks::<AttachVolume>(bytes),
-        29 => _ = asks::<AddReplica>(bytes),
-        30 => says::<PoolView>(bytes),
-        31 => says::<VolumeView>(bytes),
+        18 if bytes.starts_with(b"i") => _ = check_request::<ImportVolume>(&bytes[1..]),
+        19 if bytes.starts_with(b"e") => _ = check_request::<ExportVolume>(&bytes[1..]),
+        20 if bytes.starts_with(b"m") => _ = check_request::<MoveVolume>(&bytes[1..]),
+        18..=20 => check_request::<CreateVm>(bytes).into_iter().for_each(check_create_vm),
+        24 => _ = check_request::<AddPool>(bytes),
+        25 => _ = check_request::<CreateVolume>(bytes),
+        26 => _ = check_request::<GrowVolume>(bytes),
+        27 => _ = check_request::<DeleteVolume>(bytes),
+        28 => _ = check_request::<AttachVolume>(bytes),
+        29 => _ = check_request::<AddReplica>(bytes),
+        30 => check_response::<PoolView>(bytes),
+        31 => check_response::<VolumeView>(bytes),
         _ => {
             let Ok(text) = str::from_utf8(bytes) else { return };
             match kind % 32 {
                 21 => _ = serde_urlencoded::from_str::<ReadQuery>(text),
                 22 => _ = serde_urlencoded::from_str::<ConsoleQuery>(text).map(|query| query.start()),
-                _ => names(text),
+                _ => check_path_segment(text),
             }
         }
     }

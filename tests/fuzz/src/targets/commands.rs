@@ -1,5 +1,6 @@
-//! Whatever is proposed by whomever, in any order: every step is allowed, every state is sound, and a snapshot of it is the
-//! same. Unlike `log_entries`, whose bytes are the encoding, these make commands that mostly fit what is there.
+//! Arbitrary proposals from any node in any order. Every transition and state must be valid, and snapshots must
+//! round-trip. Unlike `log_entries`, which fuzzes the encoding, this generates commands that mostly fit the current
+//! state.
 
 mod disks;
 
@@ -11,31 +12,31 @@ use pollux_state::{
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, VmId, VolumeId},
     invariant,
     limits::NIC_MTU_DEFAULT,
-    node::Facts,
-    operation::{Along, MoveReport, MoveWishes, OperationKind},
-    vm::{Desired, Device, Disk, Nic, Priority, StopCause, VmSpec, Watchdog},
+    node::HostInfo,
+    operation::{AccompanyingVolume, MigrationOptions, MigrationReport, OperationKind},
+    vm::{DesiredState, Device, Disk, Nic, Priority, StopCause, VmSpec, Watchdog},
 };
 use pollux_wire::{
-    limits::Limit,
+    limits::SizeLimit,
     record::{decode, encode},
 };
 
 const NODES: u64 = 4;
 const VMS: u64 = 4;
-const NOON: u64 = 1_800_000_000_000;
+const START_TIME: u64 = 1_800_000_000_000;
 /// Entries of one log: each costs a copy of the state.
 const ENTRIES_MAX: usize = 64;
 /// Entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 16;
 
 #[derive(Default)]
-struct Log {
+struct FuzzLog {
     state: ClusterState,
     index: u64,
     past: Vec<Proposal>,
 }
 
-impl Log {
+impl FuzzLog {
     fn apply(&mut self, proposal: Proposal) {
         self.index += 1;
         let before = self.state.clone();
@@ -44,8 +45,8 @@ impl Log {
         step.unwrap_or_else(|violation| panic!("{proposal:?}: {violation}"));
         self.state.check().unwrap_or_else(|violation| panic!("{proposal:?}: {violation}"));
         if self.index.is_multiple_of(SNAPSHOT_EVERY) {
-            let bytes = encode(&self.state, Limit::State).expect("a state fits");
-            assert_eq!(decode::<ClusterState>(&bytes, Limit::State).as_ref(), Ok(&self.state));
+            let bytes = encode(&self.state, SizeLimit::State).expect("a state fits");
+            assert_eq!(decode::<ClusterState>(&bytes, SizeLimit::State).as_ref(), Ok(&self.state));
         }
         self.past.push(proposal);
     }
@@ -55,46 +56,50 @@ impl Log {
         self.apply(Proposal { user: None, id, by, at, command });
     }
 
-    /// Three nodes in their first lives, and a volume.
-    fn founded() -> Self {
+    /// Three nodes in their first incarnations, and a volume.
+    fn bootstrap() -> Self {
         let mut log = Self::default();
         let first = NodeId(1);
         let cluster = ClusterId([7; 16]);
-        log.propose(first, NOON, Command::Found { cluster, name: "n1".into(), address: address(1), key: [1; 32] });
+        log.propose(
+            first,
+            START_TIME,
+            Command::Found { cluster, name: "n1".into(), address: address(1), key: [1; 32] },
+        );
         for node in 2..=3 {
             let (secret_hash, name) = ([node; 32], format!("n{node}"));
             let token =
-                Command::AddToken { secret_hash, node_name: name.clone(), expires: NOON + 1_000, witness: false };
-            log.propose(first, NOON, token);
+                Command::AddToken { secret_hash, node_name: name.clone(), expires: START_TIME + 1_000, witness: false };
+            log.propose(first, START_TIME, token);
             let (address, key) = (address(node.into()), [node; 32]);
-            log.propose(first, NOON, Command::Join { secret_hash, name, address, key });
+            log.propose(first, START_TIME, Command::Join { secret_hash, name, address, key });
         }
         for node in 1..=3 {
-            let (after, address, facts) = (Incarnation(0), address(node), Facts::default());
-            log.propose(NodeId(node), NOON, Command::StartIncarnation { after, address, facts });
+            let (after, address, info) = (Incarnation(0), address(node), HostInfo::default());
+            log.propose(NodeId(node), START_TIME, Command::StartIncarnation { after, address, facts: info });
         }
         log.with_disks()
     }
 
-    /// One more proposal: most of it fits, some of it is late, early, repeated or a stranger's.
-    fn another(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
+    /// Applies one more proposal. Most are valid; some are stale, premature, duplicated or from an unknown node.
+    fn propose_next(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
         if input.ratio(1, 16)? && !self.past.is_empty() {
             let again = input.choose(&self.past)?.clone();
             self.apply(again);
             return Ok(());
         }
         if input.ratio(2, 5)? {
-            let (by, command) = self.about_disks(input)?;
-            self.propose(by, NOON, command);
+            let (by, command) = self.storage_command(input)?;
+            self.propose(by, START_TIME, command);
             return Ok(());
         }
         let vm = VmId(input.int_in_range(1..=VMS)?);
         let known = self.state.vms.get(&vm);
-        let (generation, moving) = known.map_or((0, None), |vm| (vm.generation.0, vm.phase.moving()));
+        let (generation, migration) = known.map_or((0, None), |vm| (vm.generation.0, vm.phase.migration()));
         let expect = Generation(off_by(input, generation)?);
         let node = NodeId(input.int_in_range(1..=NODES)?);
         let operations: Vec<OpId> = self.state.operations.keys().copied().collect();
-        let op = match moving {
+        let op = match migration {
             Some((op, ..)) if !input.ratio(1, 8)? => op,
             _ if operations.is_empty() => OpId([9; 16]),
             _ => *input.choose(&operations)?,
@@ -114,14 +119,14 @@ impl Log {
             3..=8 => to,
             _ => node,
         };
-        let life = |of: NodeId| self.state.nodes.get(&of).map_or(0, |node| node.incarnation.0);
-        let incarnation = Incarnation(off_by(input, life(by))?);
+        let incarnation_of = |of: NodeId| self.state.nodes.get(&of).map_or(0, |node| node.incarnation.0);
+        let incarnation = Incarnation(off_by(input, incarnation_of(by))?);
         let command = match what {
             0 => Command::Vm(VmCommand::Claim { vm, expect, incarnation }),
             1 => Command::Vm(VmCommand::Release { vm, expect, incarnation, cause: cause(input)? }),
             2 => Command::Vm(VmCommand::AbortMove { vm, op, expect, reason: text(input)? }),
             3 | 4 => Command::Vm(VmCommand::Switchover { vm, op, expect, incarnation }),
-            5 | 6 => Command::Vm(VmCommand::Arrived { vm, op, expect, report: MoveReport::default() }),
+            5 | 6 => Command::Vm(VmCommand::Arrived { vm, op, expect, report: MigrationReport::default() }),
             7 => Command::Vm(VmCommand::GiveBack { vm, op, expect, reason: text(input)? }),
             8 => Command::HeardAgain { op, silence_ms: input.arbitrary()? },
             9 => Command::Vm(VmCommand::TakeBack { vm, expect, operator: text(input)? }),
@@ -130,8 +135,8 @@ impl Log {
                 vm,
                 expect,
                 to: node,
-                wishes: wishes(input)?,
-                along: self.along(input, vm, node)?,
+                wishes: migration_options(input)?,
+                along: self.pick_volumes(input, vm, node)?,
             }),
             13 => Command::Vm(VmCommand::SetDesired {
                 vm,
@@ -140,24 +145,24 @@ impl Log {
             }),
             14 => Command::Vm(VmCommand::DeleteVm { vm }),
             15 => Command::Cancel { op },
-            16 => Command::StartIncarnation { after: incarnation, address: address(by.0), facts: facts(input)? },
+            16 => Command::StartIncarnation { after: incarnation, address: address(by.0), facts: host_info(input)? },
             17 => Command::CreateVm { spec: spec(input, vm)?, home: node, desired: desired(input)? },
             18 => {
-                let after = Incarnation(off_by(input, life(node))?);
+                let after = Incarnation(off_by(input, incarnation_of(node))?);
                 let heir = NodeId(input.int_in_range(1..=NODES)?);
                 Command::RemoveNode { node, after, heir, lost: input.arbitrary()? }
             }
             20 => Command::Vm(VmCommand::Plug { vm, expect, incarnation, device: device(input)? }),
             21 => Command::Vm(VmCommand::Unplug { vm, expect, incarnation, device: device(input)? }),
-            _ => self.member(input)?,
+            _ => self.membership_command(input)?,
         };
-        let at = NOON.saturating_add(input.arbitrary::<u32>()?.into());
+        let at = START_TIME.saturating_add(input.arbitrary::<u32>()?.into());
         self.propose(by, at, command);
         Ok(())
     }
 
     /// Some of a VM's volumes, to pools of the node or of any.
-    fn along(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<Along>> {
+    fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<AccompanyingVolume>> {
         let mut along = Vec::new();
         for it in self.state.volumes.values().filter(|it| it.user == Some(vm)) {
             let pools = self.state.pools.values().filter(|pool| pool.node == to).map(|pool| pool.id);
@@ -166,20 +171,20 @@ impl Log {
                 continue;
             }
             let (pool, from) = (*input.choose(&pools)?, *input.choose(&replicas)?);
-            along.push(Along { volume: it.id, from, pool, version: off_by(input, it.version)? });
+            along.push(AccompanyingVolume { volume: it.id, from, pool, version: off_by(input, it.version)? });
         }
         Ok(along)
     }
 
-    /// Of who is in the cluster.
-    fn member(&self, input: &mut Unstructured<'_>) -> Result<Command> {
+    /// A command that changes cluster membership.
+    fn membership_command(&self, input: &mut Unstructured<'_>) -> Result<Command> {
         let who = input.int_in_range(1..=6_u8)?;
         let (secret_hash, key, address) = ([who; 32], [who; 32], address(who.into()));
         let name = if input.ratio(1, 8)? { text(input)? } else { format!("n{who}") };
         Ok(match input.int_in_range(0..=4_u8)? {
             0 => Command::Found { cluster: ClusterId([who; 16]), name, address, key },
             1 | 2 => {
-                let expires = NOON.saturating_add(input.arbitrary::<u32>()?.into());
+                let expires = START_TIME.saturating_add(input.arbitrary::<u32>()?.into());
                 Command::AddToken { secret_hash, node_name: name, expires, witness: expires.is_multiple_of(4) }
             }
             _ => Command::Join { secret_hash, name, address, key },
@@ -216,28 +221,28 @@ fn cause(input: &mut Unstructured<'_>) -> Result<StopCause> {
     })
 }
 
-fn desired(input: &mut Unstructured<'_>) -> Result<Desired> {
+fn desired(input: &mut Unstructured<'_>) -> Result<DesiredState> {
     Ok(match input.int_in_range(0..=3_u8)? {
-        0 => Desired::Stopped { force: false },
-        1 => Desired::Stopped { force: true },
-        _ => Desired::Running,
+        0 => DesiredState::Stopped { force: false },
+        1 => DesiredState::Stopped { force: true },
+        _ => DesiredState::Running,
     })
 }
 
-fn wishes(input: &mut Unstructured<'_>) -> Result<MoveWishes> {
+fn migration_options(input: &mut Unstructured<'_>) -> Result<MigrationOptions> {
     let blackout_ms_max = if input.ratio(1, 8)? { input.arbitrary()? } else { 300 };
     let bandwidth = if input.ratio(1, 8)? { Some(input.arbitrary()?) } else { None };
-    Ok(MoveWishes { blackout_ms_max, bandwidth, throttle: input.arbitrary()?, warm: input.arbitrary()? })
+    Ok(MigrationOptions { blackout_ms_max, bandwidth, throttle: input.arbitrary()?, warm: input.arbitrary()? })
 }
 
-fn facts(input: &mut Unstructured<'_>) -> Result<Facts> {
-    let mut facts = Facts { memory_mib: input.arbitrary()?, ..Facts::default() };
+fn host_info(input: &mut Unstructured<'_>) -> Result<HostInfo> {
+    let mut info = HostInfo { memory_mib: input.arbitrary()?, ..HostInfo::default() };
     if input.ratio(1, 4)? {
-        facts.version = text(input)?;
-        facts.bridges.push(text(input)?);
-        facts.extra.insert(text(input)?, text(input)?);
+        info.version = text(input)?;
+        info.bridges.push(text(input)?);
+        info.extra.insert(text(input)?, text(input)?);
     }
-    Ok(facts)
+    Ok(info)
 }
 
 fn device(input: &mut Unstructured<'_>) -> Result<Device> {
@@ -293,11 +298,11 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
 
 pub(crate) fn run(bytes: &[u8]) {
     let mut input = Unstructured::new(bytes);
-    // Also what comes before a cluster is founded, and instead of it.
-    let founded = input.ratio(15, 16).unwrap_or(true);
-    let mut log = if founded { Log::founded() } else { Log::default() };
+    // Also cover a cluster that is not bootstrapped.
+    let bootstrapped = input.ratio(15, 16).unwrap_or(true);
+    let mut log = if bootstrapped { FuzzLog::bootstrap() } else { FuzzLog::default() };
     for _ in 0..ENTRIES_MAX {
-        if input.is_empty() || log.another(&mut input).is_err() {
+        if input.is_empty() || log.propose_next(&mut input).is_err() {
             break;
         }
     }

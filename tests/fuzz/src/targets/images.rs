@@ -1,4 +1,4 @@
-//! A file that somebody brings as an image: which kind it is, what its header says, and whether all of it is there.
+//! User-supplied disk images: format detection, header parsing and truncation checks.
 
 pub(crate) fn run(bytes: &[u8]) {
     pollux_image::fuzzing::image(bytes);

@@ -1,5 +1,4 @@
-//! A join token as somebody pasted it: its text, or the fields in it. The checksum is the same whatever the bytes, or nothing
-//! behind it would be reached.
+//! Join tokens, as text or as raw fields. The checksum is constant so that the code behind it is reached.
 
 use std::str;
 

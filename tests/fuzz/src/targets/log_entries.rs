@@ -1,15 +1,15 @@
-//! Entries of the log and snapshots, as another node or the disk gives them: they are read and applied, and the state stays whole.
+//! Log entries and snapshots from a peer or from disk. Decoding and applying them must leave the state valid.
 
 use pollux_state::{ClusterState, Proposal, invariant};
 use pollux_wire::{
-    limits::Limit,
+    limits::SizeLimit,
     record::{decode, encode},
 };
 
 pub(crate) fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     if kind % 4 == 0 {
-        let _ = decode::<ClusterState>(bytes, Limit::State);
+        let _ = decode::<ClusterState>(bytes, SizeLimit::State);
         return;
     }
     // Several entries, each after its length in two bytes, applied in order.
@@ -17,9 +17,9 @@ pub(crate) fn run(bytes: &[u8]) {
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let entry = &after[..usize::from(u16::from_le_bytes(*length)).min(after.len())];
         rest = &after[entry.len()..];
-        if let Ok(proposal) = decode::<Proposal>(entry, Limit::Consensus) {
-            let again = encode(&proposal, Limit::State).expect("it is not much longer than before");
-            assert_eq!(decode::<Proposal>(&again, Limit::State).as_ref(), Ok(&proposal));
+        if let Ok(proposal) = decode::<Proposal>(entry, SizeLimit::Consensus) {
+            let again = encode(&proposal, SizeLimit::State).expect("it is not much longer than before");
+            assert_eq!(decode::<Proposal>(&again, SizeLimit::State).as_ref(), Ok(&proposal));
             index += 1;
             let before = state.clone();
             let applied = state.apply(index, &proposal);

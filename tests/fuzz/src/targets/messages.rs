@@ -1,30 +1,30 @@
-//! Control messages of a move, and what a joining node sends: whatever can be read is read again from what is written of it.
+//! Migration control messages and join messages. Whatever decodes must round-trip.
 
 use std::fmt::Debug;
 
-use pollux_vm::message::{Greeting, StreamGreeting, ToSource, ToTarget};
+use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ToSource, ToTarget};
 use pollux_wire::{
     join::{JoinReply, JoinRequest},
-    limits::Limit,
+    limits::SizeLimit,
     record::{decode, encode},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-fn there_and_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
-    if let Ok(value) = decode::<T>(bytes, Limit::Control) {
-        let again = encode(&value, Limit::State).expect("it is not much longer than before");
-        assert_eq!(decode::<T>(&again, Limit::State).as_ref(), Ok(&value));
+fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
+    if let Ok(value) = decode::<T>(bytes, SizeLimit::Control) {
+        let again = encode(&value, SizeLimit::State).expect("it is not much longer than before");
+        assert_eq!(decode::<T>(&again, SizeLimit::State).as_ref(), Ok(&value));
     }
 }
 
 pub(crate) fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 6 {
-        0 => there_and_back::<Greeting>(bytes),
-        1 => there_and_back::<StreamGreeting>(bytes),
-        2 => there_and_back::<ToTarget>(bytes),
-        3 => there_and_back::<ToSource>(bytes),
-        4 => there_and_back::<JoinRequest>(bytes),
-        _ => there_and_back::<JoinReply>(bytes),
+        0 => round_trip::<ControlStreamHeader>(bytes),
+        1 => round_trip::<PageStreamHeader>(bytes),
+        2 => round_trip::<ToTarget>(bytes),
+        3 => round_trip::<ToSource>(bytes),
+        4 => round_trip::<JoinRequest>(bytes),
+        _ => round_trip::<JoinReply>(bytes),
     }
 }

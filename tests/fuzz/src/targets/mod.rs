@@ -1,6 +1,6 @@
-//! The targets, one a file. The first comment of each says what it is fed.
+//! The fuzz targets, one per file. Each header describes its input.
 
-use crate::Target;
+use crate::FuzzTarget;
 
 // Not by the macro below: rustfmt finds no module that a macro declares.
 mod api_requests;
@@ -22,7 +22,7 @@ mod vm_files;
 macro_rules! targets {
     ($($name:ident),* $(,)?) => {
         /// All of them.
-        pub const TARGETS: &[Target] = &[$(Target { name: stringify!($name), run: $name::run }),*];
+        pub const TARGETS: &[FuzzTarget] = &[$(FuzzTarget { name: stringify!($name), run: $name::run }),*];
     };
 }
 

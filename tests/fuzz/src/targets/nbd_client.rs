@@ -1,4 +1,4 @@
-//! Bytes of QEMU to a volume's server, in pieces of any size.
+//! NBD traffic from QEMU to a volume's server, split into pieces of any size.
 
 pub(crate) fn run(bytes: &[u8]) {
     let Some((piece, bytes)) = bytes.split_first() else { return };

@@ -1,4 +1,4 @@
-//! A frame that a guest hands to its network card, with its offload header.
+//! A frame that a guest sends through its NIC, with its offload header.
 
 pub(crate) fn run(bytes: &[u8]) {
     pollux_net::fuzzing::frames(bytes);

@@ -1,4 +1,4 @@
-//! A replica's log as it may be found: what it may differ in, and who may write it.
+//! A replica's on-disk log, which records its dirty extents and who may write.
 
 pub(crate) fn run(bytes: &[u8]) {
     pollux_volume::fuzzing::log(bytes);

@@ -1,8 +1,8 @@
-//! The file that a VM is described in, as a user wrote it.
+//! A user-written VM definition file.
 
 use std::str;
 
-use pollux_api::{file::VmFile, size::memory_mib};
+use pollux_api::{size::memory_mib, vm_file::VmFile};
 
 pub(crate) fn run(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
@@ -18,6 +18,6 @@ pub(crate) fn run(bytes: &[u8]) {
                 );
             }
         }
-        Err(bad) => assert!(!bad.to_string().is_empty(), "it does not say what is wrong"),
+        Err(bad) => assert!(!bad.to_string().is_empty(), "the error message is empty"),
     }
 }

@@ -1,10 +1,10 @@
-//! TCP connections that live as long as the measurement, and a ledger of everything that was acknowledged on them.
+//! Long-lived TCP connections, and a ledger of everything acknowledged on them.
 //!
-//! One thread per connection sends `INC`, `PUT` and `GET` in turn at a steady rate, each of keys of its own, and enters every
-//! answer into the one [`book`]. A connection that breaks is counted and set up again. At the end every thread reads all that it
-//! has written once more.
+//! One thread per connection sends `INC`, `PUT` and `GET` in turn at a steady rate, on its own keys, and records each
+//! response in a shared state. A broken connection is counted and reopened. At the end each thread reads back
+//! everything it wrote.
 
-mod book;
+mod state;
 
 use std::{
     io,
@@ -13,13 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use book::LedgerReport;
+pub use state::LedgerReport;
 
-use self::book::Book;
+use self::state::LedgerState;
 use crate::{
-    guest::{Guest, RETRY_PAUSE, not_understood},
+    guest::{GuestClient, RETRY_PAUSE, unexpected_response},
     instrument::Instrument,
-    threads::{Notes, Threads},
+    threads::{ProbeShared, ProbeThreads},
 };
 
 /// Keys each connection writes in turn. They are all read back in the end.
@@ -37,45 +37,46 @@ pub struct LedgerOptions {
     /// Requests a second on each connection, at least 1.
     pub requests_per_second: u32,
     /// Longest wait for an answer; a connection without one in this time is given up and counts as reset.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// The running instrument. Dropping it stops its threads, too.
 #[derive(Debug)]
 pub struct Ledger {
-    connections: Threads<Book>,
+    connections: ProbeThreads<LedgerState>,
     target: SocketAddr,
 }
 
 impl Ledger {
     /// Starts the connections. They try until the guest answers.
     pub fn start(options: LedgerOptions) -> Self {
-        let mut connections = Threads::new(Book::new(options.connections));
+        let mut connections = ProbeThreads::new(LedgerState::new(options.connections));
         for number in 0..options.connections {
-            connections.spawn(move |book| Connection { options, number, life: 0, book, keys: Vec::new() }.run());
+            connections
+                .spawn(move |state| Connection { options, number, reconnects: 0, state, keys: Vec::new() }.run());
         }
         Self { connections, target: options.target }
     }
 
-    /// Asks for the counter and for each connection's last value, over a new connection. A guest that has forgotten answers has
-    /// forgotten their bytes, too, so the old connections hang and would tell only when their patience is over.
+    /// Reads the counter and each connection's last value over a new connection. A guest that lost requests also lost
+    /// their TCP state, so the old connections hang until they time out.
     ///
     /// # Errors
-    /// The guest does not answer within `patience`.
-    pub fn audit(&self, patience: Duration) -> io::Result<()> {
-        let mut guest = Guest::reach(self.target, patience)?;
+    /// The guest does not respond within `timeout`.
+    pub fn audit(&self, timeout: Duration) -> io::Result<()> {
+        let mut guest = GuestClient::connect_retrying(self.target, timeout)?;
         let boot = guest.hello()?.boot;
-        let (sent, keys) = {
-            let mut book = self.connections.lock();
-            book.booted(boot);
-            (book.counter_sent(), book.last_keys())
+        let (baseline, keys) = {
+            let mut state = self.connections.lock();
+            state.record_boot(boot);
+            (state.counter_baseline(), state.last_keys())
         };
-        let answer = guest.ask("GET")?;
-        let number = answer.parse().map_err(|_| not_understood("GET", &answer))?;
-        self.connections.lock().counter_read(sent, number);
+        let response = guest.request("GET")?;
+        let number = response.parse().map_err(|_| unexpected_response("GET", &response))?;
+        self.connections.lock().counter_read(baseline, number);
         for (key, value) in keys {
-            let answer = guest.ask(&format!("GET {key}"))?;
-            self.connections.lock().last_value_read(&key, &value, value_in(&answer));
+            let response = guest.request(&format!("GET {key}"))?;
+            self.connections.lock().last_value_read(&key, &value, value_in(&response));
         }
         Ok(())
     }
@@ -88,35 +89,35 @@ impl Instrument for Ledger {
         self.connections.lock().close_window(name, Instant::now())
     }
 
-    /// Reads everything back first; that takes at most twice the patience where the guest is silent.
+    /// Reads everything back first, which takes at most twice the timeout if the guest is down.
     fn finish(mut self) -> LedgerReport {
         self.connections.stop();
-        let mut book = self.connections.lock();
-        book.close_window("rest", Instant::now());
-        book.total()
+        let mut state = self.connections.lock();
+        state.close_window("rest", Instant::now());
+        state.total()
     }
 }
 
 /// The value in an answer to `GET`, unless there is no such key.
-fn value_in(answer: &str) -> Option<&str> {
-    (!answer.starts_with("ERR ")).then_some(answer)
+fn value_in(response: &str) -> Option<&str> {
+    (!response.starts_with("ERR ")).then_some(response)
 }
 
-/// One thread's connection, over all its lives.
+/// One thread's connection, across reconnects.
 struct Connection<'a> {
     options: LedgerOptions,
     number: usize,
-    /// Number of connections before this one. Keys bear it, so that a late request of a dead connection harms no one.
-    life: u64,
-    book: &'a Notes<Book>,
-    /// Every key written and acknowledged, also by earlier lives.
+    /// Number of earlier connections. Keys include it, so that a late request from a dead connection is harmless.
+    reconnects: u64,
+    state: &'a ProbeShared<LedgerState>,
+    /// Every key written and acknowledged, including on earlier connections.
     keys: Vec<String>,
 }
 
 impl Connection<'_> {
     fn run(&mut self) {
         let mut live = None;
-        while !self.book.is_over() {
+        while !self.state.is_stopped() {
             let Some(guest) = live.as_mut() else {
                 live = self.connect();
                 if live.is_none() {
@@ -125,33 +126,33 @@ impl Connection<'_> {
                 continue;
             };
             if self.work(guest).is_err() {
-                self.lost();
+                self.on_disconnect();
                 live = None;
             }
         }
         self.read_all_back(live);
     }
 
-    fn connect(&mut self) -> Option<Guest> {
-        self.book.lock().wait(self.number, Instant::now());
-        let mut guest = Guest::connect(self.options.target, self.options.patience).ok()?;
+    fn connect(&mut self) -> Option<GuestClient> {
+        self.state.lock().start_wait(self.number, Instant::now());
+        let mut guest = GuestClient::connect(self.options.target, self.options.timeout).ok()?;
         let hello = guest.hello().ok()?;
-        self.book.lock().connected(self.life > 0, hello.boot);
+        self.state.lock().connected(self.reconnects > 0, hello.boot);
         Some(guest)
     }
 
-    fn lost(&mut self) {
-        self.life += 1;
-        self.book.lock().disconnected();
+    fn on_disconnect(&mut self) {
+        self.reconnects += 1;
+        self.state.lock().disconnected();
     }
 
     /// Sends requests until told to stop or until the connection breaks.
-    fn work(&mut self, guest: &mut Guest) -> io::Result<()> {
+    fn work(&mut self, guest: &mut GuestClient) -> io::Result<()> {
         let pause = Duration::from_secs(1) / self.options.requests_per_second.max(1);
         let mut due = Instant::now();
         for round in 0_u64.. {
             for step in 0..3 {
-                if self.book.is_over() {
+                if self.state.is_stopped() {
                     return Ok(());
                 }
                 match step {
@@ -167,62 +168,62 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// One request and its answer, with the time between them entered.
-    fn ask(&self, guest: &mut Guest, request: &str) -> io::Result<String> {
-        self.book.lock().wait(self.number, Instant::now());
-        let answer = guest.ask(request)?;
-        self.book.lock().answer(self.number, Instant::now());
-        Ok(answer)
+    /// Sends one request and records its latency.
+    fn request(&self, guest: &mut GuestClient, request: &str) -> io::Result<String> {
+        self.state.lock().start_wait(self.number, Instant::now());
+        let response = guest.request(request)?;
+        self.state.lock().end_wait(self.number, Instant::now());
+        Ok(response)
     }
 
-    fn hello(&self, guest: &mut Guest) -> io::Result<()> {
-        self.book.lock().wait(self.number, Instant::now());
+    fn hello(&self, guest: &mut GuestClient) -> io::Result<()> {
+        self.state.lock().start_wait(self.number, Instant::now());
         let hello = guest.hello()?;
-        let mut book = self.book.lock();
-        book.answer(self.number, Instant::now());
-        book.booted(hello.boot);
+        let mut state = self.state.lock();
+        state.end_wait(self.number, Instant::now());
+        state.record_boot(hello.boot);
         Ok(())
     }
 
-    fn increment(&self, guest: &mut Guest) -> io::Result<()> {
-        let sent = self.book.lock().counter_sent();
-        let answer = self.ask(guest, "INC")?;
-        let number = answer.parse().map_err(|_| not_understood("INC", &answer))?;
-        self.book.lock().incremented(sent, number);
+    fn increment(&self, guest: &mut GuestClient) -> io::Result<()> {
+        let baseline = self.state.lock().counter_baseline();
+        let response = self.request(guest, "INC")?;
+        let number = response.parse().map_err(|_| unexpected_response("INC", &response))?;
+        self.state.lock().incremented(baseline, number);
         Ok(())
     }
 
-    fn put(&mut self, guest: &mut Guest, round: u64) -> io::Result<()> {
-        let key = format!("c{}.{}.{}", self.number, self.life, round % KEYS_PER_CONNECTION);
-        let value = format!("v{}.{round}", self.life);
-        let sent = self.book.lock().put_sent();
-        let answer = match self.ask(guest, &format!("PUT {key} {value}")) {
-            Ok(answer) => answer,
+    fn put(&mut self, guest: &mut GuestClient, round: u64) -> io::Result<()> {
+        let key = format!("c{}.{}.{}", self.number, self.reconnects, round % KEYS_PER_CONNECTION);
+        let value = format!("v{}.{round}", self.reconnects);
+        let baseline = self.state.lock().put_baseline();
+        let response = match self.request(guest, &format!("PUT {key} {value}")) {
+            Ok(response) => response,
             Err(error) => {
-                self.book.lock().put_unknown(&key);
+                self.state.lock().put_unknown(&key);
                 return Err(error);
             }
         };
-        let mut book = self.book.lock();
-        if answer.starts_with("ERR ") {
-            book.refused();
+        let mut state = self.state.lock();
+        if response.starts_with("ERR ") {
+            state.refused();
             return Ok(());
         }
-        let version = answer.strip_prefix("OK ").and_then(|version| version.parse().ok());
+        let version = response.strip_prefix("OK ").and_then(|version| version.parse().ok());
         let Some(version) = version else {
-            book.put_unknown(&key);
-            return Err(not_understood("PUT", &answer));
+            state.put_unknown(&key);
+            return Err(unexpected_response("PUT", &response));
         };
         if round < KEYS_PER_CONNECTION {
             self.keys.push(key.clone());
         }
-        book.put(sent, version, &key, value);
-        book.was_last(self.number, key);
+        state.put(baseline, version, &key, value);
+        state.set_last_key(self.number, key);
         Ok(())
     }
 
     /// Reads the key that was written longest ago, just before it is written again.
-    fn read_one_back(&self, guest: &mut Guest, round: u64) -> io::Result<()> {
+    fn read_one_back(&self, guest: &mut GuestClient, round: u64) -> io::Result<()> {
         let count = self.keys.len() as u64;
         if count == 0 {
             return Ok(());
@@ -232,15 +233,15 @@ impl Connection<'_> {
         self.read_back(guest, &self.keys[index])
     }
 
-    fn read_back(&self, guest: &mut Guest, key: &str) -> io::Result<()> {
-        let answer = self.ask(guest, &format!("GET {key}"))?;
-        self.book.lock().value_read(key, value_in(&answer));
+    fn read_back(&self, guest: &mut GuestClient, key: &str) -> io::Result<()> {
+        let response = self.request(guest, &format!("GET {key}"))?;
+        self.state.lock().value_read(key, value_in(&response));
         Ok(())
     }
 
     /// The last reading: every key, and the counter.
-    fn read_all_back(&mut self, live: Option<Guest>) {
-        let deadline = Instant::now() + self.options.patience;
+    fn read_all_back(&mut self, live: Option<GuestClient>) {
+        let deadline = Instant::now() + self.options.timeout;
         let mut live = live;
         let mut verified = 0;
         loop {
@@ -251,26 +252,26 @@ impl Connection<'_> {
                 match self.read_from(guest, &mut verified) {
                     Ok(()) => return,
                     Err(_) => {
-                        self.lost();
+                        self.on_disconnect();
                         live = None;
                     }
                 }
             }
             if Instant::now() >= deadline {
-                let mut book = self.book.lock();
-                let left = self.keys[verified..].iter().filter(|key| book.knows(key)).count();
-                book.unverified(left as u64);
+                let mut state = self.state.lock();
+                let left = self.keys[verified..].iter().filter(|key| state.contains(key)).count();
+                state.unverified(left as u64);
                 return;
             }
             thread::sleep(RETRY_PAUSE);
         }
     }
 
-    fn read_from(&self, guest: &mut Guest, verified: &mut usize) -> io::Result<()> {
-        let sent = self.book.lock().counter_sent();
-        let answer = self.ask(guest, "GET")?;
-        let number = answer.parse().map_err(|_| not_understood("GET", &answer))?;
-        self.book.lock().counter_read(sent, number);
+    fn read_from(&self, guest: &mut GuestClient, verified: &mut usize) -> io::Result<()> {
+        let baseline = self.state.lock().counter_baseline();
+        let response = self.request(guest, "GET")?;
+        let number = response.parse().map_err(|_| unexpected_response("GET", &response))?;
+        self.state.lock().counter_read(baseline, number);
         while let Some(key) = self.keys.get(*verified) {
             self.read_back(guest, key)?;
             *verified += 1;

@@ -1,4 +1,4 @@
-//! A guest that lives in the test's own process and can be told to fail in the ways that matter.
+//! An in-process fake guest that can simulate the relevant failures.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,7 @@ impl FakeGuest {
         guest
     }
 
-    /// Nobody gets an answer for this long.
+    /// Blocks all responses for this long.
     pub(crate) fn pause(&self, time: Duration) {
         let memory = self.memory.lock().unwrap();
         thread::sleep(time);
@@ -69,14 +69,14 @@ impl FakeGuest {
 fn serve(mut stream: TcpStream, memory: &Mutex<Memory>) {
     let reader = BufReader::new(stream.try_clone().unwrap());
     for line in reader.lines().map_while(Result::ok) {
-        let answer = answer(&mut memory.lock().unwrap(), &line);
+        let answer = respond(&mut memory.lock().unwrap(), &line);
         if stream.write_all(format!("{answer}\n").as_bytes()).is_err() {
             return;
         }
     }
 }
 
-fn answer(memory: &mut Memory, line: &str) -> String {
+fn respond(memory: &mut Memory, line: &str) -> String {
     match line.split(' ').collect::<Vec<_>>().as_slice() {
         ["HELLO"] => format!("boot {} counter {}", memory.boot, memory.counter),
         ["INC"] => {

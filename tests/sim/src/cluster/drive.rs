@@ -1,9 +1,9 @@
-//! The disk of a model guest: a writer that keeps to safety rule 12 by the real entries of the log.
+//! A model guest's disk: a writer that follows safety rule 12 using real log entries.
 //!
 //! ```text
-//!   write to all replicas -> a member failed: LeaveSet, and again -> acknowledged -> one outside has it: JoinSet
+//!   write to all replicas -> a member failed: LeaveSet, retry -> acknowledged -> a non-member has it: JoinSet
 //! ```
-//! The guest does not wait for its writes, and a takeover undoes none of them.
+//! The guest does not wait for its writes, and a takeover does not undo them.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -20,34 +20,34 @@ use pollux_state::{
 use tokio::time::sleep;
 
 use super::{
-    Control, Milestone,
-    replicas::{Stamp, Write},
-    storage::Storage,
+    Milestone, NegativeControl,
+    replicas::{ReplicaWrite, WriteStamp},
+    storage::SimStorage,
 };
 
 /// Pause before a volume is tried again that could not be opened.
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-pub(super) struct Drive {
-    storage: Arc<Storage>,
+pub(super) struct SimDrive {
+    storage: Arc<SimStorage>,
     me: Owner,
     vm: VmId,
     volume: VolumeId,
     /// The last write; `None`: it was never opened.
-    last: Mutex<Option<Stamp>>,
+    last: Mutex<Option<WriteStamp>>,
 }
 
-impl Drive {
-    pub(super) fn new(storage: Arc<Storage>, me: Owner, vm: VmId, volume: VolumeId) -> Self {
+impl SimDrive {
+    pub(super) fn new(storage: Arc<SimStorage>, me: Owner, vm: VmId, volume: VolumeId) -> Self {
         Self { storage, me, vm, volume, last: Mutex::default() }
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<Stamp>> {
+    fn last(&self) -> MutexGuard<'_, Option<WriteStamp>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The volume, if this daemon may write to it.
-    fn own<'a>(&self, state: &'a ClusterState) -> Option<&'a Volume> {
+    fn writable_volume<'a>(&self, state: &'a ClusterState) -> Option<&'a Volume> {
         state.volumes.get(&self.volume).filter(|volume| state.writer(volume) == Some(self.me))
     }
 
@@ -55,29 +55,31 @@ impl Drive {
     pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
         loop {
             let state = self.storage.state();
-            // The core may know of its right before this node has applied the entry.
+            // The core may learn of its ownership before this node has applied the entry.
             if state.vms.get(&self.vm).is_none_or(|vm| vm.generation >= generation) {
-                let volume = self.own(&state).ok_or_else(|| GuestError("another node writes to its volume".into()))?;
+                let volume = self
+                    .writable_volume(&state)
+                    .ok_or_else(|| GuestError("another node writes to its volume".into()))?;
                 if self.last().is_some_and(|last| last.generation == volume.generation)
                     || self.fence(&state, volume).await
                 {
                     return Ok(());
                 }
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     async fn fence(&self, state: &ClusterState, volume: &Volume) -> bool {
-        let stamp = Stamp { generation: volume.generation, number: 0 };
-        let is_far = |replica: &ReplicaId| state.node_of_replica(volume, *replica) != Some(self.me.node);
+        let stamp = WriteStamp { generation: volume.generation, number: 0 };
+        let is_remote = |replica: &ReplicaId| state.node_of_replica(volume, *replica) != Some(self.me.node);
         let mut members: Vec<ReplicaId> = volume.set.iter().copied().collect();
-        members.sort_by_key(is_far);
+        members.sort_by_key(is_remote);
         for replica in members {
-            if self.storage.write(state, volume, Write { replica, stamp }).await {
+            if self.storage.write(state, volume, ReplicaWrite { replica, stamp }).await {
                 *self.last() = Some(stamp);
-                if is_far(&replica) {
-                    self.storage.place.recorder.reach(Milestone::RanOnReplicaOfAnother);
+                if is_remote(&replica) {
+                    self.storage.host.recorder.reach(Milestone::RanOnReplicaOfAnother);
                 }
                 return true;
             }
@@ -87,37 +89,38 @@ impl Drive {
 
     /// One write of the guest, and the entry that it makes necessary.
     pub(super) async fn write(&self) {
-        let (state, recorder) = (self.storage.state(), &self.storage.place.recorder);
-        let Some(volume) = self.own(&state) else { return };
-        let Some(stamp) = self.next(volume.generation) else { return };
+        let (state, recorder) = (self.storage.state(), &self.storage.host.recorder);
+        let Some(volume) = self.writable_volume(&state) else { return };
+        let Some(stamp) = self.next_stamp(volume.generation) else { return };
         let made = volume.replicas.iter().filter(|(_, replica)| replica.made).map(|(id, _)| *id);
-        let write =
-            async |replica| self.storage.write(&state, volume, Write { replica, stamp }).await.then_some(replica);
-        let taken: Vec<ReplicaId> = join_all(made.map(write)).await.into_iter().flatten().collect();
-        if !taken.iter().any(|replica| volume.set.contains(replica)) {
+        let write = async |replica| {
+            self.storage.write(&state, volume, ReplicaWrite { replica, stamp }).await.then_some(replica)
+        };
+        let written: Vec<ReplicaId> = join_all(made.map(write)).await.into_iter().flatten().collect();
+        if !written.iter().any(|replica| volume.set.contains(replica)) {
             return;
         }
         let (id, generation, version) = (volume.id, volume.generation, volume.version);
-        let behind = volume.set.iter().copied().find(|member| !taken.contains(member));
-        if let Some(replica) = behind.filter(|_| recorder.control != Some(Control::ReplicaLeftBehind)) {
+        let behind = volume.set.iter().copied().find(|member| !written.contains(member));
+        if let Some(replica) = behind.filter(|_| recorder.control != Some(NegativeControl::ReplicaLeftBehind)) {
             let heir = state.vms.get(&self.vm).and_then(|vm| vm.pair.as_ref()).filter(|pair| pair.protects);
             if heir.is_some_and(|pair| state.node_of_replica(volume, replica) == Some(pair.secondary.node)) {
                 recorder.reach(Milestone::SecondaryLostItsReplica);
             }
-            let why = "it did not take a write".into();
+            let why = "a write failed".into();
             let leave = VolumeCommand::LeaveSet { volume: id, replica, generation, version, why };
-            return self.storage.decide(Command::Volume(leave)).await;
+            return self.storage.commit(Command::Volume(leave)).await;
         }
         recorder.acknowledge(id, stamp);
-        if let Some(replica) = taken.into_iter().find(|replica| !volume.set.contains(replica)) {
-            // Nothing is acknowledged until the log has said whether it is a member.
+        if let Some(replica) = written.into_iter().find(|replica| !volume.set.contains(replica)) {
+            // Nothing is acknowledged until its membership is decided.
             let join = VolumeCommand::JoinSet { volume: id, replica, generation, version };
-            self.storage.decide(Command::Volume(join)).await;
+            self.storage.commit(Command::Volume(join)).await;
         }
     }
 
     /// The stamp of the next write, if the volume was opened under this generation.
-    fn next(&self, generation: Generation) -> Option<Stamp> {
+    fn next_stamp(&self, generation: Generation) -> Option<WriteStamp> {
         let mut last = self.last();
         let last = last.as_mut().filter(|last| last.generation == generation)?;
         last.number += 1;

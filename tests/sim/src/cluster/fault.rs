@@ -1,35 +1,35 @@
-//! The faults of nodes and links. [`super::faults`] carries them out.
+//! Node and link faults. [`super::faults`] injects them.
 
 use clap::ValueEnum;
-use pollux_raft::LogHarm;
+use pollux_raft::LogFault;
 use pollux_state::id::VmId;
 
-use super::troubles::Trouble;
+use super::disruptions::Disruption;
 
 /// The kinds of faults, as they are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum FaultKind {
     /// A daemon's process dies.
     Crash,
-    /// The power of its whole host goes.
+    /// A host loses power.
     PowerLoss,
-    /// A daemon ends in order and starts again.
+    /// A daemon restarts gracefully.
     Restart,
     /// The process of one VM dies.
     KillVm,
-    /// Two nodes do not hear each other.
+    /// Two nodes are partitioned.
     Cut,
-    /// A node does not hear another one, which hears it.
+    /// A link fails in one direction.
     CutOneWay,
     /// Datagrams between two nodes wait, and arrive all at once.
     Hold,
-    /// Datagrams between two or more nodes take long, and overtake each other.
+    /// Datagrams between two or more nodes are delayed and reordered.
     Crawl,
     /// Datagrams between a node and all others are lost now and then.
     Lose,
     /// A node is cut off from all others.
     Isolate,
-    /// A node neither hears nor is heard, and everything arrives at the end.
+    /// All datagrams to and from a node are held until the fault ends.
     Freeze,
     /// The disk of a node's log is full.
     LogFull,
@@ -43,50 +43,49 @@ pub enum FaultKind {
     Clock,
 }
 
-/// A fault with its victims. Nodes are known by their place in the list of hosts.
+/// A fault and its targets. Nodes are identified by their index in the host list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ClusterFault {
     /// The daemon dies, and starts again at the end.
     Kill(usize),
-    /// The power of the host goes, and comes back at the end.
+    /// The host loses power until the fault ends.
     PowerLoss(usize),
-    /// The same for as long as there are faults, and perhaps for ever.
+    /// The host loses power for the rest of the safety phase, or permanently.
     Die(usize),
-    /// The daemon ends in order and starts again, as for an upgrade.
+    /// The daemon restarts gracefully, as for an upgrade.
     Restart(usize),
     /// The machine of a VM dies there, and nothing else. Over at once.
     KillVm(VmId, usize),
     Cut(usize, usize),
-    /// The second does not hear the first.
+    /// Datagrams from the first node to the second are lost.
     CutOneWay(usize, usize),
     /// Datagrams wait until the end.
     Hold(usize, usize),
-    Crawl(usize, usize),
+    SlowLink(usize, usize),
     /// Cut off from all others that there are when it begins.
     Isolate(usize),
     /// Datagrams between it and all others take long.
-    Drag(usize),
+    SlowNode(usize),
     /// A tenth of them is lost.
-    Lose(usize),
-    /// Neither hears nor is heard, and gets everything at the end.
+    PacketLoss(usize),
+    /// All its datagrams are held until the fault ends.
     Freeze(usize),
     /// The log of a node cannot be written, or only slowly.
-    SpoilLog(usize, LogHarm),
+    LogDisk(usize, LogFault),
     /// The same for its pool.
-    SpoilPool(usize, LogHarm),
+    PoolDisk(usize, LogFault),
     /// The wall clock of a host is ahead of the true time, by so many milliseconds more than before.
     Clock(usize, i64),
 }
 
-impl Fault {
+impl ClusterFault {
     /// True if both concern the same daemon, log, pool or link: then they may not overlap.
-    pub(super) fn clashes(self, other: Self) -> bool {
-        if let (Self::SpoilLog(a, _), Self::SpoilLog(b, _)) | (Self::SpoilPool(a, _), Self::SpoilPool(b, _)) =
-            (self, other)
+    pub(super) fn conflicts_with(self, other: Self) -> bool {
+        if let (Self::LogDisk(a, _), Self::LogDisk(b, _)) | (Self::PoolDisk(a, _), Self::PoolDisk(b, _)) = (self, other)
         {
             return a == b;
         }
-        if let (Some(a), Some(b)) = (self.ends_daemon(), other.ends_daemon()) {
+        if let (Some(a), Some(b)) = (self.stopped_daemon(), other.stopped_daemon()) {
             return a == b;
         }
         match (self.links(), other.links()) {
@@ -99,20 +98,20 @@ impl Fault {
     }
 
     /// The node whose daemon it ends.
-    fn ends_daemon(self) -> Option<usize> {
+    fn stopped_daemon(self) -> Option<usize> {
         match self {
             Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) => Some(a),
             Self::KillVm(..)
             | Self::Cut(..)
             | Self::CutOneWay(..)
             | Self::Hold(..)
-            | Self::Crawl(..)
+            | Self::SlowLink(..)
             | Self::Isolate(_)
-            | Self::Drag(_)
-            | Self::Lose(_)
+            | Self::SlowNode(_)
+            | Self::PacketLoss(_)
             | Self::Freeze(_)
-            | Self::SpoilLog(..)
-            | Self::SpoilPool(..)
+            | Self::LogDisk(..)
+            | Self::PoolDisk(..)
             | Self::Clock(..) => None,
         }
     }
@@ -120,15 +119,15 @@ impl Fault {
     /// The links that it is done to: between two nodes, or between one and all others.
     fn links(self) -> Option<(usize, Option<usize>)> {
         match self {
-            Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::Crawl(a, b) => Some((a, Some(b))),
-            Self::Isolate(a) | Self::Drag(a) | Self::Lose(a) | Self::Freeze(a) => Some((a, None)),
+            Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::SlowLink(a, b) => Some((a, Some(b))),
+            Self::Isolate(a) | Self::SlowNode(a) | Self::PacketLoss(a) | Self::Freeze(a) => Some((a, None)),
             Self::Kill(_)
             | Self::PowerLoss(_)
             | Self::Die(_)
             | Self::Restart(_)
             | Self::KillVm(..)
-            | Self::SpoilLog(..)
-            | Self::SpoilPool(..)
+            | Self::LogDisk(..)
+            | Self::PoolDisk(..)
             | Self::Clock(..) => None,
         }
     }
@@ -141,28 +140,29 @@ impl Fault {
     pub(super) fn victims(self) -> Vec<usize> {
         match self {
             Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) | Self::KillVm(_, a) => vec![a],
-            Self::Isolate(a) | Self::Drag(a) | Self::Lose(a) | Self::Freeze(a) => vec![a],
-            Self::SpoilLog(a, _) | Self::SpoilPool(a, _) | Self::Clock(a, _) => vec![a],
-            Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::Crawl(a, b) => vec![a, b],
+            Self::Isolate(a) | Self::SlowNode(a) | Self::PacketLoss(a) | Self::Freeze(a) => vec![a],
+            Self::LogDisk(a, _) | Self::PoolDisk(a, _) | Self::Clock(a, _) => vec![a],
+            Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::SlowLink(a, b) => vec![a, b],
         }
     }
 
-    /// Its effect, as the rules see it. `leads`: of a node that dies. `None`: nothing that the cluster promises may depend on it.
-    pub(super) fn trouble(self, leads: impl FnOnce(usize) -> bool) -> Option<Trouble> {
+    /// The fault's effect as the rules see it; `None` if no guarantee may depend on it. `leads` reports whether a dying
+    /// node is the leader.
+    pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<Disruption> {
         Some(match self {
-            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => Trouble::Dies { led: leads(node) },
-            Self::Restart(_) => Trouble::Restarts,
-            Self::KillVm(vm, _) => Trouble::Fails(vm),
-            Self::SpoilLog(..) => Trouble::SpoilsLog,
-            Self::SpoilPool(..) | Self::Clock(..) => return None,
+            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => Disruption::Crash { was_leader: leads(node) },
+            Self::Restart(_) => Disruption::Restart,
+            Self::KillVm(vm, _) => Disruption::VmFailure(vm),
+            Self::LogDisk(..) => Disruption::LogFault,
+            Self::PoolDisk(..) | Self::Clock(..) => return None,
             Self::Cut(..)
             | Self::CutOneWay(..)
             | Self::Hold(..)
-            | Self::Crawl(..)
+            | Self::SlowLink(..)
             | Self::Isolate(_)
-            | Self::Drag(_)
-            | Self::Lose(_)
-            | Self::Freeze(_) => Trouble::IsCutOff,
+            | Self::SlowNode(_)
+            | Self::PacketLoss(_)
+            | Self::Freeze(_) => Disruption::Partition,
         })
     }
 }

@@ -1,60 +1,60 @@
-//! A model of the kernel's fence on a machine's network card (safety rule 5, `node/net/src/fence.rs`): frames pass for a while after an
-//! answer of the log, and each renewal within that time prolongs it.
+//! A model of the kernel fence on a NIC (safety rule 5, `node/net/src/fence.rs`). Frames pass for a limited time after
+//! a confirmation from the log; each renewal within that time extends it.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pollux_state::limits::{ANSWER_MS, FENCE_MS};
+use pollux_state::limits::{CONFIRMATION_AGE_MS, FENCE_MS};
 use tokio::time::Instant;
 
-/// Locked when made.
-pub(super) struct Fence {
+/// Starts locked.
+pub(super) struct SimFence {
     /// Frames pass until then.
-    right: Option<Instant>,
-    /// Questions, each with the time until which its answer counts.
-    asked: BTreeMap<u64, Instant>,
+    open_until: Option<Instant>,
+    /// Pending requests, each with the deadline for its reply.
+    requests: BTreeMap<u64, Instant>,
     /// Duration of later permissions.
     time: Duration,
 }
 
-impl Fence {
-    pub(super) fn raise() -> Self {
-        Self { right: None, asked: BTreeMap::new(), time: Duration::from_millis(FENCE_MS) }
+impl SimFence {
+    pub(super) fn locked() -> Self {
+        Self { open_until: None, requests: BTreeMap::new(), time: Duration::from_millis(FENCE_MS) }
     }
 
-    /// Call this before `question` is asked.
-    pub(super) fn note(&mut self, question: u64) {
+    /// Call this before sending the request.
+    pub(super) fn note_request(&mut self, request: u64) {
         let now = Instant::now();
-        self.asked.retain(|_, until| *until > now);
-        self.asked.insert(question, now + self.time.min(Duration::from_millis(ANSWER_MS)));
+        self.requests.retain(|_, until| *until > now);
+        self.requests.insert(request, now + self.time.min(Duration::from_millis(CONFIRMATION_AGE_MS)));
     }
 
-    /// `question` was answered. `false`: too late.
-    pub(super) fn unlock(&mut self, question: u64) -> bool {
+    /// Handles the reply to a request. Returns `false` if it is too late.
+    pub(super) fn unlock(&mut self, request: u64) -> bool {
         let now = Instant::now();
-        let granted = self.asked.remove(&question).is_some_and(|until| now < until);
+        let granted = self.requests.remove(&request).is_some_and(|until| now < until);
         if granted {
-            self.right = Some(now + self.time);
+            self.open_until = Some(now + self.time);
         }
         granted
     }
 
-    /// `false`: there is nothing to prolong, and only an answer grants it again.
+    /// Returns `false` if the grant has expired; only a new reply can unlock the fence then.
     pub(super) fn renew(&mut self) -> bool {
-        let renewed = self.passes();
-        self.right = renewed.then(|| Instant::now() + self.time);
+        let renewed = self.is_open();
+        self.open_until = renewed.then(|| Instant::now() + self.time);
         renewed
     }
 
-    /// Grants what it grants for `time` from here on. No answer to an earlier question counts any more.
-    pub(super) fn begin_anew(&mut self, time: Duration) {
-        *self = Self { time, ..Self::raise() };
+    /// Sets the duration of future grants, and invalidates all pending requests.
+    pub(super) fn reset(&mut self, time: Duration) {
+        *self = Self { time, ..Self::locked() };
     }
 
     pub(super) fn lock(&mut self) {
-        self.right = None;
+        self.open_until = None;
     }
 
-    pub(super) fn passes(&self) -> bool {
-        self.right.is_some_and(|until| Instant::now() < until)
+    pub(super) fn is_open(&self) -> bool {
+        self.open_until.is_some_and(|until| Instant::now() < until)
     }
 }

@@ -1,8 +1,7 @@
-//! A model guest: memory with a stamp per page, a counter that lives in memory alone, device state.
+//! A model guest: memory with one stamp per page, an in-memory counter, and device state.
 //!
-//! Every beat of a running guest adds one to its counter, writes the counter into page 0 and into another page, and sends
-//! it out as a frame. The device state holds the counter and a digest of all of memory, so that a guest which is loaded
-//! over memory that is not what it was when it was saved is noticed at once.
+//! Each tick increments the counter, writes it to page 0 and one other page, and sends it as a frame. The device state
+//! holds the counter and a digest of all memory, so loading it over the wrong memory is detected immediately.
 
 use std::{
     ops::Range,
@@ -11,10 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use pollux_memory::PageSet;
-use pollux_replication::{GuestError, Memory};
+use pollux_replication::{GuestError, PagedMemory};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::recorder::Recorder;
+use super::recorder::SimRecorder;
 use crate::Rng;
 
 /// Pages of a guest.
@@ -23,13 +22,13 @@ pub(super) const PAGES: u64 = 256;
 const STATE_BYTES: usize = 24;
 
 /// A guest's memory: one stamp per page, 0 for a page that is zero. As bytes a page is its stamp and its own number.
-pub(super) struct Stamps {
+pub(super) struct SimMemory {
     stamps: Mutex<Vec<u64>>,
-    recorder: Arc<Recorder>,
+    recorder: Arc<SimRecorder>,
 }
 
-impl Stamps {
-    pub(super) fn new(recorder: Arc<Recorder>) -> Self {
+impl SimMemory {
+    pub(super) fn new(recorder: Arc<SimRecorder>) -> Self {
         let pages = usize::try_from(PAGES).unwrap_or_default();
         Self { stamps: Mutex::new(vec![0; pages]), recorder }
     }
@@ -39,8 +38,8 @@ impl Stamps {
     }
 
     fn set(&self, page: u64, stamp: u64) {
-        let place = usize::try_from(page).ok().and_then(|page| self.lock().get_mut(page).map(|place| *place = stamp));
-        if place.is_none() {
+        let slot = usize::try_from(page).ok().and_then(|page| self.lock().get_mut(page).map(|slot| *slot = stamp));
+        if slot.is_none() {
             self.recorder.violation(format!("page {page} does not exist"));
         }
     }
@@ -57,7 +56,7 @@ impl Stamps {
     }
 }
 
-impl Memory for Stamps {
+impl PagedMemory for SimMemory {
     fn pages(&self) -> u64 {
         PAGES
     }
@@ -73,7 +72,7 @@ impl Memory for Stamps {
 
     fn write(&self, first: u64, content: &[u8]) -> Result<(), GuestError> {
         for (page, bytes) in (first..).zip(content.chunks(PAGE_BYTES)) {
-            let (stamp, number) = (word(bytes, 0), word(bytes, 8));
+            let (stamp, number) = (read_u64(bytes, 0), read_u64(bytes, 8));
             if number != page {
                 self.recorder.violation(format!("the content of page {number} was put into page {page}"));
             }
@@ -89,24 +88,24 @@ impl Memory for Stamps {
 }
 
 /// The program in a machine.
-pub(super) struct Program {
-    pub(super) memory: Arc<Stamps>,
-    /// The number of the start from nothing that this guest goes back to; 0 in a standby that was not loaded.
+pub(super) struct GuestProgram {
+    pub(super) memory: Arc<SimMemory>,
+    /// The guest's boot number; 0 in a standby that has not been loaded.
     pub(super) boot: u64,
     pub(super) counter: u64,
     dirty: Option<PageSet>,
-    dice: Rng,
+    rng: Rng,
 }
 
-impl Program {
-    pub(super) fn new(memory: Arc<Stamps>, boot: u64, dice: Rng) -> Self {
-        Self { memory, boot, counter: 0, dirty: None, dice }
+impl GuestProgram {
+    pub(super) fn new(memory: Arc<SimMemory>, boot: u64, rng: Rng) -> Self {
+        Self { memory, boot, counter: 0, dirty: None, rng }
     }
 
-    /// The guest does something.
-    pub(super) fn beat(&mut self) {
+    /// Runs one step of the guest.
+    pub(super) fn tick(&mut self) {
         self.counter += 1;
-        let other = self.dice.between(1, PAGES - 1);
+        let other = self.rng.between(1, PAGES - 1);
         for page in [0, other] {
             self.memory.set(page, self.counter);
             if let Some(dirty) = &mut self.dirty {
@@ -134,27 +133,27 @@ impl Program {
     }
 
     /// `Err` if memory is not what it was when this device state was saved.
-    pub(super) fn fits(&self, state: &[u8]) -> Result<(), String> {
+    pub(super) fn check_state(&self, state: &[u8]) -> Result<(), String> {
         if state.len() != STATE_BYTES {
             return Err(format!("a device state of {} bytes", state.len()));
         }
-        if self.memory.digest() != word(state, 16) {
-            let (boot, counter) = (word(state, 0), word(state, 8));
+        if self.memory.digest() != read_u64(state, 16) {
+            let (boot, counter) = (read_u64(state, 0), read_u64(state, 8));
             return Err(format!("boot {boot} was loaded at {counter} over other memory than it had"));
         }
         Ok(())
     }
 
-    /// Takes device state over, if it fits.
+    /// Loads device state if it matches the memory.
     pub(super) fn load(&mut self, state: &[u8]) -> Result<(), String> {
-        self.fits(state)?;
-        self.boot = word(state, 0);
-        self.counter = word(state, 8);
+        self.check_state(state)?;
+        self.boot = read_u64(state, 0);
+        self.counter = read_u64(state, 8);
         Ok(())
     }
 }
 
-/// The number in these bytes; 0 if they end before.
-pub(super) fn word(bytes: &[u8], at: usize) -> u64 {
+/// Reads a little-endian `u64` at `at`; 0 if the input is too short.
+pub(super) fn read_u64(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |word| u64::from_le_bytes(*word))
 }

@@ -1,4 +1,4 @@
-//! The log as the VM actors of a simulated node see it: the daemon's own, unless a defect is put in.
+//! The log as a simulated node's VM actors see it: the real one, unless a negative control is enabled.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -6,31 +6,31 @@ use std::{
 };
 
 use async_trait::async_trait;
-use pollux_agent::Log;
+use pollux_agent::ReplicatedLog;
 use pollux_daemon::ClusterLog;
-use pollux_raft::{Consensus, View};
+use pollux_raft::{AppliedState, Consensus};
 use pollux_state::{
-    Applied, Proposal, UnixMs,
+    AppliedEntry, Proposal, UnixMs,
     id::{Generation, NodeId, VmId},
 };
 use pollux_wire::fault::BoxError;
 use tokio::sync::watch;
 
-use super::{Control, node::Place};
+use super::{NegativeControl, host::SimHost};
 
-/// Time for which a defective node takes its last lease for valid, in milliseconds. By a clock that is right, that does no harm.
+/// How long a defective node trusts its last lease. This is harmless with a correct clock.
 const TRUSTED_MS: u64 = 400;
 
-pub(super) struct NodeLog {
+pub(super) struct SimLog {
     log: ClusterLog,
-    place: Arc<Place>,
-    /// By a defect: the last lease, and the time until which it counts by the host's wall clock.
+    host: Arc<SimHost>,
+    /// For a negative control: the last lease, and its wall-clock expiry.
     granted: Mutex<(UnixMs, Vec<VmId>)>,
 }
 
-impl NodeLog {
-    pub(super) fn new(consensus: Consensus, place: Arc<Place>) -> Self {
-        Self { log: ClusterLog(consensus), place, granted: Mutex::default() }
+impl SimLog {
+    pub(super) fn new(consensus: Consensus, host: Arc<SimHost>) -> Self {
+        Self { log: ClusterLog(consensus), host, granted: Mutex::default() }
     }
 
     fn granted(&self) -> MutexGuard<'_, (UnixMs, Vec<VmId>)> {
@@ -39,8 +39,8 @@ impl NodeLog {
 }
 
 #[async_trait]
-impl Log for NodeLog {
-    fn watch(&self) -> watch::Receiver<View> {
+impl ReplicatedLog for SimLog {
+    fn watch(&self) -> watch::Receiver<AppliedState> {
         self.log.watch()
     }
 
@@ -48,20 +48,20 @@ impl Log for NodeLog {
         self.log.leader()
     }
 
-    async fn insist(&self, proposal: Proposal) -> Applied {
-        self.log.insist(proposal).await
+    async fn propose_until_decided(&self, proposal: Proposal) -> AppliedEntry {
+        self.log.propose_until_decided(proposal).await
     }
 
-    async fn lease(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError> {
-        let control = self.place.recorder.control;
-        if control == Some(Control::LeaseUnasked) {
+    async fn renew_leases(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError> {
+        let control = self.host.recorder.control;
+        if control == Some(NegativeControl::LeaseUnasked) {
             return Ok(vms.into_iter().map(|(vm, _)| vm).collect());
         }
-        if control == Some(Control::LeaseByWallClock) && self.place.wall_ms() < self.granted().0 {
+        if control == Some(NegativeControl::LeaseByWallClock) && self.host.wall_ms() < self.granted().0 {
             return Ok(self.granted().1.clone());
         }
-        let granted = self.log.lease(vms, deadline).await?;
-        *self.granted() = (self.place.wall_ms() + TRUSTED_MS, granted.clone());
+        let granted = self.log.renew_leases(vms, deadline).await?;
+        *self.granted() = (self.host.wall_ms() + TRUSTED_MS, granted.clone());
         Ok(granted)
     }
 

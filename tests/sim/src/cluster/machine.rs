@@ -1,7 +1,7 @@
-//! Model machines behind the product's own traits: what the VM actors drive instead of QEMU.
+//! Model machines that the VM actors drive instead of QEMU, through the real traits.
 //!
-//! Made by [`Machines`], which belongs to one life of a daemon. A machine's guest beats in a task of its own, from launch to
-//! end, whenever it is not paused or halted. Every order takes a little time, as it does with QEMU, and so can be overtaken.
+//! [`SimLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
+//! halted. As with QEMU, every command takes some time and can therefore race with others.
 
 mod state;
 mod traces;
@@ -17,13 +17,15 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_agent::host::{Guest, GuestEvent, Host, Left, Order, Origin, ResumeError, Typed};
+use pollux_agent::host::{
+    ConsoleWrite, Guest, GuestEvent, GuestOrigin, KeptGuestInfo, LaunchRequest, ResumeError, VmHost,
+};
 use pollux_replication::{
-    ConsoleLog, GuestError, GuestState, Remnant,
-    readers::{Readers, Traces},
+    ConsoleLog, GuestError, GuestState, RetainedMemoryInfo,
+    dirty_readers::{DirtyPageReaders, PairTraces},
 };
 use pollux_state::id::{Generation, Owner, VmId};
-use pollux_vm::Ticket;
+use pollux_vm::RequestTicket;
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -31,289 +33,295 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Control, Milestone,
-    card::{Card, Word},
-    drive::Drive,
-    going::Going,
-    guest::{Program, Stamps},
-    left::LeftGuest,
-    node::Place,
-    recorder::Recorder,
-    storage::Storage,
+    Milestone, NegativeControl,
+    drive::SimDrive,
+    guest::{GuestProgram, SimMemory},
+    host::SimHost,
+    kept_guests::SimKeptGuest,
+    nic::{GuestPacket, SimNic},
+    recorder::SimRecorder,
+    run_control::SimRunControl,
+    storage::SimStorage,
 };
 use crate::Rng;
 
-/// A guest does something this often, in milliseconds.
-const BEAT_MS: (u64, u64) = (3, 12);
+/// Interval between guest ticks.
+const TICK_MS: (u64, u64) = (3, 12);
 /// It writes to its volume this often, in milliseconds.
 const WRITE_MS: (u64, u64) = (20, 200);
-/// Shortest and longest time that orders take, in milliseconds.
+/// Minimum and maximum duration of commands.
 const LAUNCH_MS: (u64, u64) = (20, 120);
 const LOAD_MS: (u64, u64) = (8, 22);
-const ORDER_MS: (u64, u64) = (1, 4);
+const COMMAND_MS: (u64, u64) = (1, 4);
 /// Launches, loads and resumes that fail while there are faults, of a thousand.
 const FAILING_PERMILLE: u64 = 30;
 
-/// Makes machines for one life of a daemon.
+/// Creates the machines of one daemon incarnation.
 #[derive(Clone)]
-pub(super) struct Machines {
+pub(super) struct SimLauncher {
     me: Owner,
-    place: Arc<Place>,
-    storage: Arc<Storage>,
+    host: Arc<SimHost>,
+    storage: Arc<SimStorage>,
     tasks: TaskTracker,
-    dice: Arc<Mutex<Rng>>,
+    rng: Arc<Mutex<Rng>>,
     /// The last machine of each VM.
-    made: Arc<Mutex<BTreeMap<VmId, Weak<Machine>>>>,
+    latest: Arc<Mutex<BTreeMap<VmId, Weak<SimMachine>>>>,
 }
 
-impl Machines {
-    pub(super) fn new(me: Owner, storage: Arc<Storage>, tasks: TaskTracker, seed: u64) -> Self {
+impl SimLauncher {
+    pub(super) fn new(me: Owner, storage: Arc<SimStorage>, tasks: TaskTracker, seed: u64) -> Self {
         Self {
             me,
-            place: storage.place.clone(),
+            host: storage.host.clone(),
             storage,
             tasks,
-            dice: Arc::new(Mutex::new(Rng::new(seed))),
-            made: Arc::default(),
+            rng: Arc::new(Mutex::new(Rng::new(seed))),
+            latest: Arc::default(),
         }
     }
 
-    fn new_dice(&self) -> Rng {
-        Rng::new(self.dice.lock().unwrap_or_else(PoisonError::into_inner).bits())
+    fn fork_rng(&self) -> Rng {
+        Rng::new(self.rng.lock().unwrap_or_else(PoisonError::into_inner).bits())
     }
 
     /// Kills the process of a VM's machine. False: there is none.
     pub(super) fn kill(&self, vm: VmId) -> bool {
-        let made = self.made.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).and_then(Weak::upgrade);
-        let runs = made.filter(|machine| !machine.over.is_cancelled());
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).and_then(Weak::upgrade);
+        let runs = latest.filter(|machine| !machine.exited.is_cancelled());
         runs.iter().for_each(|machine| machine.kill());
         runs.is_some()
     }
 
-    /// Makes a machine, with its `own` memory if it follows another.
-    async fn make(&self, order: Order, own: Option<Arc<Stamps>>) -> Result<Arc<dyn Guest>, GuestError> {
-        let mut dice = self.new_dice();
-        sleep(some(&mut dice, LAUNCH_MS)).await;
-        let recorder = &self.place.recorder;
-        if recorder.mishap(order.vm, self.me.node, &mut dice, FAILING_PERMILLE) {
+    /// Creates a machine, reusing its predecessor's memory if given.
+    async fn create(&self, order: LaunchRequest, reused: Option<Arc<SimMemory>>) -> Result<Arc<dyn Guest>, GuestError> {
+        let mut rng = self.fork_rng();
+        sleep(random_duration(&mut rng, LAUNCH_MS)).await;
+        let recorder = &self.host.recorder;
+        if recorder.random_failure(order.vm, self.me.node, &mut rng, FAILING_PERMILLE) {
             return Err(GuestError("the machine does not start".into()));
         }
-        let boot = if order.from == Origin::Nothing { recorder.new_boot() } else { 0 };
-        let left = self.place.left.get(order.vm).filter(|_| order.from == Origin::Left);
-        let memory = own.or_else(|| left.as_ref().map(|left| left.memory.clone()));
-        let memory = memory.unwrap_or_else(|| Arc::new(Stamps::new(recorder.clone())));
-        let mut program = Program::new(memory.clone(), boot, Rng::new(dice.bits()));
-        if let Some(left) = left {
-            program.load(&left.state).map_err(|why| recorder.refuse(format!("left here, {why}")))?;
-            self.place.left.forget(order.vm);
+        let boot = if order.from == GuestOrigin::Boot { recorder.new_boot() } else { 0 };
+        let kept = self.host.kept.get(order.vm).filter(|_| order.from == GuestOrigin::Kept);
+        let memory = reused.or_else(|| kept.as_ref().map(|kept| kept.memory.clone()));
+        let memory = memory.unwrap_or_else(|| Arc::new(SimMemory::new(recorder.clone())));
+        let mut program = GuestProgram::new(memory.clone(), boot, Rng::new(rng.bits()));
+        if let Some(kept) = kept {
+            program.load(&kept.state).map_err(|reason| recorder.refuse(format!("kept guest: {reason}")))?;
+            self.host.kept.remove(order.vm);
             recorder.reach(Milestone::LeftGuestWentOn);
-        } else if order.from == Origin::Left {
-            return Err(GuestError("no guest was left here".into()));
+        } else if order.from == GuestOrigin::Kept {
+            return Err(GuestError("there is no kept guest".into()));
         }
-        let machine = Arc::new(Machine {
+        let machine = Arc::new(SimMachine {
             vm: order.vm,
             me: self.me,
-            place: self.place.clone(),
+            host: self.host.clone(),
             recorder: recorder.clone(),
             memory,
-            dice: Mutex::new(Rng::new(dice.bits())),
+            rng: Mutex::new(Rng::new(rng.bits())),
             program: Mutex::new(program),
-            card: Mutex::new(Card::new(order.vm, self.me, recorder.clone())),
+            nic: Mutex::new(SimNic::new(order.vm, self.me, recorder.clone())),
             drive: order
                 .spec
                 .disks
                 .first()
-                .map(|disk| Drive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
-            going: Going::default(),
+                .map(|disk| SimDrive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
+            run_control: SimRunControl::default(),
             readers: Mutex::default(),
             traces: Mutex::default(),
-            maker: self.clone(),
+            launcher: self.clone(),
             secondaries: AtomicU64::new(0),
-            parted: AtomicU64::new(0),
+            last_released: AtomicU64::new(0),
             events: order.events,
-            over: CancellationToken::new(),
+            exited: CancellationToken::new(),
         });
-        self.made.lock().unwrap_or_else(PoisonError::into_inner).insert(order.vm, Arc::downgrade(&machine));
-        self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(write(machine.clone(), self.new_dice())));
-        self.tasks.spawn(machine.over.clone().run_until_cancelled_owned(beat(machine.clone(), dice)));
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(order.vm, Arc::downgrade(&machine));
+        self.tasks
+            .spawn(machine.exited.clone().run_until_cancelled_owned(write_loop(machine.clone(), self.fork_rng())));
+        self.tasks.spawn(machine.exited.clone().run_until_cancelled_owned(tick_loop(machine.clone(), rng)));
         Ok(machine)
     }
 }
 
 #[async_trait]
-impl Host for Machines {
-    async fn launch(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
-        let remnants = &self.place.recorder.remnants;
-        let remnant = remnants.get(self.me.node, order.vm).filter(|_| order.from == Origin::Remnant);
-        match remnant {
-            Some((_, Remnant { of: Some(_) })) => self.place.recorder.reach(Milestone::BeganWithTracedRemnant),
-            Some(_) => self.place.recorder.reach(Milestone::BeganWithUntracedRemnant),
-            None => remnants.forget(self.me.node, order.vm),
+impl VmHost for SimLauncher {
+    async fn launch(&self, order: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+        let store = &self.host.recorder.retained;
+        let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestOrigin::RetainedMemory);
+        match retained {
+            Some((_, RetainedMemoryInfo { trace: Some(_) })) => {
+                self.host.recorder.reach(Milestone::BeganWithTracedRemnant)
+            }
+            Some(_) => self.host.recorder.reach(Milestone::BeganWithUntracedRemnant),
+            None => store.remove(self.me.node, order.vm),
         }
-        self.make(order, remnant.map(|(memory, _)| memory)).await
+        self.create(order, retained.map(|(memory, _)| memory)).await
     }
 
-    fn left(&self, vm: VmId) -> Option<Left> {
-        let left =
-            self.place.left.get(vm).filter(|_| self.place.recorder.control != Some(Control::LeftGuestForgotten))?;
-        Some(Left { generation: left.generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
+    fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
+        let kept = self
+            .host
+            .kept
+            .get(vm)
+            .filter(|_| self.host.recorder.control != Some(NegativeControl::LeftGuestForgotten))?;
+        Some(KeptGuestInfo { generation: kept.generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
     }
 
-    async fn forget(&self, vm: VmId) {
-        self.place.left.forget(vm);
+    async fn discard_kept_guest(&self, vm: VmId) {
+        self.host.kept.remove(vm);
     }
 }
 
-struct Machine {
+struct SimMachine {
     vm: VmId,
     me: Owner,
-    place: Arc<Place>,
-    recorder: Arc<Recorder>,
-    memory: Arc<Stamps>,
-    dice: Mutex<Rng>,
-    program: Mutex<Program>,
-    card: Mutex<Card>,
-    drive: Option<Drive>,
-    going: Going,
-    readers: Mutex<Readers>,
-    traces: Mutex<Traces>,
-    /// Makes the machine after it.
-    maker: Machines,
+    host: Arc<SimHost>,
+    recorder: Arc<SimRecorder>,
+    memory: Arc<SimMemory>,
+    rng: Mutex<Rng>,
+    program: Mutex<GuestProgram>,
+    nic: Mutex<SimNic>,
+    drive: Option<SimDrive>,
+    run_control: SimRunControl,
+    readers: Mutex<DirtyPageReaders>,
+    traces: Mutex<PairTraces>,
+    /// Creates its replacement.
+    launcher: SimLauncher,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
     secondaries: AtomicU64,
-    parted: AtomicU64,
+    last_released: AtomicU64,
     events: mpsc::Sender<GuestEvent>,
-    over: CancellationToken,
+    exited: CancellationToken,
 }
 
-async fn beat(machine: Arc<Machine>, mut dice: Rng) {
+async fn tick_loop(machine: Arc<SimMachine>, mut rng: Rng) {
     loop {
-        sleep(some(&mut dice, BEAT_MS)).await;
-        if !machine.going.goes() {
+        sleep(random_duration(&mut rng, TICK_MS)).await;
+        if !machine.run_control.is_running() {
             continue;
         }
-        let word = {
+        let packet = {
             let mut program = machine.program();
-            program.beat();
-            Word { boot: program.boot, counter: program.counter }
+            program.tick();
+            GuestPacket { boot: program.boot, counter: program.counter }
         };
-        machine.card().send(word);
+        machine.nic().send(packet);
     }
 }
 
-async fn write(machine: Arc<Machine>, mut dice: Rng) {
+async fn write_loop(machine: Arc<SimMachine>, mut rng: Rng) {
     let Some(drive) = &machine.drive else { return };
     loop {
-        sleep(some(&mut dice, WRITE_MS)).await;
-        if machine.going.goes() {
+        sleep(random_duration(&mut rng, WRITE_MS)).await;
+        if machine.run_control.is_running() {
             drive.write().await;
         }
     }
 }
 
-fn some(dice: &mut Rng, (least, most): (u64, u64)) -> Duration {
-    Duration::from_millis(dice.between(least, most))
+fn random_duration(rng: &mut Rng, (least, most): (u64, u64)) -> Duration {
+    Duration::from_millis(rng.between(least, most))
 }
 
-impl Machine {
-    fn program(&self) -> MutexGuard<'_, Program> {
+impl SimMachine {
+    fn program(&self) -> MutexGuard<'_, GuestProgram> {
         self.program.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn readers(&self) -> MutexGuard<'_, Readers> {
+    fn readers(&self) -> MutexGuard<'_, DirtyPageReaders> {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn card(&self) -> MutexGuard<'_, Card> {
-        self.card.lock().unwrap_or_else(PoisonError::into_inner)
+    fn nic(&self) -> MutexGuard<'_, SimNic> {
+        self.nic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn dice(&self) -> MutexGuard<'_, Rng> {
-        self.dice.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rng(&self) -> MutexGuard<'_, Rng> {
+        self.rng.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn takes(&self, bounds: (u64, u64)) {
-        let time = some(&mut self.dice(), bounds);
+    async fn delay(&self, bounds: (u64, u64)) {
+        let time = random_duration(&mut self.rng(), bounds);
         sleep(time).await;
     }
 
-    fn fails(&self) -> bool {
-        self.recorder.mishap(self.vm, self.me.node, &mut self.dice(), FAILING_PERMILLE)
+    fn should_fail(&self) -> bool {
+        self.recorder.random_failure(self.vm, self.me.node, &mut self.rng(), FAILING_PERMILLE)
     }
 
     /// Its process is gone.
     fn die(&self) {
-        self.going.forbid();
-        self.card().close_for_good();
-        self.over.cancel();
+        self.run_control.forbid();
+        self.nic().close_permanently();
+        self.exited.cancel();
     }
 }
 
 #[async_trait]
-impl Guest for Machine {
+impl Guest for SimMachine {
     async fn resume(&self, generation: Generation) -> Result<(), ResumeError> {
-        let stands_still = |why: String| Err(ResumeError::StandsStill(GuestError(why)));
-        let _alone = self.going.begin_resume().await;
-        if self.fails() {
-            return stands_still("the machine does not go on".into());
+        let not_resumed = |reason: String| Err(ResumeError::StillPaused(GuestError(reason)));
+        let _alone = self.run_control.begin_resume().await;
+        if self.should_fail() {
+            return not_resumed("the machine failed to resume".into());
         }
         if let Some(drive) = &self.drive {
-            let opened = self.over.run_until_cancelled(drive.open(generation)).await;
+            let opened = self.exited.run_until_cancelled(drive.open(generation)).await;
             opened
                 .unwrap_or_else(|| Err(GuestError("its process is gone".into())))
-                .map_err(ResumeError::StandsStill)?;
+                .map_err(ResumeError::StillPaused)?;
         }
-        let opened = self.card().open(generation);
+        let opened = self.nic().open(generation);
         if let Err(refused) = opened {
-            return stands_still(refused.to_string());
+            return not_resumed(refused.to_string());
         }
-        self.takes(ORDER_MS).await;
+        self.delay(COMMAND_MS).await;
         if self.program().boot == 0 {
             self.recorder.violation(format!("a standby of {} runs that was never loaded", self.vm));
         }
-        self.going.resumed();
+        self.run_control.finish_resume();
         Ok(())
     }
 
     async fn pause(&self) -> Result<(), GuestError> {
-        if self.recorder.control == Some(Control::PauseInVain) {
-            self.takes(ORDER_MS).await;
+        if self.recorder.control == Some(NegativeControl::PauseInVain) {
+            self.delay(COMMAND_MS).await;
             return Ok(());
         }
-        self.going.pause().await;
-        self.takes(ORDER_MS).await;
-        self.card().close();
+        self.run_control.pause().await;
+        self.delay(COMMAND_MS).await;
+        self.nic().close();
         Ok(())
     }
 
-    fn note(&self, question: Ticket) {
-        self.card().fence.note(question.0);
+    fn stamp_request(&self, ticket: RequestTicket) {
+        self.nic().fence.note_request(ticket.0);
     }
 
-    fn unlock(&self, question: Ticket) -> bool {
-        self.card().fence.unlock(question.0)
+    fn unlock_fence(&self, ticket: RequestTicket) -> bool {
+        self.nic().fence.unlock(ticket.0)
     }
 
     fn renew_fence(&self) -> bool {
-        self.card().fence.renew()
+        self.nic().fence.renew()
     }
 
     async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
-        self.card().advance(generation, time).map_err(|refused| GuestError(refused.to_string()))
+        self.nic().advance(generation, time).map_err(|refused| GuestError(refused.to_string()))
     }
 
-    fn holds(&self) -> u64 {
+    fn hold_count(&self) -> u64 {
         self.secondaries.load(Ordering::Acquire)
     }
 
-    async fn let_go(&self, number: u64) {
-        self.parted.fetch_max(number, Ordering::AcqRel);
-        self.card().let_go(number);
+    async fn stop_holding(&self, number: u64) {
+        self.last_released.fetch_max(number, Ordering::AcqRel);
+        self.nic().stop_holding(number);
     }
 
     async fn close_gate(&self) {
-        self.going.forbid();
-        self.card().close_for_good();
+        self.run_control.forbid();
+        self.nic().close_permanently();
     }
 
     async fn announce(&self) {}
@@ -322,7 +330,7 @@ impl Guest for Machine {
         Ok(())
     }
 
-    async fn heard(&self) -> tokio::time::Instant {
+    async fn first_frame(&self) -> tokio::time::Instant {
         tokio::time::Instant::now()
     }
 
@@ -332,49 +340,49 @@ impl Guest for Machine {
 
     async fn load(&self, state: Bytes) -> Result<(), GuestError> {
         self.before_loading().await;
-        self.takes(LOAD_MS).await;
-        if self.fails() {
+        self.delay(LOAD_MS).await;
+        if self.should_fail() {
             return Err(GuestError("the device state does not load".into()));
         }
         let loaded = self.program().load(&state);
-        loaded.map_err(|why| self.recorder.refuse(why))
+        loaded.map_err(|reason| self.recorder.refuse(reason))
     }
 
-    async fn leave(&self, generation: Generation) -> Result<(), GuestError> {
-        self.takes(ORDER_MS).await;
-        if self.fails() {
+    async fn keep(&self, generation: Generation) -> Result<(), GuestError> {
+        self.delay(COMMAND_MS).await;
+        if self.should_fail() {
             return Err(GuestError("its state cannot be written".into()));
         }
         let state = self.save().await?;
-        self.recorder.remnants.forget(self.me.node, self.vm);
-        *self.own_traces() = Traces::default();
-        self.place.left.put(self.vm, LeftGuest { generation, memory: self.memory.clone(), state });
+        self.recorder.retained.remove(self.me.node, self.vm);
+        *self.lock_traces() = PairTraces::default();
+        self.host.kept.insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
         Ok(())
     }
 
-    async fn step_down(&self, order: Order) -> Result<Arc<dyn Guest>, GuestError> {
+    async fn step_down(&self, order: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
         self.die();
         let is_standby = self.program().boot == 0;
         self.recorder.reach(if is_standby { Milestone::StandbyWasReplaced } else { Milestone::OwnerSteppedDown });
-        self.maker.make(order, Some(self.memory.clone())).await
+        self.launcher.create(order, Some(self.memory.clone())).await
     }
 
-    async fn end(&self) {
-        self.leave_trace();
+    async fn destroy(&self) {
+        self.save_trace();
         self.die();
     }
 
     fn kill(&self) {
         self.die();
-        // A full queue has an end in it already: nothing else is reported here.
+        // A full queue already holds an exit event, the only kind sent here.
         let _ = self.events.try_send(GuestEvent::Ended("its process was killed".into()));
     }
 
-    fn written(&self) -> watch::Receiver<u64> {
+    fn console_position(&self) -> watch::Receiver<u64> {
         watch::Sender::new(0).subscribe()
     }
 
-    fn type_in(&self, _: &[u8]) -> Typed {
-        Typed::Shut
+    fn write_console(&self, _: &[u8]) -> ConsoleWrite {
+        ConsoleWrite::Paused
     }
 }

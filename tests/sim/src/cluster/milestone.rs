@@ -1,11 +1,11 @@
-//! The milestones of this simulation.
+//! Coverage milestones of the cluster simulation.
 
 use clap::ValueEnum;
 
-/// A moment that many runs together have to reach.
+/// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Milestone {
-    /// The leader crashed while a VM moved.
+    /// The leader crashed during a migration.
     LeaderCrashedDuringMove,
     /// Two nodes were down at once.
     QuorumCrashed,
@@ -13,11 +13,11 @@ pub enum Milestone {
     RestartedInPlaceOfLeader,
     /// A VM was started elsewhere while its owner lived, cut off from the others.
     RestartedBehindPartition,
-    /// The leader's host died, and a second node took one of its VMs over under the next leader.
+    /// The leader's host died, and a secondary took over one of its VMs under the next leader.
     TookOverInPlaceOfLeader,
-    /// A second node took a VM over while the owner lived, cut off from it.
+    /// A secondary took over from a live but partitioned owner.
     TookOverBehindPartition,
-    /// A guest in lockstep stood still because too much of its output waited.
+    /// A lockstep guest was paused because too much output was held.
     OutputWasFull,
     /// A host joined while another one was down or cut off.
     JoinedAmidTrouble,
@@ -29,21 +29,21 @@ pub enum Milestone {
     LeadersClockWentBack,
     /// The last older daemon was replaced while a VM was in lockstep.
     LevelRoseInLockstep,
-    /// A guest went on that an earlier daemon of its host had left.
+    /// A kept guest resumed after a daemon restart.
     LeftGuestWentOn,
-    /// A guest had to go on elsewhere or in a new daemon, because one trouble alone had come to its host, and did.
+    /// A guest survived a single disruption of its host, elsewhere or in a new daemon.
     OutlivedOneTrouble,
-    /// The replica on the second node of a guest in lockstep fell behind.
+    /// The replica on a lockstep secondary fell behind.
     SecondaryLostItsReplica,
     /// A guest began to run on a node that had no working replica in sync.
     RanOnReplicaOfAnother,
-    /// An owner changed places with its secondary.
+    /// An owner swapped roles with its secondary.
     OwnerSteppedDown,
-    /// A secondary that had kept its copy tried a state of its new pair.
+    /// A secondary that kept its copy did a trial load for its new pair.
     TriedBesideEpochs,
-    /// A standby began with a remnant that knew its pair.
+    /// A standby started from retained memory with a trace.
     BeganWithTracedRemnant,
-    /// One began with a remnant that did not.
+    /// A standby started from retained memory without a trace.
     BeganWithUntracedRemnant,
     /// A secondary's standby was replaced, as for another device.
     StandbyWasReplaced,

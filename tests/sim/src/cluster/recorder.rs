@@ -1,7 +1,7 @@
-//! The view of a simulated cluster from outside, and the [rules] that the cluster must keep.
+//! Observes a simulated cluster from outside and checks the [rules].
 //!
-//! Shared by everything in a run. Nodes' watchers tell it every state they apply, machines every frame that leaves them. It
-//! keeps the first rule that is broken, the milestones that were reached, and the last lines of what happened.
+//! Shared by the entire run: nodes report every state they apply, and machines every frame they send. It records the
+//! first violation, the milestones reached and the tail of the trace.
 
 mod rules;
 #[cfg(test)]
@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_raft::View;
+use pollux_raft::AppliedState;
 use pollux_replication::GuestError;
 use pollux_state::{
     ClusterState,
@@ -26,21 +26,21 @@ use pollux_state::{
 };
 
 use super::{
-    Control, Milestone,
-    remnants::Remnants,
-    replicas::{Replicas, Stamp},
-    troubles::{Trouble, Troubles},
+    Milestone, NegativeControl,
+    disruptions::{Disruption, DisruptionHistory},
+    replicas::{SimReplicas, WriteStamp},
+    retained_memory::SimRetainedMemory,
 };
-use crate::{Milestones, Rng};
+use crate::{MilestoneCounts, Rng};
 
 /// Lines that a failure shows.
 const TAIL_LINES: usize = 120;
 /// States that are kept to compare others with.
 const STATES_KEPT: usize = 1_000;
 
-/// Something that left a machine through its gate.
+/// A frame that passed a machine's gate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Frame {
+pub(super) struct ObservedFrame {
     pub(super) vm: VmId,
     pub(super) owner: Owner,
     pub(super) generation: Generation,
@@ -50,29 +50,29 @@ pub(super) struct Frame {
 
 /// The counts for the outcome of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct RunCounters {
     pub(super) frames: u64,
     pub(super) writes: u64,
     pub(super) boots: u64,
-    pub(super) moves: u64,
+    pub(super) migrations: u64,
     pub(super) failed: u64,
     pub(super) cancelled: u64,
     pub(super) restarts: u64,
     pub(super) takeovers: u64,
 }
 
-pub(super) struct Recorder {
+pub(super) struct SimRecorder {
     /// The defect of this run, if there is one.
-    pub(super) control: Option<Control>,
-    pub(super) replicas: Replicas,
-    pub(super) remnants: Remnants,
+    pub(super) control: Option<NegativeControl>,
+    pub(super) replicas: SimReplicas,
+    pub(super) retained: SimRetainedMemory,
     print: bool,
-    calm: AtomicBool,
-    inner: Mutex<Inner>,
+    faults_over: AtomicBool,
+    inner: Mutex<RecorderState>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct RecorderState {
     /// Simulated time, as far as the run has come.
     now: Duration,
     violation: Option<String>,
@@ -80,44 +80,44 @@ struct Inner {
     trace: DefaultHasher,
     /// The state after each of the last entries, by the entry's index: the same on every node.
     states: BTreeMap<u64, Arc<ClusterState>>,
-    /// The last entry that the daemon of each host, by the host's name, has applied in this life.
+    /// By host name, the last entry that its current incarnation has applied.
     applied: BTreeMap<String, u64>,
-    newest: View,
+    newest: AppliedState,
     /// The owner of each generation, by the log.
     owners: BTreeMap<(VmId, Generation), Owner>,
-    last: BTreeMap<VmId, (Frame, Duration)>,
+    last: BTreeMap<VmId, (ObservedFrame, Duration)>,
     /// The longest time between two frames.
-    silences: BTreeMap<VmId, Duration>,
-    /// VMs whose guests may not boot anew before they are heard again.
-    must_go_on: BTreeSet<VmId>,
-    troubles: Troubles,
-    milestones: Milestones<Milestone>,
-    seen: Seen,
+    outages: BTreeMap<VmId, Duration>,
+    /// VMs whose guests must not reboot before their next frame.
+    must_survive: BTreeSet<VmId>,
+    disruptions: DisruptionHistory,
+    milestones: MilestoneCounts<Milestone>,
+    counters: RunCounters,
 }
 
-impl Recorder {
-    pub(super) fn new(print: bool, control: Option<Control>) -> Self {
+impl SimRecorder {
+    pub(super) fn new(print: bool, control: Option<NegativeControl>) -> Self {
         Self {
             control,
-            replicas: Replicas::default(),
-            remnants: Remnants::default(),
+            replicas: SimReplicas::default(),
+            retained: SimRetainedMemory::default(),
             print,
-            calm: AtomicBool::new(false),
+            faults_over: AtomicBool::new(false),
             inner: Mutex::default(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, RecorderState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From here on nothing fails by itself.
-    pub(super) fn calm_down(&self) {
-        self.calm.store(true, Ordering::Release);
+    /// Disables random failures.
+    pub(super) fn end_faults(&self) {
+        self.faults_over.store(true, Ordering::Release);
     }
 
-    pub(super) fn calm(&self) -> bool {
-        self.calm.load(Ordering::Acquire)
+    pub(super) fn faults_over(&self) -> bool {
+        self.faults_over.load(Ordering::Acquire)
     }
 
     pub(super) fn set_now(&self, now: Duration) {
@@ -139,16 +139,16 @@ impl Recorder {
     }
 
     pub(super) fn violation(&self, what: String) {
-        self.lock().broken(self.print, what);
+        self.lock().record_violation(self.print, what);
     }
 
     /// A machine refuses the state of a guest, which breaks a rule.
-    pub(super) fn refuse(&self, why: String) -> GuestError {
-        self.violation(why.clone());
-        GuestError(why)
+    pub(super) fn refuse(&self, reason: String) -> GuestError {
+        self.violation(reason.clone());
+        GuestError(reason)
     }
 
-    pub(super) fn broken(&self) -> Option<String> {
+    pub(super) fn first_violation(&self) -> Option<String> {
         self.lock().violation.clone()
     }
 
@@ -156,7 +156,7 @@ impl Recorder {
         self.lock().tail.iter().cloned().collect()
     }
 
-    /// Of the order in which decisions were made: the same for histories that are the same.
+    /// Hash of the sequence of decisions; equal for equal histories.
     pub(super) fn trace_hash(&self) -> u64 {
         self.lock().trace.finish()
     }
@@ -165,9 +165,9 @@ impl Recorder {
         self.lock().newest.applied
     }
 
-    pub(super) fn seen(&self) -> Seen {
+    pub(super) fn counters(&self) -> RunCounters {
         let inner = self.lock();
-        let mut seen = inner.seen.clone();
+        let mut counters = inner.counters.clone();
         for operation in inner.newest.state.operations.values() {
             match &operation.ended {
                 Some((
@@ -176,142 +176,142 @@ impl Recorder {
                     | OperationResult::VolumeMoved(_)
                     | OperationResult::Relocated
                     | OperationResult::Emptied,
-                )) => seen.moves += 1,
-                Some((_, OperationResult::Failed { .. })) => seen.failed += 1,
-                Some((_, OperationResult::Cancelled)) => seen.cancelled += 1,
+                )) => counters.migrations += 1,
+                Some((_, OperationResult::Failed { .. })) => counters.failed += 1,
+                Some((_, OperationResult::Cancelled)) => counters.cancelled += 1,
                 None => {}
             }
         }
-        seen
+        counters
     }
 
     pub(super) fn reach(&self, milestone: Milestone) {
         self.lock().milestones.reach(milestone);
     }
 
-    pub(super) fn milestones(&self) -> Milestones<Milestone> {
+    pub(super) fn milestones(&self) -> MilestoneCounts<Milestone> {
         self.lock().milestones.clone()
     }
 
     /// A host joins the cluster.
-    pub(super) fn joins(&self) {
+    pub(super) fn note_join(&self) {
         let mut inner = self.lock();
-        if inner.troubles.keeps_a_host_away() {
+        if inner.disruptions.any_host_unreachable() {
             inner.milestones.reach(Milestone::JoinedAmidTrouble);
         }
     }
 
-    /// A fault begins. The number that this returns ends it.
-    pub(super) fn begin_trouble(&self, trouble: Trouble, nodes: Vec<NodeId>) -> usize {
+    /// Records the start of a fault. Returns the index with which to end it.
+    pub(super) fn begin_disruption(&self, disruption: Disruption, nodes: Vec<NodeId>) -> usize {
         let mut inner = self.lock();
-        // What one trouble may not cost, two may.
-        if let Trouble::Fails(vm) = trouble {
-            inner.must_go_on.remove(&vm);
+        // A guest must survive one disruption, but not necessarily two.
+        if let Disruption::VmFailure(vm) = disruption {
+            inner.must_survive.remove(&vm);
         } else {
-            inner.must_go_on.clear();
+            inner.must_survive.clear();
         }
-        inner.troubles.begin(trouble, nodes)
+        inner.disruptions.begin(disruption, nodes)
     }
 
-    pub(super) fn end_trouble(&self, number: usize) {
+    pub(super) fn end_disruption(&self, number: usize) {
         let mut inner = self.lock();
         let now = inner.now();
-        inner.troubles.end(number, now);
+        inner.disruptions.end(number, now);
     }
 
-    /// The cluster is well: nothing that comes is a consequence of earlier troubles.
-    pub(super) fn forget_troubles(&self) {
-        self.lock().troubles = Troubles::default();
+    /// Call when the cluster is healthy: earlier disruptions no longer excuse anything.
+    pub(super) fn clear_disruptions(&self) {
+        self.lock().disruptions = DisruptionHistory::default();
     }
 
-    /// The log of `node` is in trouble.
-    pub(super) fn spoils_log(&self, node: NodeId) -> bool {
-        self.lock().troubles.lasting(node) == Some(Trouble::SpoilsLog)
+    /// True if the log of `node` has a fault.
+    pub(super) fn has_log_fault(&self, node: NodeId) -> bool {
+        self.lock().disruptions.current(node) == Some(Disruption::LogFault)
     }
 
-    /// The machine of a VM in `node` fails by chance, while there are faults.
-    pub(super) fn mishap(&self, vm: VmId, node: NodeId, dice: &mut Rng, permille: u64) -> bool {
-        let fails = !self.calm() && dice.chance(permille);
+    /// Decides randomly whether a VM's machine on `node` fails. Never true after faults end.
+    pub(super) fn random_failure(&self, vm: VmId, node: NodeId, rng: &mut Rng, permille: u64) -> bool {
+        let fails = !self.faults_over() && rng.chance(permille);
         if fails {
             self.note(format!("the machine of {vm} in {node} fails"));
-            self.end_trouble(self.begin_trouble(Trouble::Fails(vm), vec![node]));
+            self.end_disruption(self.begin_disruption(Disruption::VmFailure(vm), vec![node]));
         }
         fails
     }
 
     /// The newest state that any node has applied.
-    pub(super) fn newest(&self) -> View {
+    pub(super) fn newest(&self) -> AppliedState {
         self.lock().newest.clone()
     }
 
     /// The last frame of a VM, and how long ago it was.
-    pub(super) fn last_frame(&self, vm: VmId) -> Option<(Frame, Duration)> {
+    pub(super) fn last_frame(&self, vm: VmId) -> Option<(ObservedFrame, Duration)> {
         let inner = self.lock();
         inner.last.get(&vm).map(|(frame, at)| (*frame, inner.now.saturating_sub(*at)))
     }
 
-    /// The longest silence of each VM since the last call.
-    pub(super) fn silences(&self) -> BTreeMap<VmId, Duration> {
+    /// The longest outage of each VM since the last call.
+    pub(super) fn outages(&self) -> BTreeMap<VmId, Duration> {
         let mut inner = self.lock();
         let now = inner.now();
-        let mut silences = std::mem::take(&mut inner.silences);
+        let mut outages = std::mem::take(&mut inner.outages);
         for (vm, (_, at)) in &inner.last {
-            let silence = silences.entry(*vm).or_default();
-            *silence = (*silence).max(now.saturating_sub(*at));
+            let outage = outages.entry(*vm).or_default();
+            *outage = (*outage).max(now.saturating_sub(*at));
         }
-        silences
+        outages
     }
 
-    /// A guest starts from nothing.
+    /// Allocates the number of a new guest boot.
     pub(super) fn new_boot(&self) -> u64 {
         let mut inner = self.lock();
-        inner.seen.boots += 1;
-        inner.seen.boots
+        inner.counters.boots += 1;
+        inner.counters.boots
     }
 
     /// A daemon starts, and applies what it has from the beginning.
-    pub(super) fn begin_life(&self, host: &str) {
+    pub(super) fn begin_incarnation(&self, host: &str) {
         self.lock().applied.remove(host);
     }
 
     /// A host's daemon has applied that much.
-    pub(super) fn applied(&self, host: &str, view: &View) {
+    pub(super) fn applied(&self, host: &str, view: &AppliedState) {
         if view.applied == 0 {
             return;
         }
         let mut inner = self.lock();
         if let Err(what) = inner.applied(self.print, host, view).and_then(|()| self.replicas.check(&inner.newest.state))
         {
-            inner.broken(self.print, what);
+            inner.record_violation(self.print, what);
         }
     }
 
-    /// A guest is told that a write to its volume is done.
-    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: Stamp) {
+    /// Records a volume write that was acknowledged to the guest.
+    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: WriteStamp) {
         self.replicas.acknowledge(volume, stamp);
         let mut inner = self.lock();
-        inner.seen.writes += 1;
+        inner.counters.writes += 1;
         if let Err(what) = self.replicas.check(&inner.newest.state) {
-            inner.broken(self.print, what);
+            inner.record_violation(self.print, what);
         }
     }
 
     /// A frame left a machine.
-    pub(super) fn frame(&self, frame: Frame) {
+    pub(super) fn frame(&self, frame: ObservedFrame) {
         let mut inner = self.lock();
-        inner.seen.frames += 1;
-        if let Err(what) = inner.judge(&frame) {
-            inner.broken(self.print, what);
+        inner.counters.frames += 1;
+        if let Err(what) = inner.check_frame(&frame) {
+            inner.record_violation(self.print, what);
         }
         let at = inner.now();
         if let Some((_, last)) = inner.last.insert(frame.vm, (frame, at)) {
-            let silence = inner.silences.entry(frame.vm).or_default();
-            *silence = (*silence).max(at.saturating_sub(last));
+            let outage = inner.outages.entry(frame.vm).or_default();
+            *outage = (*outage).max(at.saturating_sub(last));
         }
     }
 }
 
-impl Inner {
+impl RecorderState {
     fn now(&self) -> Duration {
         turmoil::sim_elapsed().unwrap_or(self.now)
     }
@@ -328,7 +328,7 @@ impl Inner {
     }
 
     /// The first rule that is broken counts.
-    fn broken(&mut self, print: bool, what: String) {
+    fn record_violation(&mut self, print: bool, what: String) {
         self.note(print, format!("BROKEN: {what}"));
         self.violation.get_or_insert(what);
     }

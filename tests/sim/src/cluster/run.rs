@@ -1,4 +1,4 @@
-//! One run: founding, the safety phase, the liveness phase, the verdict.
+//! One run: bootstrap, safety phase, liveness phase and verdict.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -8,17 +8,17 @@ use std::{
 use pollux_state::level::LEVEL;
 
 use super::{
-    CALM_MAX, Control, Milestone,
-    chance::Chance,
+    CONVERGE_TIMEOUT, Milestone, NegativeControl,
     fault::FaultKind,
-    faults::Faults,
-    operator::Operator,
-    recorder::Recorder,
-    scenario::Scenario,
-    user::{User, VMS},
-    world::World,
+    injector::FaultInjector,
+    operator::SimOperator,
+    random_faults::RandomFaults,
+    recorder::SimRecorder,
+    scenario::SimScenario,
+    user::{SimUser, VMS},
+    world::SimCluster,
 };
-use crate::{Failure, Milestones, Rng, panics};
+use crate::{MilestoneCounts, Rng, SimFailure, panics};
 
 /// Runs of a thousand in which one host joins and another one leaves.
 const MEMBERS_CHANGE_PERMILLE: u64 = 500;
@@ -29,24 +29,24 @@ const OLD_PERMILLE: u64 = 300;
 /// Runs of a thousand in which the VMs have volumes.
 const VOLUMES_PERMILLE: u64 = 500;
 
-/// The slowest way of a datagram, and the steps in which the simulated world moves, in milliseconds. A step costs the same however long it
-/// is, and delivers what has arrived since the last one.
+/// Pairs of maximum latency and tick length, in milliseconds. A tick costs the same whatever its length, and delivers
+/// what arrived since the last one.
 const PACES: [[u64; 2]; 3] = [[2, 1], [5, 2], [20, 5]];
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct SimSettings {
     /// Length of the safety phase, in simulated time.
     pub faults: Duration,
-    /// A defect put in on purpose.
-    pub control: Option<Control>,
-    /// Faults from a file, instead of those by chance.
-    pub scenario: Option<Scenario>,
+    /// A deliberate defect.
+    pub control: Option<NegativeControl>,
+    /// Faults from a file instead of random ones.
+    pub scenario: Option<SimScenario>,
     /// Print what happens.
     pub print: bool,
 }
 
-impl Default for Settings {
+impl Default for SimSettings {
     fn default() -> Self {
         Self { faults: Duration::from_secs(20), control: None, scenario: None, print: false }
     }
@@ -55,7 +55,7 @@ impl Default for Settings {
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the order of decisions about the VM.
+    /// Hash of the sequence of VM decisions.
     pub trace_hash: u64,
     /// Entries of the log.
     pub entries: u64,
@@ -65,27 +65,26 @@ pub struct Outcome {
     pub frames: u64,
     /// Writes to volumes that were acknowledged.
     pub writes: u64,
-    /// Starts of guests from nothing.
+    /// Guest boots.
     pub boots: u64,
-    /// Moves that arrived.
-    pub moves: u64,
-    /// Moves that did not.
+    /// Successful migrations.
+    pub migrations: u64,
+    /// Failed migrations.
     pub failed: u64,
-    /// Moves that were cancelled.
+    /// Cancelled migrations.
     pub cancelled: u64,
-    /// VMs that were started elsewhere because their host had fallen silent.
+    /// HA restarts.
     pub restarts: u64,
-    /// VMs that their second nodes took over.
+    /// Lockstep takeovers.
     pub takeovers: u64,
     /// Faults.
-    pub faults: crate::Faults<FaultKind>,
+    pub faults: crate::FaultCounts<FaultKind>,
     /// Crashes among them.
     pub crashes: u64,
-    /// Time that the cluster took to come to rest after the last fault, in simulated milliseconds; of several runs the
-    /// longest.
-    pub calm_ms_max: u64,
+    /// Simulated time to converge after the last fault; the maximum over several runs.
+    pub converge_ms_max: u64,
     /// The milestones that were reached.
-    pub milestones: Milestones<Milestone>,
+    pub milestones: MilestoneCounts<Milestone>,
 }
 
 impl Outcome {
@@ -96,14 +95,14 @@ impl Outcome {
         self.frames += other.frames;
         self.writes += other.writes;
         self.boots += other.boots;
-        self.moves += other.moves;
+        self.migrations += other.migrations;
         self.failed += other.failed;
         self.cancelled += other.cancelled;
         self.restarts += other.restarts;
         self.takeovers += other.takeovers;
         self.faults.add(&other.faults);
         self.crashes += other.crashes;
-        self.calm_ms_max = self.calm_ms_max.max(other.calm_ms_max);
+        self.converge_ms_max = self.converge_ms_max.max(other.converge_ms_max);
         self.milestones.add(&other.milestones);
     }
 }
@@ -112,104 +111,108 @@ impl Outcome {
 ///
 /// # Errors
 /// The first rule that was broken, be it seen by the recorder or by an assertion anywhere.
-pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
-    let recorder = Arc::new(Recorder::new(settings.print, settings.control));
-    let what = match panics::watched(|| play(seed, settings, &recorder)) {
+pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
+    let recorder = Arc::new(SimRecorder::new(settings.print, settings.control));
+    let what = match panics::catch(|| run_phases(seed, settings, &recorder)) {
         Ok(outcome) => return Ok(outcome),
         Err(what) => what,
     };
     let mut options = String::new();
-    if settings.faults != Settings::default().faults {
+    if settings.faults != SimSettings::default().faults {
         options += &format!(" --seconds {}", settings.faults.as_secs());
     }
     if let Some(control) = settings.control {
         options += &format!(" --control {}", control.name());
     }
-    options += &settings.scenario.as_ref().map(Scenario::options).unwrap_or_default();
+    options += &settings.scenario.as_ref().map(SimScenario::options).unwrap_or_default();
     let (steps, tail) = (recorder.now_ms(), recorder.tail());
-    Err(Box::new(Failure { simulation: "cluster", seed, steps, what, tail, options }))
+    Err(Box::new(SimFailure { simulation: "cluster", seed, steps, what, tail, options }))
 }
 
-fn play(seed: u64, settings: &Settings, recorder: &Arc<Recorder>) -> Result<Outcome, String> {
-    let mut dice = Rng::new(seed);
-    let [latency, tick] = dice.pick(&PACES).map(Duration::from_millis);
-    // In memory, where no mark waits for a disk.
-    let marks = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-    let marks = marks.map_err(|error| format!("no place for marks: {error}"))?;
-    let mut world = World::new(&mut dice, (latency, tick), marks.path(), recorder)?;
-    let mut user = User::new(Rng::new(dice.bits()), recorder.clone());
-    let mut faults = Faults::new(Rng::new(dice.bits()), latency, recorder.clone());
+fn run_phases(seed: u64, settings: &SimSettings, recorder: &Arc<SimRecorder>) -> Result<Outcome, String> {
+    let mut rng = Rng::new(seed);
+    let [latency, tick] = rng.pick(&PACES).map(Duration::from_millis);
+    // Use tmpfs, so that markers never wait for a disk.
+    let markers = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    let markers = markers.map_err(|error| format!("cannot create the marker directory: {error}"))?;
+    let mut world = SimCluster::new(&mut rng, (latency, tick), markers.path(), recorder)?;
+    let mut user = SimUser::new(Rng::new(rng.bits()), recorder.clone());
+    let mut faults = FaultInjector::new(Rng::new(rng.bits()), latency, recorder.clone());
     let mut operator = match &settings.scenario {
         Some(scenario) => {
-            world.have_volumes();
-            world.found(&mut user, &scenario.vms())?;
-            scenario.play(seed, settings.faults, &mut world, &mut user, &mut faults)?;
-            Operator::idle()
+            world.enable_volumes();
+            world.bootstrap(&mut user, &scenario.vms())?;
+            scenario.run(seed, settings.faults, &mut world, &mut user, &mut faults)?;
+            SimOperator::idle()
         }
-        None => play_by_chance(settings, &mut dice, &mut world, &mut user, &mut faults)?,
+        None => run_random_faults(settings, &mut rng, &mut world, &mut user, &mut faults)?,
     };
-    let most = settings.scenario.as_ref().map_or(CALM_MAX, Scenario::calm_max);
+    let timeout = settings.scenario.as_ref().map_or(CONVERGE_TIMEOUT, SimScenario::converge_timeout);
 
     recorder.note("faults are over".into());
     faults.stop(&mut world);
-    recorder.calm_down();
-    operator.calm_down(world.now());
-    let calm_ms_max = world.come_to_rest(&mut user, &mut operator, most)?;
-    let seen = recorder.seen();
+    recorder.end_faults();
+    operator.end_faults(world.now());
+    let converge_ms_max = world.converge(&mut user, &mut operator, timeout)?;
+    let counters = recorder.counters();
     Ok(Outcome {
         trace_hash: recorder.trace_hash(),
         entries: recorder.entries(),
         acknowledged: user.acknowledged.len() as u64,
-        frames: seen.frames,
-        writes: seen.writes,
-        boots: seen.boots,
-        moves: seen.moves,
-        failed: seen.failed,
-        cancelled: seen.cancelled,
-        restarts: seen.restarts,
-        takeovers: seen.takeovers,
-        faults: faults.begun,
+        frames: counters.frames,
+        writes: counters.writes,
+        boots: counters.boots,
+        migrations: counters.migrations,
+        failed: counters.failed,
+        cancelled: counters.cancelled,
+        restarts: counters.restarts,
+        takeovers: counters.takeovers,
+        faults: faults.injected,
         crashes: faults.crashes,
-        calm_ms_max,
+        converge_ms_max,
         milestones: recorder.milestones(),
     })
 }
 
-/// The safety phase: faults, users and an operator by chance.
-fn play_by_chance(
-    settings: &Settings,
-    dice: &mut Rng,
-    world: &mut World<'_>,
-    user: &mut User,
-    faults: &mut Faults,
-) -> Result<Operator, String> {
-    let alone = settings.control.is_some_and(|control| control.shows_under().is_some());
-    if alone {
-        world.recorder.calm_down();
+/// The safety phase, with random faults, users and operator.
+fn run_random_faults(
+    settings: &SimSettings,
+    rng: &mut Rng,
+    world: &mut SimCluster<'_>,
+    user: &mut SimUser,
+    faults: &mut FaultInjector,
+) -> Result<SimOperator, String> {
+    let single_fault = settings.control.is_some_and(|control| control.exposing_fault().is_some());
+    if single_fault {
+        world.recorder.end_faults();
     }
-    if settings.control == Some(Control::LevelOverstated) || (!alone && dice.chance(OLD_PERMILLE)) {
-        world.places.iter().for_each(|place| place.level.store(LEVEL - 1, Ordering::Relaxed));
+    if settings.control == Some(NegativeControl::LevelOverstated) || (!single_fault && rng.chance(OLD_PERMILLE)) {
+        world.hosts.iter().for_each(|host| host.level.store(LEVEL - 1, Ordering::Relaxed));
     }
-    if settings.control.map_or_else(|| dice.chance(VOLUMES_PERMILLE), |control| control == Control::ReplicaLeftBehind) {
-        world.have_volumes();
+    if settings
+        .control
+        .map_or_else(|| rng.chance(VOLUMES_PERMILLE), |control| control == NegativeControl::ReplicaLeftBehind)
+    {
+        world.enable_volumes();
     }
     let vms = VMS.map(|(name, protection)| (name.to_owned(), protection));
-    world.found(user, &vms)?;
-    let change = settings.control == Some(Control::ClonedHost) || (!alone && dice.chance(MEMBERS_CHANGE_PERMILLE));
+    world.bootstrap(user, &vms)?;
+    let change =
+        settings.control == Some(NegativeControl::ClonedHost) || (!single_fault && rng.chance(MEMBERS_CHANGE_PERMILLE));
     let newcomer = change.then(|| world.newcomer.clone());
-    let mut operator = Operator::new(Rng::new(dice.bits()), world.now(), newcomer, &world.places);
-    let mut chance = Chance::new(Rng::new(dice.bits()), world.now(), settings.faults);
-    if !alone {
-        world.break_links(dice.pick(&[0.0, 0.0, 0.000_5, 0.005]));
+    let mut operator = SimOperator::new(Rng::new(rng.bits()), world.now(), newcomer, &world.hosts);
+    let mut random_faults = RandomFaults::new(Rng::new(rng.bits()), world.now(), settings.faults);
+    if !single_fault {
+        world.set_loss(rng.pick(&[0.0, 0.0, 0.000_5, 0.005]));
     }
     let end = world.now() + settings.faults;
     while world.now() < end {
         world.step()?;
-        user.listen(&world.places);
-        user.act(world.now(), &world.places);
-        operator.act(world, user);
+        user.poll_replies(&world.hosts);
+        user.tick(world.now(), &world.hosts);
+        operator.tick(world, user);
         faults.end_due(world);
-        chance.act(faults, world);
+        random_faults.tick(faults, world);
     }
     Ok(operator)
 }

@@ -1,36 +1,38 @@
-//! The service of a simulated node for its peers: it hands calls and streams on as the daemon does.
+//! A simulated node's peer service. It dispatches RPCs and streams as the daemon does.
 
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_link::{Class, Fault, JoinReply, JoinRequest, Peer, RecvStream, Roles, SendStream, Service};
+use pollux_link::{
+    AllowedRoles, JoinReply, JoinRequest, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+};
 use pollux_state::id::NodeId;
 use pollux_wire::{
     fault,
-    limits::Limit,
+    limits::SizeLimit,
     method::{CONSENSUS, FORWARD, REPLICA, VM_CONTROL, VM_PAGES},
     record,
 };
 
-use super::{Control, node::Place, replicas::Write, storage::take};
+use super::{NegativeControl, host::SimHost, replicas::ReplicaWrite, storage::write_local};
 
-/// The service of one life of a node. It finds the daemon in its place, from where a crash takes it.
-pub(super) struct Reception(pub(super) Arc<Place>);
+/// The service of one incarnation. It looks the daemon up on its host, where a crash removes it.
+pub(super) struct SimPeerService(pub(super) Arc<SimHost>);
 
-impl Service for Reception {
-    fn allowed(&self, method: u16) -> Roles {
+impl LinkService for SimPeerService {
+    fn allowed(&self, method: u16) -> AllowedRoles {
         match method {
-            FORWARD | REPLICA => Roles::Members,
-            _ if CONSENSUS.contains(&method) => Roles::All,
-            _ => Roles::None,
+            FORWARD | REPLICA => AllowedRoles::Members,
+            _ if CONSENSUS.contains(&method) => AllowedRoles::All,
+            _ => AllowedRoles::None,
         }
     }
 
-    fn allowed_session(&self, kind: u16) -> Roles {
+    fn allowed_session(&self, kind: u16) -> AllowedRoles {
         match kind {
-            VM_CONTROL | VM_PAGES => Roles::Members,
-            _ => Roles::None,
+            VM_CONTROL | VM_PAGES => AllowedRoles::Members,
+            _ => AllowedRoles::None,
         }
     }
 
@@ -38,49 +40,55 @@ impl Service for Reception {
         self.0.daemon().is_none_or(|daemon| daemon.consensus.admits(node))
     }
 
-    fn call(&self, peer: Peer, _class: Class, method: u16, body: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
+    fn call(
+        &self,
+        peer: VerifiedPeer,
+        _class: TrafficClass,
+        method: u16,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
         Box::pin(async move {
             let recorder = &self.0.recorder;
-            if recorder.control == Some(Control::FailedLogUnheard) && recorder.spoils_log(peer.node) {
-                return Err(Fault::new(fault::BUSY, "nobody listens to you"));
+            if recorder.control == Some(NegativeControl::FailedLogUnheard) && recorder.has_log_fault(peer.node) {
+                return Err(RpcFault::new(fault::BUSY, "ignored by a negative control"));
             }
             if method == REPLICA {
-                let taken = take(&self.0, Write::decode(&body)).await;
-                return if taken {
+                let written = write_local(&self.0, ReplicaWrite::decode(&body)).await;
+                return if written {
                     Ok(Bytes::new())
                 } else {
-                    Err(Fault::new(fault::BUSY, "the replica has not taken it"))
+                    Err(RpcFault::new(fault::BUSY, "the replica write failed"))
                 };
             }
             match self.0.daemon() {
                 // Another node asks whether this one takes a guest.
-                Some(daemon) if method == FORWARD && daemon.life.is_some() => Ok(Bytes::new()),
+                Some(daemon) if method == FORWARD && daemon.incarnation.is_some() => Ok(Bytes::new()),
                 Some(daemon) if method != FORWARD => daemon.consensus.serve(peer, method, body).await,
-                Some(_) | None => Err(Fault::new(fault::BUSY, "the daemon is starting; try again")),
+                Some(_) | None => Err(RpcFault::new(fault::BUSY, "the daemon is starting; try again")),
             }
         })
     }
 
     fn session(
         &self,
-        peer: Peer,
+        peer: VerifiedPeer,
         kind: u16,
         header: Bytes,
         mut send: SendStream,
         recv: RecvStream,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(vms) = self.0.daemon().and_then(|daemon| Some(daemon.life?.vms)) else { return };
+            let Some(vms) = self.0.daemon().and_then(|daemon| Some(daemon.incarnation?.vms)) else { return };
             match kind {
                 VM_CONTROL => {
-                    if let Ok(greeting) = record::decode(&header, Limit::Control) {
-                        vms.control(peer, greeting, send, recv).await;
+                    if let Ok(greeting) = record::decode(&header, SizeLimit::Control) {
+                        vms.accept_control_stream(peer, greeting, send, recv).await;
                     }
                 }
                 VM_PAGES => {
-                    if let Ok(greeting) = record::decode(&header, Limit::Control) {
+                    if let Ok(greeting) = record::decode(&header, SizeLimit::Control) {
                         let _ = send.finish();
-                        vms.pages(peer, greeting, recv).await;
+                        vms.accept_page_stream(peer, greeting, recv).await;
                     }
                 }
                 _ => {}
@@ -88,7 +96,7 @@ impl Service for Reception {
         })
     }
 
-    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
-        Box::pin(async move { Err(Fault::new(fault::ASK_ANOTHER, "nodes are members from the start here")) })
+    fn join(&self, _from: SocketAddr, _request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::new(fault::TRY_ANOTHER_NODE, "nodes are members from the start here")) })
     }
 }

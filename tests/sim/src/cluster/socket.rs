@@ -1,6 +1,6 @@
-//! A simulated UDP socket as quinn wants it: readiness by polling, sending that never waits.
+//! Adapts a turmoil UDP socket for quinn: polled readiness and non-blocking sends.
 //!
-//! One per life of a node, shared by the endpoint's tasks and gone with them, which frees its port.
+//! One per incarnation, shared by the endpoint's tasks. Its port is freed when they end.
 
 use std::{
     fmt, io,
@@ -20,26 +20,26 @@ use turmoil::net::UdpSocket;
 type Readable = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
 /// A bound socket on turmoil's network.
-pub(super) struct Socket {
+pub(super) struct SimSocket {
     inner: Arc<UdpSocket>,
     /// The wait for a datagram that is under way. It holds the socket's reading end until it is over.
     readable: Mutex<Option<Readable>>,
 }
 
-impl Socket {
+impl SimSocket {
     pub(super) async fn bind(port: u16) -> io::Result<Self> {
         let inner = Arc::new(UdpSocket::bind(("0.0.0.0", port)).await?);
         Ok(Self { inner, readable: Mutex::default() })
     }
 }
 
-impl fmt::Debug for Socket {
+impl fmt::Debug for SimSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Socket").field("inner", &self.inner).finish_non_exhaustive()
+        f.debug_struct("SimSocket").field("inner", &self.inner).finish_non_exhaustive()
     }
 }
 
-impl AsyncUdpSocket for Socket {
+impl AsyncUdpSocket for SimSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(AlwaysWritable)
     }

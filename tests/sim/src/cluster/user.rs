@@ -1,110 +1,111 @@
-//! The user: has a VM for each kind of protection, moves them round and round, cancels now and then, asks again when no answer comes.
+//! A simulated user with one VM per protection mode, who keeps migrating them, sometimes cancels, and retries without a
+//! reply.
 //!
-//! Asks through any node whose daemon runs, and believes what that node says. Every acknowledgement is kept, for the end.
+//! Requests go through any running daemon and trust its view. Every acknowledgement is kept for the final check.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pollux_state::{
-    Applied, Command, Proposal, VmCommand,
+    AppliedEntry, Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId, VolumeId},
-    vm::{Desired, Disk, DiskRole, Phase, Protection, Terms, VmSpec},
+    vm::{DesiredState, Disk, DiskRole, LockstepPolicy, Phase, Protection, VmSpec},
 };
 
-use super::{leading::begin_move, node::Place, recorder::Recorder};
+use super::{host::SimHost, leader::migrate_command, recorder::SimRecorder};
 use crate::{Rng, small_vm};
 
 /// Number of times, at most, that a proposal whose outcome is unknown is made again.
 const TRIES_MAX: u32 = 4;
 /// A user does something this often, in milliseconds.
-const DEED_MS: (u64, u64) = (100, 1_000);
+const ACTION_INTERVAL_MS: (u64, u64) = (100, 1_000);
 
 /// The VMs, named as those of a lab.
 pub(super) const VMS: [(&str, Protection); 3] =
     [("c-none1", Protection::None), ("c-restart1", Protection::Restart), ("c-lockstep", Protection::Lockstep)];
 
-pub(super) struct User {
-    dice: Rng,
+pub(super) struct SimUser {
+    rng: Rng,
     next: Duration,
     /// Proposals without an answer, with the number of tries.
-    open: BTreeMap<OpId, u32>,
+    pending: BTreeMap<OpId, u32>,
     /// The outcomes that the cluster has acknowledged.
-    pub(super) acknowledged: BTreeMap<OpId, Applied>,
-    recorder: Arc<Recorder>,
+    pub(super) acknowledged: BTreeMap<OpId, AppliedEntry>,
+    recorder: Arc<SimRecorder>,
 }
 
-impl User {
-    pub(super) fn new(dice: Rng, recorder: Arc<Recorder>) -> Self {
-        Self { dice, next: Duration::ZERO, open: BTreeMap::new(), acknowledged: BTreeMap::new(), recorder }
+impl SimUser {
+    pub(super) fn new(rng: Rng, recorder: Arc<SimRecorder>) -> Self {
+        Self { rng, next: Duration::ZERO, pending: BTreeMap::new(), acknowledged: BTreeMap::new(), recorder }
     }
 
-    /// Asks for `command` through `place`.
-    pub(super) fn ask(&mut self, place: &Place, command: Command) -> OpId {
-        let id = OpId(self.dice.bytes());
-        let proposal = Proposal { user: None, id, by: place.id, at: place.wall_ms(), command };
-        self.recorder.note(format!("the user asks {} for {:?}", place.name, proposal.command));
-        self.open.insert(id, 1);
-        // A daemon that is not there is asked in vain.
-        place.ask(proposal);
+    /// Proposes `command` through the given host.
+    pub(super) fn propose(&mut self, host: &SimHost, command: Command) -> OpId {
+        let id = OpId(self.rng.bytes());
+        let proposal = Proposal { user: None, id, by: host.id, at: host.wall_ms(), command };
+        self.recorder.note(format!("the user asks {} for {:?}", host.name, proposal.command));
+        self.pending.insert(id, 1);
+        // The proposal is lost if no daemon is running.
+        host.submit(proposal);
         id
     }
 
     /// Reads the answers.
-    pub(super) fn listen(&mut self, places: &[Arc<Place>]) {
-        for place in places {
-            for (proposal, result) in place.answers() {
+    pub(super) fn poll_replies(&mut self, hosts: &[Arc<SimHost>]) {
+        for host in hosts {
+            for (proposal, result) in host.results() {
                 match result {
                     Ok(applied) => {
-                        self.recorder.note(format!("the user hears {:?}", applied.outcome));
-                        self.open.remove(&proposal.id);
+                        self.recorder.note(format!("the user receives {:?}", applied.outcome));
+                        self.pending.remove(&proposal.id);
                         let first = self.acknowledged.entry(proposal.id).or_insert_with(|| applied.clone());
                         if *first != applied {
                             self.recorder.violation(format!("{} was answered twice: {applied:?}", proposal.id));
                         }
                     }
-                    Err(why) => {
-                        self.recorder.note(format!("the user hears nothing: {why}"));
-                        self.ask_again(places, proposal);
+                    Err(error) => {
+                        self.recorder.note(format!("the user gets no reply: {error}"));
+                        self.retry(hosts, proposal);
                     }
                 }
             }
         }
     }
 
-    /// The same proposal, through the same node: it speaks for that one.
-    fn ask_again(&mut self, places: &[Arc<Place>], proposal: Proposal) {
-        let Some(tries) = self.open.get_mut(&proposal.id) else { return };
+    /// Retries through the same node, because the proposal names it as proposer.
+    fn retry(&mut self, hosts: &[Arc<SimHost>], proposal: Proposal) {
+        let Some(tries) = self.pending.get_mut(&proposal.id) else { return };
         *tries += 1;
-        let place = places.iter().find(|place| place.id == proposal.by);
-        if *tries > TRIES_MAX || !place.is_some_and(|place| place.ask(proposal.clone())) {
-            self.open.remove(&proposal.id);
+        let host = hosts.iter().find(|host| host.id == proposal.by);
+        if *tries > TRIES_MAX || !host.is_some_and(|host| host.submit(proposal.clone())) {
+            self.pending.remove(&proposal.id);
         }
     }
 
-    /// Does something, when it is time.
-    pub(super) fn act(&mut self, now: Duration, places: &[Arc<Place>]) {
+    /// Performs an action if one is due.
+    pub(super) fn tick(&mut self, now: Duration, hosts: &[Arc<SimHost>]) {
         if now < self.next {
             return;
         }
-        self.next = now + Duration::from_millis(self.dice.between(DEED_MS.0, DEED_MS.1));
-        let place = &places[self.dice.index(places.len())];
-        let Some(daemon) = place.daemon() else { return };
+        self.next = now + Duration::from_millis(self.rng.between(ACTION_INTERVAL_MS.0, ACTION_INTERVAL_MS.1));
+        let host = &hosts[self.rng.index(hosts.len())];
+        let Some(daemon) = host.daemon() else { return };
         let state = daemon.consensus.watch().borrow().state.clone();
         let vms: Vec<_> = state.vms.values().collect();
-        let Some(vm) = (!vms.is_empty()).then(|| self.dice.pick(&vms)) else { return };
-        let command = match (&vm.phase, self.dice.below(100)) {
-            (Phase::Running { owner }, chance) if chance < moves_percent(vm.protection) => {
+        let Some(vm) = (!vms.is_empty()).then(|| self.rng.pick(&vms)) else { return };
+        let command = match (&vm.phase, self.rng.below(100)) {
+            (Phase::Running { owner }, chance) if chance < migration_percent(vm.protection) => {
                 let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| *node != owner.node).collect();
-                begin_move(vm, self.dice.pick(&others))
+                migrate_command(vm, self.rng.pick(&others))
             }
             (Phase::Moving { op, .. } | Phase::Arriving { op, .. }, 0..20) => Command::Cancel { op: *op },
             _ => return,
         };
-        self.ask(place, command);
+        self.propose(host, command);
     }
 }
 
-/// Chance of a move, if the user thinks of such a VM. One that moves all the time meets no other fate.
-fn moves_percent(protection: Protection) -> u64 {
+/// Probability of migrating a picked VM. One that always migrates would exercise nothing else.
+fn migration_percent(protection: Protection) -> u64 {
     match protection {
         Protection::None => 90,
         Protection::Restart => 40,
@@ -112,13 +113,13 @@ fn moves_percent(protection: Protection) -> u64 {
     }
 }
 
-/// The user's wish for a VM.
+/// The command that creates a VM.
 pub(super) fn create(name: &str, home: NodeId, volume: Option<VolumeId>) -> Command {
     let disks = volume.into_iter().map(|volume| Disk { volume, role: DiskRole::Data }).collect();
-    Command::CreateVm { spec: VmSpec { disks, ..small_vm(name) }, home, desired: Desired::Running }
+    Command::CreateVm { spec: VmSpec { disks, ..small_vm(name) }, home, desired: DesiredState::Running }
 }
 
-/// The user's wish for its protection.
+/// The command that sets its protection.
 pub(super) fn protect(vm: VmId, protection: Protection) -> Command {
-    VmCommand::Protect { vm, protection, terms: Terms::default() }.into()
+    VmCommand::Protect { vm, protection, terms: LockstepPolicy::default() }.into()
 }

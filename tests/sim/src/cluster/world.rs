@@ -1,4 +1,4 @@
-//! The simulated network with its nodes, and the founding of their cluster.
+//! The simulated network and nodes, and the cluster's bootstrap.
 
 use std::{
     net::SocketAddr,
@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use pollux_link::{Authority, Fingerprint, Role as Part};
-use pollux_raft::{Retention, Role, Status};
+use pollux_link::{ClusterCa, Fingerprint, PeerRole as Part};
+use pollux_raft::{ConsensusStatus, LogRetention, RaftRole};
 use pollux_state::{
     Command, Outcome, Proposal,
     id::{ClusterId, NodeId, OpId, Owner, VmId, VolumeId},
@@ -17,130 +17,132 @@ use pollux_state::{
 use turmoil::{Builder, Sim};
 
 use super::{
-    Control,
-    life::{self, PORT},
-    node::{Place, PlaceConfig},
-    operator::invitation,
-    recorder::Recorder,
-    user::{self, User},
+    NegativeControl,
+    daemon::{self, PORT},
+    host::{SimHost, SimHostConfig},
+    operator::next_join_step,
+    recorder::SimRecorder,
+    user::{self, SimUser},
 };
 use crate::{Rng, panics};
 
-/// Nodes that found the cluster. One more may join.
+/// Initial number of nodes. One more may join.
 pub(super) const NODES: u64 = 3;
-/// The fastest way of a datagram.
+/// Minimum datagram latency.
 pub(super) const LATENCY_MIN: Duration = Duration::from_micros(200);
-/// Longest wait for a step of the founding, or for an answer to a user.
-const STEP_MAX: Duration = Duration::from_secs(60);
-/// A leader has heard a majority so recently, in milliseconds.
-const LED_MS: u64 = 1_000;
+/// Timeout for a bootstrap step or a reply to the user.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A leader counts only if it has heard from a majority this recently.
+const QUORUM_AGE_MS_MAX: u64 = 1_000;
 /// Datagrams that a socket holds.
 const DATAGRAMS_MAX: usize = 4_096;
 
-pub(super) struct World<'a> {
+pub(super) struct SimCluster<'a> {
     pub(super) sim: Sim<'a>,
     /// The hosts that have ever been in the cluster.
-    pub(super) places: Vec<Arc<Place>>,
+    pub(super) hosts: Vec<Arc<SimHost>>,
     /// A host that could join it.
-    pub(super) newcomer: Arc<Place>,
-    pub(super) recorder: Arc<Recorder>,
-    /// Share of datagrams with which links stop to carry any, by chance.
+    pub(super) newcomer: Arc<SimHost>,
+    pub(super) recorder: Arc<SimRecorder>,
+    /// Per-datagram probability that a link breaks.
     loss: f64,
 }
 
-impl Drop for World<'_> {
+impl Drop for SimCluster<'_> {
     fn drop(&mut self) {
-        self.places.iter().for_each(|place| place.forget());
+        self.hosts.iter().for_each(|host| host.drop_daemon());
     }
 }
 
-impl World<'_> {
+impl SimCluster<'_> {
     pub(super) fn new(
-        dice: &mut Rng,
+        rng: &mut Rng,
         (latency, tick): (Duration, Duration),
-        marks: &Path,
-        recorder: &Arc<Recorder>,
+        marker_dir: &Path,
+        recorder: &Arc<SimRecorder>,
     ) -> Result<Self, String> {
         let sim = Builder::new()
-            .rng_seed(dice.bits())
+            .rng_seed(rng.bits())
             .tick_duration(tick)
             .simulation_duration(Duration::MAX)
             .min_message_latency(LATENCY_MIN)
             .max_message_latency(latency)
-            // Broken by chance, a link carries every third datagram again.
+            // Each datagram has about a one in three chance of restoring a randomly broken link.
             .repair_rate(0.3)
             .udp_capacity(DATAGRAMS_MAX)
             .enable_random_order()
             .build();
-        let cluster = ClusterId(dice.bytes());
-        let authority = Authority::create(cluster).map_err(|error| error.to_string())?;
+        let cluster = ClusterId(rng.bytes());
+        let authority = ClusterCa::create(cluster).map_err(|error| error.to_string())?;
         // Few entries between snapshots, so that nodes that come back get one.
-        let retention = dice.pick(&[Retention { snapshot_after: 20, entries_kept: 5 }, Retention::default()]);
-        let mut place = |number: u64| {
+        let retention = rng.pick(&[LogRetention { snapshot_after: 20, entries_kept: 5 }, LogRetention::default()]);
+        let mut host = |number: u64| {
             let name = format!("n{number}");
-            let cloned = recorder.control == Some(Control::ClonedHost) && number > NODES;
+            let cloned = recorder.control == Some(NegativeControl::ClonedHost) && number > NODES;
             let id = NodeId(if cloned { NODES } else { number });
             let address = SocketAddr::new(sim.lookup(name.as_str()), PORT);
             let identity = authority.identity(id, &name, Part::Member).map_err(|error| error.to_string())?;
-            let key = Fingerprint::of(identity.public_key()).0;
-            let founding = (number == 1).then(|| {
+            let key = Fingerprint::compute(identity.public_key()).0;
+            let first_entry = (number == 1).then(|| {
                 let command = Command::Found { cluster, name: name.clone(), address, key };
-                Proposal { user: None, id: OpId(dice.bytes()), by: id, at: 1, command }
+                Proposal { user: None, id: OpId(rng.bytes()), by: id, at: 1, command }
             });
-            Ok::<_, String>(Arc::new(Place::new(PlaceConfig {
+            Ok::<_, String>(Arc::new(SimHost::new(SimHostConfig {
                 id,
                 address,
                 identity,
                 recorder: recorder.clone(),
-                founding,
+                first_entry,
                 retention,
-                marks: marks.join(&name),
+                marker_dir: marker_dir.join(&name),
                 name,
-                seed: dice.bits(),
+                seed: rng.bits(),
             })))
         };
-        let places = (1..=NODES).map(&mut place).collect::<Result<Vec<_>, _>>()?;
-        let newcomer = place(NODES + 1)?;
-        Ok(Self { sim, places, newcomer, recorder: recorder.clone(), loss: 0.0 })
+        let hosts = (1..=NODES).map(&mut host).collect::<Result<Vec<_>, _>>()?;
+        let newcomer = host(NODES + 1)?;
+        Ok(Self { sim, hosts, newcomer, recorder: recorder.clone(), loss: 0.0 })
     }
 
     /// The hosts that have not left the cluster.
     pub(super) fn members(&self) -> Vec<usize> {
         let state = self.recorder.newest().state;
-        (0..self.places.len()).filter(|host| !state.is_removed(self.places[*host].id)).collect()
+        (0..self.hosts.len()).filter(|host| !state.is_removed(self.hosts[*host].id)).collect()
     }
 
     /// True if a node leads the cluster, and a majority follows.
-    pub(super) fn is_led(&self) -> bool {
-        let heard = |status: Status| status.role == Role::Leader && status.quorum_seen_ms.is_some_and(|ms| ms < LED_MS);
-        self.places.iter().filter_map(|place| place.daemon()).any(|daemon| heard(daemon.consensus.status()))
+    pub(super) fn has_leader(&self) -> bool {
+        let is_active = |status: ConsensusStatus| {
+            status.role == RaftRole::Leader && status.quorum_seen_ms.is_some_and(|ms| ms < QUORUM_AGE_MS_MAX)
+        };
+        self.hosts.iter().filter_map(|host| host.daemon()).any(|daemon| is_active(daemon.consensus.status()))
     }
 
     pub(super) fn name(&self, node: usize) -> &str {
-        &self.places[node].name
+        &self.hosts[node].name
     }
 
     /// All nodes but this one.
     pub(super) fn others(&self, node: usize) -> impl Iterator<Item = usize> + use<> {
-        (0..self.places.len()).filter(move |other| *other != node)
+        (0..self.hosts.len()).filter(move |other| *other != node)
     }
 
     /// All links, each once.
     fn links(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
-        let nodes = self.places.len();
+        let nodes = self.hosts.len();
         (0..nodes).flat_map(move |one| (one + 1..nodes).map(move |other| (one, other)))
     }
 
-    /// From here on links stop to carry datagrams by chance, with this share of them.
-    pub(super) fn break_links(&mut self, share: f64) {
+    /// Sets the per-datagram probability that a link breaks.
+    pub(super) fn set_loss(&mut self, share: f64) {
         self.loss = share;
         self.sim.set_fail_rate(share);
-        self.links().for_each(|link| self.break_link(link, None));
+        self.links().for_each(|link| self.set_link_loss(link, None));
     }
 
-    /// Gives one link a share of its own, or takes it away.
-    pub(super) fn break_link(&mut self, (a, b): (usize, usize), share: Option<f64>) {
-        let (a, b) = (self.places[a].name.as_str(), self.places[b].name.as_str());
+    /// Overrides that probability for one link, or resets it.
+    pub(super) fn set_link_loss(&mut self, (a, b): (usize, usize), share: Option<f64>) {
+        let (a, b) = (self.hosts[a].name.as_str(), self.hosts[b].name.as_str());
         self.sim.set_link_fail_rate(a, b, share.unwrap_or(self.loss));
     }
 
@@ -150,9 +152,9 @@ impl World<'_> {
     }
 
     /// True if the daemon of this incarnation runs.
-    pub(super) fn lives_as(&self, owner: Owner) -> bool {
-        let lives = self.places.iter().filter_map(|place| place.daemon()?.life);
-        lives.into_iter().any(|life| life.me == owner)
+    pub(super) fn is_running_as(&self, owner: Owner) -> bool {
+        let incarnations = self.hosts.iter().filter_map(|host| host.daemon()?.incarnation);
+        incarnations.into_iter().any(|running| running.me == owner)
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -160,15 +162,15 @@ impl World<'_> {
     }
 
     pub(super) fn step(&mut self) -> Result<(), String> {
-        self.sim.step().map_err(|error| format!("a daemon ended: {error}"))?;
+        self.sim.step().map_err(|error| format!("a daemon exited: {error}"))?;
         self.recorder.set_now(self.sim.elapsed());
-        if panics::any() {
+        if panics::has_panicked() {
             return Err("a panic".into());
         }
-        self.recorder.broken().map_or(Ok(()), Err)
+        self.recorder.first_violation().map_or(Ok(()), Err)
     }
 
-    pub(super) fn until_time(&mut self, time: Duration) -> Result<(), String> {
+    pub(super) fn run_until_time(&mut self, time: Duration) -> Result<(), String> {
         while self.now() < time {
             self.step()?;
         }
@@ -176,67 +178,69 @@ impl World<'_> {
     }
 
     fn start(&mut self, number: usize) {
-        let place = self.places[number].clone();
-        let name = place.name.clone();
-        self.sim.host(name.as_str(), move || life::live(place.clone()));
+        let host = self.hosts[number].clone();
+        let name = host.name.clone();
+        self.sim.host(name.as_str(), move || daemon::run_daemon(host.clone()));
     }
 
     /// A host that was accepted as a member starts its daemon.
-    pub(super) fn take_in(&mut self, newcomer: Arc<Place>) {
-        self.recorder.joins();
-        if self.recorder.control == Some(Control::ClonedHost)
-            && let Some(origin) = self.places.last()
+    pub(super) fn add_host(&mut self, newcomer: Arc<SimHost>) {
+        self.recorder.note_join();
+        if self.recorder.control == Some(NegativeControl::ClonedHost)
+            && let Some(origin) = self.hosts.last()
         {
-            newcomer.disk().put_back(origin.disk().copy());
+            newcomer.disk().restore(origin.disk().snapshot());
         }
-        self.places.push(newcomer);
-        self.start(self.places.len() - 1);
+        self.hosts.push(newcomer);
+        self.start(self.hosts.len() - 1);
     }
 
-    pub(super) fn until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<(), String> {
-        let most = self.now() + STEP_MAX;
+    pub(super) fn run_until(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<(), String> {
+        let deadline = self.now() + STEP_TIMEOUT;
         while !done(self) {
             self.step()?;
-            if self.now() > most {
+            if self.now() > deadline {
                 return Err(format!("{what} takes too long"));
             }
         }
         Ok(())
     }
 
-    /// The first node founds the cluster, takes the others in, and they start; the user gets the VMs.
-    pub(super) fn found(&mut self, user: &mut User, vms: &[(String, Protection)]) -> Result<(), String> {
+    /// Bootstraps the cluster on the first node, joins and starts the others, and creates the VMs.
+    pub(super) fn bootstrap(&mut self, user: &mut SimUser, vms: &[(String, Protection)]) -> Result<(), String> {
         self.start(0);
-        self.until("founding", |world| world.lives(0))?;
-        for number in 1..self.places.len() {
-            let place = self.places[number].clone();
-            while let Some(step) = invitation(&place, &self.recorder.newest().state) {
-                self.decide(user, 0, step)?;
+        self.run_until("founding", |world| world.is_up(0))?;
+        for number in 1..self.hosts.len() {
+            let host = self.hosts[number].clone();
+            while let Some(step) = next_join_step(&host, &self.recorder.newest().state) {
+                self.commit(user, 0, step)?;
             }
             self.start(number);
-            self.until("a node's first start", |world| world.lives(number))?;
+            self.run_until("a node's first start", |world| world.is_up(number))?;
         }
         for (number, (name, protection)) in vms.iter().enumerate() {
-            let home = self.places[number % self.places.len()].id;
-            let volume = self.has_volumes().then(|| self.make_volume(user, name)).transpose()?;
-            let created = self.decide(user, 0, user::create(name, home, volume))?;
+            let home = self.hosts[number % self.hosts.len()].id;
+            let volume = self.has_volumes().then(|| self.create_volume(user, name)).transpose()?;
+            let created = self.commit(user, 0, user::create(name, home, volume))?;
             let Outcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
             if *protection != Protection::None {
-                self.decide(user, 0, user::protect(vm, *protection))?;
+                self.commit(user, 0, user::protect(vm, *protection))?;
             }
         }
-        // A single voter that dies for good takes the cluster along.
-        self.until("giving all nodes a vote", |world| {
-            let daemon = world.places[0].daemon();
-            daemon.is_some_and(|daemon| daemon.consensus.status().voters.len() == world.places.len())
+        // The cluster would not survive the permanent loss of a single voter.
+        self.run_until("giving all nodes a vote", |world| {
+            let daemon = world.hosts[0].daemon();
+            daemon.is_some_and(|daemon| daemon.consensus.status().voters.len() == world.hosts.len())
         })?;
-        let heard = |world: &Self, vm: &VmId| world.recorder.last_frame(*vm).is_some();
-        self.until("starting the VMs", |world| world.recorder.newest().state.vms.keys().all(|vm| heard(world, vm)))
+        let is_active = |world: &Self, vm: &VmId| world.recorder.last_frame(*vm).is_some();
+        self.run_until("starting the VMs", |world| {
+            world.recorder.newest().state.vms.keys().all(|vm| is_active(world, vm))
+        })
     }
 
-    /// Before the founding: each VM gets a volume.
-    pub(super) fn have_volumes(&self) {
-        self.places.iter().chain([&self.newcomer]).for_each(|place| place.has_pool.store(true, Ordering::Relaxed));
+    /// Gives each VM a volume. Call it before the bootstrap.
+    pub(super) fn enable_volumes(&self) {
+        self.hosts.iter().chain([&self.newcomer]).for_each(|host| host.has_pool.store(true, Ordering::Relaxed));
     }
 
     pub(super) fn has_volumes(&self) -> bool {
@@ -244,28 +248,28 @@ impl World<'_> {
     }
 
     /// A volume with a replica on every host.
-    fn make_volume(&mut self, user: &mut User, name: &str) -> Result<VolumeId, String> {
-        self.until("adding pools", |world| world.recorder.newest().state.pools.len() == world.places.len())?;
+    fn create_volume(&mut self, user: &mut SimUser, name: &str) -> Result<VolumeId, String> {
+        self.run_until("adding pools", |world| world.recorder.newest().state.pools.len() == world.hosts.len())?;
         let pools = self.recorder.newest().state.pools.keys().copied().collect();
-        let created = self.decide(user, 0, Command::CreateVolume { name: name.to_owned(), size: 1 << 20, pools })?;
+        let created = self.commit(user, 0, Command::CreateVolume { name: name.to_owned(), size: 1 << 20, pools })?;
         let Outcome::VolumeCreated(volume) = created else { return Err(format!("{name} got no volume: {created:?}")) };
-        self.until("making replicas", |world| world.recorder.newest().state.why_not_ready(volume).is_none())?;
+        self.run_until("creating replicas", |world| world.recorder.newest().state.not_ready_reason(volume).is_none())?;
         Ok(volume)
     }
 
-    fn lives(&self, number: usize) -> bool {
-        self.places[number].daemon().is_some_and(|daemon| daemon.life.is_some())
+    fn is_up(&self, number: usize) -> bool {
+        self.hosts[number].daemon().is_some_and(|daemon| daemon.incarnation.is_some())
     }
 
-    /// The user asks for something through a node, and the cluster does it. An error is a refusal, or that no answer comes.
-    pub(super) fn decide(&mut self, user: &mut User, through: usize, command: Command) -> Result<Outcome, String> {
+    /// Proposes a user command through a node and waits for its outcome. Fails on a refusal or timeout.
+    pub(super) fn commit(&mut self, user: &mut SimUser, through: usize, command: Command) -> Result<Outcome, String> {
         let what = format!("{command:?}");
-        let id = user.ask(&self.places[through], command);
-        self.until(&what, |world| {
-            user.listen(&world.places);
+        let id = user.propose(&self.hosts[through], command);
+        self.run_until(&what, |world| {
+            user.poll_replies(&world.hosts);
             user.acknowledged.contains_key(&id)
         })?;
         let outcome = user.acknowledged[&id].outcome.clone();
-        outcome.done().map_err(|refusal| format!("{what} is refused: {refusal}"))
+        outcome.into_result().map_err(|refusal| format!("{what} is refused: {refusal}"))
     }
 }

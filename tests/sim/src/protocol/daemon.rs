@@ -1,8 +1,7 @@
-//! The model of a daemon: how it starts, and what it does with the log. How it ends: [`super::ending`].
+//! The daemon model: startup and applying the log. For shutdown see [`super::shutdown`].
 //!
-//! Three things here are the shell's duty in the product too: no core exists before the daemon's life is committed; a daemon
-//! that sees a later life of its own node ends itself; a core is dropped only when it is idle and the log says nothing of its
-//! node any more.
+//! The real shell shares three duties: no core exists before the incarnation is committed; a daemon exits when it sees
+//! a later incarnation of its node; a core is dropped only when it is idle and its VM no longer involves the node.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,53 +9,53 @@ use pollux_state::{
     ClusterState, Command,
     id::{Incarnation, NodeId, OpId, Owner, VmId},
     level::LEVEL,
-    node::Facts,
+    node::HostInfo,
     vm::{Phase, Vm},
 };
-use pollux_vm::{Event, Limits, Remains, View, VmCore};
+use pollux_vm::{InheritedState, VmCore, VmEvent, VmTimeouts, VmView};
 
 use super::{
-    Control, Time,
-    agenda::{Process, Task},
-    lockstep::{Lockstep, PAIR_FENCE_MS},
-    log::Log,
+    NegativeControl, Time,
+    events::{DaemonTask, ProcessId},
+    lockstep::{PAIR_FENCE_MS, SimPairState},
+    log::SimLog,
     run::address,
-    world::{Daemon, Part, World},
+    world::{SimActor, SimDaemon, SimWorld},
 };
 
-/// The limits of the product, in proportion to the pace of this world.
-pub(super) const LIMITS: Limits = Limits {
+/// The real limits, scaled to simulated time.
+pub(super) const LIMITS: VmTimeouts = VmTimeouts {
     connect_ms: 300,
-    sure_ms: 100,
-    decide_ms: 150,
+    confirmation_ttl_ms: 100,
+    switchover_ms: 150,
     restart_ms: 10,
     restart_ms_max: 100,
     pair_fence_ms: 2 * PAIR_FENCE_MS,
-    pair_on_ms: 200,
-    left_ms: 600,
+    pair_connect_ms: 200,
+    kept_guest_ms: 600,
     take_over_ms: 400,
-    give_way_ms: 200,
-    free_ms: 600,
+    priority_wait_ms: 200,
+    watchdog_grace_ms: 600,
 };
 
-impl World {
+impl SimWorld {
     /// The daemon of a node is started. What it knows of the log may be older than what its earlier process knew.
     pub(super) fn start(&mut self, node: usize) {
         if self.nodes[node].daemon.is_some() {
             return;
         }
         let serial = self.serial();
-        let daemon = Daemon {
+        let daemon = SimDaemon {
             serial,
             stopped: None,
             keeping: false,
             leaving: false,
             stranded: false,
             backlog: VecDeque::new(),
-            life: None,
+            identity: None,
             applying: false,
-            parts: BTreeMap::new(),
-            open: BTreeMap::new(),
+            actors: BTreeMap::new(),
+            proposals: BTreeMap::new(),
             reads: Vec::new(),
             greetings: Vec::new(),
         };
@@ -69,35 +68,35 @@ impl World {
         let host = &mut self.nodes[node];
         host.daemon = Some(daemon);
         let (id, applied) = (host.id, host.applied);
-        self.say(format_args!("{id} starts a daemon (process {serial}), which knows the log up to {applied}"));
-        let process = Process { node, serial };
-        self.ask_for_life(process);
-        self.expect_apply(process);
+        self.trace_line(format_args!("{id} starts a daemon (process {serial}), which knows the log up to {applied}"));
+        let process = ProcessId { node, serial };
+        self.request_incarnation(process);
+        self.schedule_apply(process);
     }
 
-    /// Begins a daemon's life: reads which one it follows, and has its own committed.
-    pub(super) fn ask_for_life(&mut self, process: Process) {
-        let Process { node, .. } = process;
+    /// Reads the previous incarnation and proposes the next.
+    pub(super) fn request_incarnation(&mut self, process: ProcessId) {
+        let ProcessId { node, .. } = process;
         let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
         let command =
-            Command::StartIncarnation { after, address: address(node), facts: Facts::default().with_level(LEVEL) };
+            Command::StartIncarnation { after, address: address(node), facts: HostInfo::default().with_level(LEVEL) };
         self.propose(process, None, command);
     }
 
-    pub(super) fn begin_life(&mut self, process: Process, incarnation: Incarnation) {
+    pub(super) fn begin_incarnation(&mut self, process: ProcessId, incarnation: Incarnation) {
         let node = self.nodes[process.node].id;
-        self.say(format_args!("{node} begins its life {incarnation}"));
-        // Nothing is begun on a state that may be old: a daemon has read the log before it looks after VMs.
+        self.trace_line(format_args!("{node} begins incarnation {incarnation}"));
+        // A daemon catches up with the log before it manages VMs, so it never acts on stale state.
         self.apply_up_to(process.node, self.log.index());
-        self.find_guests(process.node);
+        self.prune_kept_guests(process.node);
         if let Some(daemon) = self.daemon(process) {
-            daemon.life = Some(Owner { node, incarnation });
+            daemon.identity = Some(Owner { node, incarnation });
         }
-        self.tell_all(process);
-        self.reconsider_greetings(process);
+        self.notify_all(process);
+        self.process_greetings(process);
     }
 
-    pub(super) fn pass_on(&mut self, process: Process, task: Task) {
+    pub(super) fn dispatch(&mut self, process: ProcessId, task: DaemonTask) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.stopped.is_some() {
             daemon.backlog.push_back(task);
@@ -106,68 +105,68 @@ impl World {
         self.perform(process, task);
     }
 
-    pub(super) fn perform(&mut self, process: Process, task: Task) {
+    pub(super) fn perform(&mut self, process: ProcessId, task: DaemonTask) {
         match task {
-            Task::Apply => self.apply(process),
-            Task::Answer { id, about, applied } => self.answered(process, id, about, applied),
-            Task::Retry { id } => self.send_proposal(process, id),
-            Task::ReadReply { vm, ticket, began, index } => self.read_replied(process, vm, ticket, began, index),
-            Task::Leased { vm, ticket } => self.leased(process, vm, ticket),
-            Task::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
-            Task::LeaderLost => self.leader_lost(process),
-            Task::Tick(vm) => {
-                if let Some(part) = self.part(process, vm) {
-                    part.tick = None;
-                    self.tell(process, vm, Event::Tick);
+            DaemonTask::Apply => self.apply(process),
+            DaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
+            DaemonTask::Retry { id } => self.send_proposal(process, id),
+            DaemonTask::ReadReply { vm, ticket, began, index } => self.on_read_reply(process, vm, ticket, began, index),
+            DaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
+            DaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
+            DaemonTask::LeaderLost => self.leader_lost(process),
+            DaemonTask::Tick(vm) => {
+                if let Some(actor) = self.actor(process, vm) {
+                    actor.tick = None;
+                    self.notify(process, vm, VmEvent::Tick);
                 }
             }
-            Task::RenewFence { vm, renewal } => self.renewal_is_due(process, vm, renewal),
-            Task::Machine { vm, machine, work } => self.work(process, vm, machine, work),
-            Task::Gone { vm, machine } => self.gone(process, vm, machine),
-            Task::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
-            Task::Session { vm, session, event } => {
-                if self.part(process, vm).is_some_and(|part| part.session == Some(session)) {
-                    self.tell(process, vm, event);
+            DaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
+            DaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
+            DaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
+            DaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
+            DaemonTask::Session { vm, session, event } => {
+                if self.actor(process, vm).is_some_and(|actor| actor.session == Some(session)) {
+                    self.notify(process, vm, event);
                 }
             }
-            Task::Deliver { session, to, wire } => self.delivered(session, to, wire),
-            Task::Lost { session, to } => self.session_lost(session, to),
-            Task::Epoch { vm, session } => self.epoch(process, vm, session),
-            Task::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
-            Task::Quiet { vm, session } => self.quiet(process, vm, session),
-            Task::Regroup(vm, step) => self.regroup_step(process, vm, step),
-            Task::LetOut { vm, machine, session, epoch } => {
+            DaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
+            DaemonTask::SessionLost { session, to } => self.session_lost(session, to),
+            DaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
+            DaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
+            DaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
+            DaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
+            DaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
                 let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
                 if held.is_some_and(|hold| hold.session == session) {
-                    self.let_out(process, vm, epoch);
+                    self.release_output(process, vm, epoch);
                 }
             }
-            Task::End { keeps } => self.end(process.node, keeps),
-            Task::LeaveAnyway => self.leave_anyway(process),
-            Task::KeptLongEnough => self.leave(process.node),
+            DaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
+            DaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
+            DaemonTask::KeepTimeout => self.shut_down(process.node),
         }
     }
 
-    fn leader_lost(&mut self, process: Process) {
+    fn leader_lost(&mut self, process: ProcessId) {
         let now = self.now;
         for vm in self.vms_of(process) {
-            if let Some(part) = self.part(process, vm) {
-                part.doubt = now;
-                if self.settings.control != Some(Control::LeaderLossUntold) {
-                    self.tell(process, vm, Event::LeaderLost);
+            if let Some(actor) = self.actor(process, vm) {
+                actor.stale_since = now;
+                if self.settings.control != Some(NegativeControl::LeaderLossUntold) {
+                    self.notify(process, vm, VmEvent::LeaderLost);
                 }
             }
         }
     }
 
-    fn vms_of(&mut self, process: Process) -> Vec<VmId> {
-        self.daemon(process).map(|daemon| daemon.parts.keys().copied().collect()).unwrap_or_default()
+    fn vms_of(&mut self, process: ProcessId) -> Vec<VmId> {
+        self.daemon(process).map(|daemon| daemon.actors.keys().copied().collect()).unwrap_or_default()
     }
 
-    fn apply(&mut self, process: Process) {
+    fn apply(&mut self, process: ProcessId) {
         let Some(daemon) = self.daemon(process) else { return };
         daemon.applying = false;
-        let linked = self.nodes[process.node].linked;
+        let linked = self.nodes[process.node].has_quorum;
         let behind = self.log.index() - self.nodes[process.node].applied;
         if !linked || self.log.down || behind == 0 {
             return;
@@ -175,30 +174,30 @@ impl World {
         let some = if self.rng.chance(700) { behind } else { self.rng.between(1, behind) };
         let index = self.nodes[process.node].applied + some;
         self.apply_up_to(process.node, index);
-        self.expect_apply(process);
-        if self.outlived(process) {
+        self.schedule_apply(process);
+        if self.is_superseded(process) {
             let id = self.nodes[process.node].id;
-            self.say(format_args!("{id} sees a later life of its own and ends"));
+            self.trace_line(format_args!("{id} sees a later incarnation of itself and exits"));
             self.crash(process.node);
-            let delay = self.soon(5, 50);
-            self.put(delay, super::agenda::Happening::Heal(super::agenda::Healing::Start(process.node)));
+            let delay = self.random_delay(5, 50);
+            self.schedule(delay, super::events::SimEvent::Heal(super::events::FaultRecovery::Start(process.node)));
             return;
         }
-        self.tell_all(process);
+        self.notify_all(process);
         self.finish_reads(process);
-        self.reconsider_greetings(process);
+        self.process_greetings(process);
     }
 
-    /// A proposal to begin a life, of an earlier process, was appended late: this process is not who the log thinks.
-    fn outlived(&mut self, process: Process) -> bool {
-        let life = self.daemon(process).and_then(|daemon| daemon.life);
+    /// True if an earlier process's `StartIncarnation` was appended late and superseded this one.
+    fn is_superseded(&mut self, process: ProcessId) -> bool {
+        let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let node = &self.nodes[process.node];
         let current = node.state.nodes.get(&node.id).map(|node| node.incarnation);
-        life.is_some_and(|life| current > Some(life.incarnation))
+        identity.is_some_and(|identity| current > Some(identity.incarnation))
     }
 
     fn apply_up_to(&mut self, node: usize, index: u64) {
-        let Log { entries, .. } = &self.log;
+        let SimLog { entries, .. } = &self.log;
         let host = &mut self.nodes[node];
         let entries = entries.iter().zip(1u64..).filter(|(_, at)| (host.applied + 1..=index).contains(at));
         for (entry, at) in entries {
@@ -207,75 +206,76 @@ impl World {
         host.applied = index;
     }
 
-    /// Shows every core of a node the newest state, makes those that are needed and drops those that are not.
-    pub(super) fn tell_all(&mut self, process: Process) {
-        let Some(me) = self.daemon(process).and_then(|daemon| daemon.life) else { return };
+    /// Sends the newest state to every core of a node, creating and dropping cores as needed.
+    pub(super) fn notify_all(&mut self, process: ProcessId) {
+        let Some(me) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let node = &self.nodes[process.node];
         let leaving = node.daemon.as_ref().is_some_and(|daemon| daemon.leaving);
         let concern = |vm: &&Vm| concerns(vm, node.id) && !leaving;
         let mut vms: Vec<VmId> = node.state.vms.values().filter(concern).map(|vm| vm.id).collect();
         for vm in &vms {
-            self.make_part(process, me, *vm);
+            self.create_actor(process, me, *vm);
         }
         vms.extend(self.vms_of(process));
         vms.sort_unstable();
         vms.dedup();
         for vm in vms {
             let node = &self.nodes[process.node];
-            let view = View::of(&node.state, node.applied, vm);
+            let view = VmView::from_state(&node.state, node.applied, vm);
             let concerned = node.state.vms.get(&vm).is_some_and(|vm| concerns(vm, node.id));
-            self.tell(process, vm, Event::Decided(view));
-            let idle = |part: &mut Part| part.core.is_idle() && part.machine.is_none();
+            self.notify(process, vm, VmEvent::ViewUpdated(view));
+            let idle = |actor: &mut SimActor| actor.core.is_idle() && actor.machine.is_none();
             if !concerned
-                && self.part(process, vm).is_some_and(idle)
+                && self.actor(process, vm).is_some_and(idle)
                 && let Some(daemon) = self.daemon(process)
             {
-                daemon.parts.remove(&vm);
+                daemon.actors.remove(&vm);
                 daemon.reads.retain(|read| read.vm != vm);
             }
         }
     }
 
-    fn make_part(&mut self, process: Process, me: Owner, vm: VmId) {
+    fn create_actor(&mut self, process: ProcessId, me: Owner, vm: VmId) {
         let node = &self.nodes[process.node];
         let record = node.records.get(&vm).copied();
         let certain = record.filter(|it| !it.committed_to_run && it.by != process.serial && it.boot == node.boot);
-        let mut untouched: Option<OpId> = certain.map(|record| record.op);
-        if self.settings.control == Some(Control::AlwaysUntouched) {
-            untouched = record.map(|record| record.op);
-        } else if self.settings.control == Some(Control::NeverUntouched) {
-            untouched = None;
+        let mut unused_standby: Option<OpId> = certain.map(|record| record.op);
+        if self.settings.control == Some(NegativeControl::AlwaysUntouched) {
+            unused_standby = record.map(|record| record.op);
+        } else if self.settings.control == Some(NegativeControl::NeverUntouched) {
+            unused_standby = None;
         }
         let taken = node.state.vms.get(&vm).and_then(|vm| vm.taken).map(|taken| taken.op);
         let ran = |op: &OpId| record.is_some_and(|it| it.op == *op && it.committed_to_run);
-        // Unlike that of a move, this record outlives the host.
-        let mut in_vain = taken.filter(|op| !ran(op));
-        if self.settings.control == Some(Control::AlwaysInVain) {
-            in_vain = taken;
-        } else if self.settings.control == Some(Control::NeverInVain) {
-            in_vain = None;
+        // Unlike a migration's record, this one survives a host reboot.
+        let mut failed_takeover = taken.filter(|op| !ran(op));
+        if self.settings.control == Some(NegativeControl::AlwaysInVain) {
+            failed_takeover = taken;
+        } else if self.settings.control == Some(NegativeControl::NeverInVain) {
+            failed_takeover = None;
         }
         let mut limits = LIMITS;
         let phase = node.state.vms.get(&vm).map(|vm| &vm.phase);
         let was_source = matches!(phase, Some(Phase::Moving { from, .. }) if from.node == me.node && *from != me);
-        if was_source && self.settings.control == Some(Control::HastySource) {
-            limits.decide_ms = 0;
+        if was_source && self.settings.control == Some(NegativeControl::HastySource) {
+            limits.switchover_ms = 0;
         }
-        if self.settings.control == Some(Control::HastySecondary) {
+        if self.settings.control == Some(NegativeControl::HastySecondary) {
             limits.pair_fence_ms = 0;
         }
-        if self.settings.control == Some(Control::AnswersNeverAge) {
-            limits.sure_ms = Time::MAX;
+        if self.settings.control == Some(NegativeControl::AnswersNeverAge) {
+            limits.confirmation_ttl_ms = Time::MAX;
         }
         let now = self.now;
-        let guest = self.left_guest(process.node, vm);
+        let kept_guest = self.kept_generation(process.node, vm);
         let Some(daemon) = self.daemon(process) else { return };
         let keeping = daemon.keeping;
-        daemon.parts.entry(vm).or_insert_with(|| Part {
+        daemon.actors.entry(vm).or_insert_with(|| SimActor {
             core: {
-                let mut core = VmCore::new(me, vm, limits, Remains { untouched, guest, in_vain });
-                let begun = if keeping { core.on(0, Event::Keep) } else { Vec::new() };
-                assert!(begun.is_empty(), "a core that knows of nothing does nothing: {begun:?}");
+                let mut core =
+                    VmCore::new(me, vm, limits, InheritedState { unused_standby, kept_guest, failed_takeover });
+                let begun = if keeping { core.on(0, VmEvent::Keep) } else { Vec::new() };
+                assert!(begun.is_empty(), "a new core has no effects: {begun:?}");
                 core
             },
             machine: None,
@@ -283,22 +283,22 @@ impl World {
             admitted: None,
             pending: 0,
             device: None,
-            doubt: now,
-            shown: None,
+            stale_since: now,
+            confirmed_at: None,
             tick: None,
             renewal: None,
-            lockstep: Lockstep::default(),
+            lockstep: SimPairState::default(),
             regroup: Default::default(),
-            taken_up: false,
-            owed: false,
+            restored: false,
+            report_pending: false,
         });
     }
 }
 
-/// True if the log says anything of this node for this VM.
+/// True if the VM involves this node in any role.
 fn concerns(vm: &Vm, node: NodeId) -> bool {
-    let moving = vm.phase.moving().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-    let beside = vm.has_copy_on(node);
+    let migrating = vm.phase.migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
+    let has_copy = vm.has_copy_on(node);
     let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
-    vm.home == node || moving || beside || taken || vm.phase.owner().is_some_and(|owner| owner.node == node)
+    vm.home == node || migrating || has_copy || taken || vm.phase.owner().is_some_and(|owner| owner.node == node)
 }

@@ -1,34 +1,34 @@
-//! A model guest in a model machine: memory of 64 pages, dirty tracking, a counter that lives in memory alone, a device state
-//! that fits the memory it was saved with, frames on their way to the gate.
+//! A model guest and machine: 64 pages, dirty tracking, an in-memory counter, device state tied to the memory it was
+//! saved with, and frames queued for the gate.
 
 use std::collections::VecDeque;
 
 use pollux_state::id::Generation;
 
 use super::{
-    fence::{Clocks, Fence},
-    lockstep::Hold,
+    fence::{KernelClocks, SimFence},
+    lockstep::HeldOutput,
 };
 
 /// Pages of a guest, one bit each in a `u64`.
 pub(super) const PAGES: usize = 64;
 /// The page that holds which boot this is.
-const BOOT: usize = 0;
+const BOOT_PAGE: usize = 0;
 /// The page that holds the counter.
-const COUNTER: usize = 1;
+const COUNTER_PAGE: usize = 1;
 
 /// The content of a guest: versions of pages, and the device state saved with them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Snapshot {
+pub(super) struct GuestSnapshot {
     pub(super) pages: [u64; PAGES],
     /// Fits exactly one content of the memory.
     pub(super) device: u64,
 }
 
-impl Snapshot {
+impl GuestSnapshot {
     /// The number of its boot, and how far it has counted.
-    pub(super) fn counted(&self) -> (u64, u64) {
-        (self.pages[BOOT], self.pages[COUNTER])
+    pub(super) fn progress(&self) -> (u64, u64) {
+        (self.pages[BOOT_PAGE], self.pages[COUNTER_PAGE])
     }
 
     /// As QEMU would save it.
@@ -39,22 +39,22 @@ impl Snapshot {
     }
 }
 
-/// A frame: the guest acknowledges that it counted to `counter` in its life `boot`.
+/// The guest's acknowledgement that it counted to `counter` in boot `boot`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Frame {
+pub(super) struct GuestFrame {
     pub(super) boot: u64,
     pub(super) counter: u64,
 }
 
 /// The state of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum SimMachineState {
     /// QEMU is being started.
-    Making,
-    /// The guest stands still.
-    Still,
+    Launching,
+    /// The guest is paused.
+    Paused,
     /// The guest runs.
-    Runs,
+    Running,
     /// The guest switched itself off.
     Off,
     /// QEMU is gone.
@@ -63,55 +63,55 @@ pub(super) enum State {
 
 /// One QEMU.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(super) struct SimMachine {
     /// Never used again in a run.
     pub(super) serial: u64,
     pub(super) standby: bool,
-    pub(super) state: State,
-    pub(super) guest: Snapshot,
-    /// The device state is in it (a standby), or is its own.
+    pub(super) state: SimMachineState,
+    pub(super) guest: GuestSnapshot,
+    /// Device state was loaded, or the guest booted here.
     pub(super) loaded: bool,
-    /// The guest was let run in this machine.
-    pub(super) acted: bool,
-    /// The gate let something of it out since it was last let run.
-    pub(super) let_out: bool,
-    /// It ended when its guest was let run, and nobody knows whether that executed anything.
+    /// The guest has run in this machine.
+    pub(super) has_run: bool,
+    /// A frame has passed the gate since the last resume.
+    pub(super) has_sent: bool,
+    /// It exited during a resume, so whether the guest ran is unknown.
     pub(super) unknown: bool,
-    /// That its guest may act cannot be recorded on its host.
-    pub(super) unfit: bool,
-    /// It is being ended.
-    pub(super) doomed: bool,
-    /// Its core has heard of its end.
-    pub(super) mourned: bool,
+    /// The host failed to record that the guest may run.
+    pub(super) record_failed: bool,
+    /// It is being terminated.
+    pub(super) discarding: bool,
+    /// Its core was notified of the exit.
+    pub(super) exit_reported: bool,
     /// Pages written since the last scan; `None`: not tracked.
     pub(super) dirty: Option<u64>,
     /// Frames that the guest sent and the gate has not seen yet.
-    pub(super) frames: VecDeque<Frame>,
+    pub(super) frames: VecDeque<GuestFrame>,
     /// The generation for which the gate is open.
     pub(super) gate: Option<Generation>,
-    /// Of its network cards.
-    pub(super) fence: Fence,
+    /// The fence on its NICs.
+    pub(super) fence: SimFence,
     /// Its output waits, in lockstep.
-    pub(super) hold: Option<Hold>,
+    pub(super) hold: Option<HeldOutput>,
 }
 
-impl Machine {
-    /// `boot`: of a guest started from nothing; `None`: a standby.
-    pub(super) fn new(serial: u64, boot: Option<u64>, fence: Fence) -> Self {
-        let mut guest = Snapshot { pages: [0; PAGES], device: 0 };
-        guest.pages[BOOT] = boot.unwrap_or_default();
+impl SimMachine {
+    /// `boot` is the number of a fresh boot, or `None` for a standby.
+    pub(super) fn new(serial: u64, boot: Option<u64>, fence: SimFence) -> Self {
+        let mut guest = GuestSnapshot { pages: [0; PAGES], device: 0 };
+        guest.pages[BOOT_PAGE] = boot.unwrap_or_default();
         Self {
             serial,
             standby: boot.is_none(),
-            state: State::Making,
+            state: SimMachineState::Launching,
             guest,
             loaded: boot.is_some(),
-            acted: false,
-            let_out: false,
+            has_run: false,
+            has_sent: false,
             unknown: false,
-            unfit: false,
-            doomed: false,
-            mourned: false,
+            record_failed: false,
+            discarding: false,
+            exit_reported: false,
             dirty: None,
             frames: VecDeque::new(),
             gate: None,
@@ -121,38 +121,41 @@ impl Machine {
     }
 
     pub(super) fn alive(&self) -> bool {
-        !matches!(self.state, State::Dead)
+        !matches!(self.state, SimMachineState::Dead)
     }
 
     /// Could let something out, on a host with these clocks.
-    pub(super) fn emits(&self, clocks: Clocks) -> bool {
-        self.gate.is_some() && self.state == State::Runs && self.fence.passes(clocks) && self.hold.is_none()
+    pub(super) fn can_send(&self, clocks: KernelClocks) -> bool {
+        self.gate.is_some()
+            && self.state == SimMachineState::Running
+            && self.fence.is_open(clocks)
+            && self.hold.is_none()
     }
 
-    /// So much of its output waits that the guest stands still.
+    /// True if the guest is stalled by too much held output.
     pub(super) fn is_full(&self) -> bool {
-        self.hold.as_ref().is_some_and(Hold::is_full)
+        self.hold.as_ref().is_some_and(HeldOutput::is_full)
     }
 
     /// The guest answers a request and writes to `others`, in all with values never used before.
-    pub(super) fn count(&mut self, others: &[usize], version: &mut u64) -> Frame {
-        for page in others.iter().map(|page| COUNTER + 1 + page % (PAGES - COUNTER - 1)) {
+    pub(super) fn count(&mut self, others: &[usize], version: &mut u64) -> GuestFrame {
+        for page in others.iter().map(|page| COUNTER_PAGE + 1 + page % (PAGES - COUNTER_PAGE - 1)) {
             *version += 1;
             self.write(page, *version);
         }
-        self.write(COUNTER, self.guest.pages[COUNTER] + 1);
-        let frame = self.counted();
+        self.write(COUNTER_PAGE, self.guest.pages[COUNTER_PAGE] + 1);
+        let frame = self.progress();
         self.frames.push_back(frame);
         frame
     }
 
     /// The guest's count, as its memory says.
-    pub(super) fn counted(&self) -> Frame {
-        Frame { boot: self.guest.pages[BOOT], counter: self.guest.pages[COUNTER] }
+    pub(super) fn progress(&self) -> GuestFrame {
+        GuestFrame { boot: self.guest.pages[BOOT_PAGE], counter: self.guest.pages[COUNTER_PAGE] }
     }
 
     pub(super) fn boot(&self) -> u64 {
-        self.guest.pages[BOOT]
+        self.guest.pages[BOOT_PAGE]
     }
 
     fn write(&mut self, page: usize, value: u64) {
@@ -164,6 +167,6 @@ impl Machine {
 }
 
 /// The numbers of the pages in a set.
-pub(super) fn numbers(set: u64) -> impl Iterator<Item = usize> {
+pub(super) fn page_numbers(set: u64) -> impl Iterator<Item = usize> {
     (0..PAGES).filter(move |page| set >> page & 1 == 1)
 }

@@ -1,5 +1,4 @@
-//! The model of the replicated log: one sequence, which nodes apply in order and late, and through which they propose and
-//! read when they reach the quorum.
+//! The replicated log model: one sequence that nodes apply in order but late. Proposals and reads need quorum.
 
 use std::fmt;
 
@@ -7,44 +6,44 @@ use pollux_state::{
     ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
     id::{OpId, VmId},
     invariant,
-    vm::{Desired, Phase},
+    vm::{DesiredState, Phase},
 };
-use pollux_vm::{Event, Ticket};
+use pollux_vm::{RequestTicket, VmEvent};
 
 use super::{
     Time,
-    agenda::{Happening, Moment, Process, Task},
-    lease::Answered,
-    world::{Open, Read, World},
+    events::{DaemonTask, ProcessId, SimEvent, SimInstant},
+    lease::LeaseTable,
+    world::{PendingProposal, PendingRead, SimWorld},
 };
 
 /// Shortest and longest time that a daemon waits for an answer before it repeats its proposal or read.
-const ANSWER_MS: (Time, Time) = (40, 90);
+const RETRY_MS: (Time, Time) = (40, 90);
 
 /// The sequence, and the state as of its end: the truth, which no node knows.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct SimLog {
     pub(super) entries: Vec<Proposal>,
     pub(super) state: ClusterState,
     /// There is no leader.
     pub(super) down: bool,
-    /// For how long there was none in all, without the time since the last was lost, and when that was.
+    /// Total length of past leaderless periods, and the start of the current one.
     down_ms: Time,
     down_since: Option<Time>,
-    /// Its leader's memory.
-    pub(super) answered: Answered,
+    /// The leader's lease state.
+    pub(super) leases: LeaseTable,
 }
 
-/// An outcome as the trace tells it.
-pub(super) struct Told<'a>(pub(super) &'a Outcome);
+/// Formats an outcome for the trace.
+pub(super) struct OutcomeDisplay<'a>(pub(super) &'a Outcome);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for OutcomeDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Outcome::Refused(refusal) = self.0 { write!(f, "refused: {refusal}") } else { write!(f, "{:?}", self.0) }
     }
 }
 
-impl Log {
+impl SimLog {
     pub(super) fn index(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -56,7 +55,7 @@ impl Log {
 
     pub(super) fn find_leader(&mut self, now: Time) {
         self.down = false;
-        self.answered.new_leader(now);
+        self.leases.new_leader(now);
         self.down_ms += self.down_since.take().map_or(0, |since| now - since);
     }
 
@@ -66,66 +65,66 @@ impl Log {
     }
 }
 
-impl World {
-    /// A core's proposal, or the daemon's own, begins to be repeated.
-    pub(super) fn propose(&mut self, process: Process, about: Option<(VmId, Ticket)>, command: Command) {
+impl SimWorld {
+    /// Submits a proposal of a core or the daemon, and retries until it gets a reply.
+    pub(super) fn propose(&mut self, process: ProcessId, about: Option<(VmId, RequestTicket)>, command: Command) {
         let id = OpId(self.rng.bytes());
         let at = self.now;
         if let Some((vm, ticket)) = about {
-            self.note(process, vm, ticket);
+            self.note_request(process, vm, ticket);
         }
         self.note_abort(process, &command);
         if let Some(daemon) = self.daemon(process) {
-            daemon.open.insert(id, Open { about, at, command });
+            daemon.proposals.insert(id, PendingProposal { about, at, command });
             self.send_proposal(process, id);
         }
     }
 
-    pub(super) fn send_proposal(&mut self, process: Process, id: OpId) {
+    pub(super) fn send_proposal(&mut self, process: ProcessId, id: OpId) {
         let by = self.nodes[process.node].id;
-        let Some(open) = self.daemon(process).and_then(|daemon| daemon.open.get(&id)) else { return };
+        let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
         let proposal = Proposal { user: None, id, by, at: open.at, command: open.command.clone() };
-        let patience = self.soon(ANSWER_MS.0, ANSWER_MS.1);
-        self.put_to(process, patience, Task::Retry { id });
-        if self.mishap(self.temper.lose) {
-            self.say(format_args!("a proposal of {by} is lost"));
+        let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
+        self.schedule_task(process, timeout, DaemonTask::Retry { id });
+        if self.should_fail(self.profile.lose) {
+            self.trace_line(format_args!("a proposal of {by} is lost"));
             return;
         }
         let delay = self.leader_delay();
-        self.put(delay, Happening::Append { proposal, sender: process.node, from: Some(process) });
+        self.schedule(delay, SimEvent::Append { proposal, sender: process.node, from: Some(process) });
     }
 
-    /// Mostly a moment, now and then an age.
+    /// Usually short, occasionally very long.
     pub(super) fn leader_delay(&mut self) -> Time {
-        if self.mishap(self.temper.delay) { self.soon(50, 1_500) } else { self.soon(1, 5) }
+        if self.should_fail(self.profile.delay) { self.random_delay(50, 1_500) } else { self.random_delay(1, 5) }
     }
 
-    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<Process>) {
-        if self.log.down || !self.nodes[sender].linked {
+    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<ProcessId>) {
+        if self.log.down || !self.nodes[sender].has_quorum {
             return;
         }
         let id = proposal.id;
         if from.is_some() {
-            self.speaks(sender);
+            self.note_proposal(sender);
         }
         let applied = self.append(proposal);
-        let Some(process) = from.filter(|process| self.answers(process.node)) else { return };
-        let about = self.daemon(process).and_then(|daemon| daemon.open.get(&id)).and_then(|open| open.about);
-        if self.mishap(self.temper.lose) {
-            self.say(format_args!("the answer is lost"));
+        let Some(process) = from.filter(|process| self.try_reply(process.node)) else { return };
+        let about = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)).and_then(|open| open.about);
+        if self.should_fail(self.profile.lose) {
+            self.trace_line(format_args!("the reply is lost"));
         } else {
-            let delay = self.soon(1, 5);
-            self.put_to(process, delay, Task::Answer { id, about, applied });
+            let delay = self.random_delay(1, 5);
+            self.schedule_task(process, delay, DaemonTask::ProposalReply { id, about, applied });
         }
     }
 
     /// Adds an entry to the sequence: the moment at which things are decided.
-    pub(super) fn append(&mut self, proposal: Proposal) -> pollux_state::Applied {
+    pub(super) fn append(&mut self, proposal: Proposal) -> pollux_state::AppliedEntry {
         let index = self.log.index() + 1;
         let before = self.log.state.clone();
         let applied = self.log.state.apply_with(&self.settings.rules, index, &proposal);
-        let outcome = Told(&applied.outcome);
-        self.say(format_args!("log {index}: {} {:?} => {outcome}", proposal.by, proposal.command));
+        let outcome = OutcomeDisplay(&applied.outcome);
+        self.trace_line(format_args!("log {index}: {} {:?} => {outcome}", proposal.by, proposal.command));
         if self.settings.check_state {
             let step = invariant::check(&before, &self.log.state, &proposal, &applied.outcome);
             if let Err(violation) = step.and_then(|()| self.log.state.check()) {
@@ -134,61 +133,63 @@ impl World {
         }
         let repeated = before.outcomes.contains_key(&proposal.id);
         if !repeated && !matches!(applied.outcome, Outcome::Refused(_)) {
-            self.decided(&before, &proposal);
-            self.pass_milestones(&before, &proposal.command);
+            self.on_committed(&before, &proposal);
+            self.note_milestones(&before, &proposal.command);
             self.check_survival(&before, &proposal.command);
         }
         self.log.entries.push(proposal);
         for process in self.processes() {
-            self.expect_apply(process);
+            self.schedule_apply(process);
         }
         applied
     }
 
     /// An entry that changed something.
-    fn decided(&mut self, before: &ClusterState, proposal: &Proposal) {
-        let of_pairs = self.log.state.vms.values().filter(|vm| {
+    fn on_committed(&mut self, before: &ClusterState, proposal: &Proposal) {
+        let pair_changes = self.log.state.vms.values().filter(|vm| {
             let was = before.vms.get(&vm.id);
             was.is_some_and(|was| was.generation != vm.generation && was.phase.owner() == vm.phase.owner())
         });
-        self.oracle.of_pairs.extend(of_pairs.map(|vm| (vm.id, vm.generation)));
+        self.oracle.pair_generations.extend(pair_changes.map(|vm| (vm.id, vm.generation)));
         match &proposal.command {
-            Command::Vm(VmCommand::Release { vm, cause, .. }) => self.released(before, *vm, proposal.by, cause),
-            Command::Vm(VmCommand::SetDesired { vm, desired, .. }) => self.oracle.wished(*vm, *desired),
+            Command::Vm(VmCommand::Release { vm, cause, .. }) => self.check_release(before, *vm, proposal.by, cause),
+            Command::Vm(VmCommand::SetDesired { vm, desired, .. }) => self.oracle.note_desired(*vm, *desired),
             Command::Vm(VmCommand::Reboot { vm, force }) => {
-                self.oracle.wished(*vm, Desired::Stopped { force: *force });
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: *force });
             }
-            Command::Vm(VmCommand::Hung { vm, .. }) => self.oracle.wished(*vm, Desired::Stopped { force: true }),
-            Command::Vm(VmCommand::Arrived { .. }) => self.oracle.moves += 1,
-            Command::Vm(VmCommand::GiveBack { vm, .. }) => self.given_back(before, *vm),
+            Command::Vm(VmCommand::Hung { vm, .. }) => {
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: true })
+            }
+            Command::Vm(VmCommand::Arrived { .. }) => self.oracle.migrations += 1,
+            Command::Vm(VmCommand::GiveBack { vm, .. }) => self.check_hand_back(before, *vm),
             Command::Vm(VmCommand::Paired { vm, op, .. }) => self.check_copy(*vm, *op),
             Command::Vm(VmCommand::BeginMove { vm, .. }) | Command::Vm(VmCommand::Switchover { vm, .. }) => {
-                self.ambush(*vm)
+                self.target_migration(*vm)
             }
             Command::Vm(VmCommand::Regroup { vm, .. }) => self.check_regrouped(*vm),
             Command::Vm(VmCommand::AbortMove { .. } | VmCommand::CallOff { .. }) => self.oracle.aborted += 1,
             Command::Vm(VmCommand::TakeBack { vm, .. }) => {
                 self.oracle.taken_back += 1;
-                self.oracle.forgive(*vm);
+                self.oracle.accept_loss(*vm);
             }
             Command::Vm(VmCommand::ReleaseLost { vm, .. }) => {
                 self.oracle.released_lost += 1;
-                self.oracle.wished(*vm, Desired::Stopped { force: false });
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: false });
             }
             Command::Vm(VmCommand::Claim { vm, .. }) => {
-                let anew = before.vms.get(vm).is_some_and(|vm| !matches!(vm.phase, Phase::Stopped { .. }));
-                self.oracle.claimed(*vm, anew);
+                let restarted = before.vms.get(vm).is_some_and(|vm| !matches!(vm.phase, Phase::Stopped { .. }));
+                self.oracle.note_claim(*vm, restarted);
             }
             Command::CreateVm { .. } => {
                 let vm = self.log.state.last_vm;
-                self.put(1, Happening::Traffic(vm));
+                self.schedule(1, SimEvent::Traffic(vm));
             }
             Command::Vm(VmCommand::TakeOver { vm, .. }) => {
                 self.oracle.taken_over += 1;
-                self.ambush_at(*vm, self.node_of(proposal.by));
+                self.target_node(*vm, self.node_index(proposal.by));
             }
             Command::Vm(VmCommand::Restart { .. }) => self.oracle.restarted += 1,
-            Command::Vm(VmCommand::Continue { .. }) => self.oracle.went_on += 1,
+            Command::Vm(VmCommand::Continue { .. }) => self.oracle.kept_resumed += 1,
             Command::Vm(
                 VmCommand::BeginPair { .. }
                 | VmCommand::EndPair { .. }
@@ -245,64 +246,75 @@ impl World {
         }
     }
 
-    pub(super) fn answered(
+    pub(super) fn on_proposal_reply(
         &mut self,
-        process: Process,
+        process: ProcessId,
         id: OpId,
-        about: Option<(VmId, Ticket)>,
-        applied: pollux_state::Applied,
+        about: Option<(VmId, RequestTicket)>,
+        applied: pollux_state::AppliedEntry,
     ) {
-        if !self.nodes[process.node].linked {
+        if !self.nodes[process.node].has_quorum {
             return;
         }
         let now = self.now;
         let Some(daemon) = self.daemon(process) else { return };
-        let open = daemon.open.remove(&id);
+        let open = daemon.proposals.remove(&id);
         match about {
             Some((vm, ticket)) => {
-                if let Some(part) = self.part(process, vm) {
-                    part.shown = Some(now);
+                if let Some(actor) = self.actor(process, vm) {
+                    actor.confirmed_at = Some(now);
                 }
-                self.tell(process, vm, Event::Answered { ticket, index: applied.index, outcome: applied.outcome });
+                self.notify(
+                    process,
+                    vm,
+                    VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome },
+                );
             }
             None if open.is_some() => {
-                match applied.outcome.done() {
-                    Ok(Outcome::Incarnation(incarnation)) => self.begin_life(process, incarnation),
-                    // A late word of an earlier process came between the read and this one.
-                    Err(pollux_state::Refusal::AnotherLife { .. }) => self.ask_for_life(process),
-                    other => self.violate(format!("a daemon could not begin its life: {other:?}")),
+                match applied.outcome.into_result() {
+                    Ok(Outcome::Incarnation(incarnation)) => self.begin_incarnation(process, incarnation),
+                    // A late proposal from an earlier process landed between the read and this one.
+                    Err(pollux_state::Refusal::AnotherLife { .. }) => self.request_incarnation(process),
+                    other => self.violate(format!("a daemon could not start its incarnation: {other:?}")),
                 }
             }
             None => {}
         }
     }
 
-    pub(super) fn send_read(&mut self, process: Process, vm: VmId, ticket: Ticket) {
-        let waits = |read: &Read| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
+    pub(super) fn send_read(&mut self, process: ProcessId, vm: VmId, ticket: RequestTicket) {
+        let waits = |read: &PendingRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
         if !self.daemon(process).is_some_and(|daemon| daemon.reads.iter().any(waits)) {
             return;
         }
-        let patience = self.soon(ANSWER_MS.0, ANSWER_MS.1);
-        self.put_to(process, patience, Task::ReadRetry { vm, ticket });
-        self.note(process, vm, ticket);
-        if self.mishap(self.temper.lose) {
+        let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
+        self.schedule_task(process, timeout, DaemonTask::ReadRetry { vm, ticket });
+        self.note_request(process, vm, ticket);
+        if self.should_fail(self.profile.lose) {
             return;
         }
-        let began = Moment { real: self.now, core: self.core_time(process.node) };
-        let delay = self.soon(1, 5);
-        self.put(delay, Happening::ReadAtLeader { from: process, vm, ticket, began });
+        let began = SimInstant { real: self.now, core: self.core_time(process.node) };
+        let delay = self.random_delay(1, 5);
+        self.schedule(delay, SimEvent::ReadAtLeader { from: process, vm, ticket, began });
     }
 
-    pub(super) fn read_at_leader(&mut self, from: Process, vm: VmId, ticket: Ticket, began: Moment) {
-        if self.log.down || !self.nodes[from.node].linked || !self.answers(from.node) {
+    pub(super) fn read_at_leader(&mut self, from: ProcessId, vm: VmId, ticket: RequestTicket, began: SimInstant) {
+        if self.log.down || !self.nodes[from.node].has_quorum || !self.try_reply(from.node) {
             return;
         }
-        let (delay, index) = (self.soon(1, 5), self.log.index());
-        self.put_to(from, delay, Task::ReadReply { vm, ticket, began, index });
+        let (delay, index) = (self.random_delay(1, 5), self.log.index());
+        self.schedule_task(from, delay, DaemonTask::ReadReply { vm, ticket, began, index });
     }
 
-    pub(super) fn read_replied(&mut self, process: Process, vm: VmId, ticket: Ticket, began: Moment, index: u64) {
-        let (linked, now) = (self.nodes[process.node].linked, self.now);
+    pub(super) fn on_read_reply(
+        &mut self,
+        process: ProcessId,
+        vm: VmId,
+        ticket: RequestTicket,
+        began: SimInstant,
+        index: u64,
+    ) {
+        let (linked, now) = (self.nodes[process.node].has_quorum, self.now);
         let Some(daemon) = self.daemon(process).filter(|_| linked) else { return };
         let waiting = daemon.reads.iter_mut().find(|read| (read.vm, read.ticket, read.reached) == (vm, ticket, None));
         if let Some(read) = waiting {
@@ -311,34 +323,34 @@ impl World {
         }
     }
 
-    /// Tells cores of reads that are done and caught up with.
-    pub(super) fn finish_reads(&mut self, process: Process) {
+    /// Notifies cores of completed reads whose index has been applied.
+    pub(super) fn finish_reads(&mut self, process: ProcessId) {
         loop {
             let applied = self.nodes[process.node].applied;
             let Some(daemon) = self.daemon(process) else { return };
-            let done = |read: &Read| read.reached.is_some_and(|(_, _, index)| index <= applied);
+            let done = |read: &PendingRead| read.reached.is_some_and(|(_, _, index)| index <= applied);
             let Some(at) = daemon.reads.iter().position(done) else { return };
-            let Read { vm, ticket, reached } = daemon.reads.remove(at);
-            if self.answered_alone(process, vm, ticket) {
+            let PendingRead { vm, ticket, reached } = daemon.reads.remove(at);
+            if self.on_unpaired_reply(process, vm, ticket) {
                 continue;
             }
             let (began, took, _) = reached.expect("it is done");
-            if let Some(part) = self.part(process, vm) {
-                part.shown = part.shown.max(Some(began.real));
+            if let Some(actor) = self.actor(process, vm) {
+                actor.confirmed_at = actor.confirmed_at.max(Some(began.real));
             }
             let took_ms = u32::try_from(took).unwrap_or(u32::MAX);
-            self.tell(process, vm, Event::Confirmed { ticket, began: began.core, took_ms });
+            self.notify(process, vm, VmEvent::Confirmed { ticket, began: began.core, took_ms });
         }
     }
 
-    /// There is something to apply.
-    pub(super) fn expect_apply(&mut self, process: Process) {
+    /// Schedules an apply if the node is behind.
+    pub(super) fn schedule_apply(&mut self, process: ProcessId) {
         let node = &self.nodes[process.node];
         let behind = node.applied < self.log.index();
-        let lazy = node.lazy && !self.calm;
+        let lazy = node.lazy && !self.faults_over;
         let Some(daemon) = self.daemon(process).filter(|daemon| behind && !daemon.applying) else { return };
         daemon.applying = true;
-        let delay = if lazy { self.soon(20, 400) } else { self.soon(1, 6) };
-        self.put_to(process, delay, Task::Apply);
+        let delay = if lazy { self.random_delay(20, 400) } else { self.random_delay(1, 6) };
+        self.schedule_task(process, delay, DaemonTask::Apply);
     }
 }

@@ -1,61 +1,62 @@
-//! The one who sees everything at once: the truth of the log, every machine on every node, and the ledger of the outside
-//! client. Each check names the safety rule (docs/safety.md) that it stands for.
+//! The oracle has a global view of the log, every machine and the external client's ledger. Each check names its safety
+//! rule (docs/safety.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, OpId, Owner, VmId},
-    vm::{Desired, Phase, StopCause},
+    vm::{DesiredState, Phase, StopCause},
 };
 
 use super::{
     Time,
-    agenda::Process,
-    guest::{Frame, Machine, Snapshot, State},
+    events::ProcessId,
+    guest::{GuestFrame, GuestSnapshot, SimMachine, SimMachineState},
     milestone::Milestone,
-    world::World,
+    world::SimWorld,
 };
 
-/// The memory of the oracle.
+/// The oracle's history and counters.
 #[derive(Default)]
-pub(super) struct Oracle {
+pub(super) struct SafetyOracle {
     /// Per VM the last acknowledged count.
-    pub(super) ledger: BTreeMap<VmId, Frame>,
+    pub(super) ledger: BTreeMap<VmId, GuestFrame>,
     /// Per VM when it was last acknowledged.
     pub(super) served: BTreeMap<VmId, Time>,
-    /// Per VM the guest as it was when it was last paused for a move.
-    paused: BTreeMap<VmId, Snapshot>,
+    /// Per VM, the guest as of its last pause for a migration.
+    paused: BTreeMap<VmId, GuestSnapshot>,
     /// Per VM the copy of the owner from whom its secondary took it over last.
-    pub(super) kept: BTreeMap<VmId, Snapshot>,
-    /// Boots that were let run: never twice under one claim.
+    pub(super) kept: BTreeMap<VmId, GuestSnapshot>,
+    /// Boots that have run; never two under one claim.
     booted: BTreeSet<(VmId, u64)>,
     /// Generations under which a frame reached the client.
     acted: BTreeSet<(VmId, Generation)>,
-    /// Generations that came of a pair that protects, or does no more: the owner may act under those before until it hears of that.
-    pub(super) of_pairs: BTreeSet<(VmId, Generation)>,
-    /// The last time the guest's owner was seen with it: for how long there had been a leader by then.
+    /// Generations created by a pair starting or ceasing to protect. The owner may use the earlier ones until it learns
+    /// of these.
+    pub(super) pair_generations: BTreeSet<(VmId, Generation)>,
+    /// Total leader uptime when the owner was last seen with its guest.
     pub(super) alive: BTreeMap<VmId, Time>,
     /// VMs whose secondary lost their owner last while there was no leader.
     pub(super) leaderless: BTreeSet<VmId>,
     /// VMs that were wanted stopped since they were last claimed.
     unwanted: BTreeSet<VmId>,
-    /// Moves of which the target was sent everything: for how long there had been a leader by then.
+    /// Migrations whose target was sent everything, with the total leader uptime at that point.
     pub(super) handed: BTreeMap<OpId, Time>,
-    /// Moves that their source wanted to be off while it had its copy.
+    /// Migrations that the source aborted while it still had its copy.
     pub(super) called_off: BTreeSet<OpId>,
-    /// Moves that were given up before their target could have been heard, and how.
+    /// Migrations abandoned before the target could have responded, and by which command.
     pub(super) too_early: BTreeMap<OpId, String>,
-    /// Number of times that the last whole copy was given up, by the reason why that was right.
+    /// How often the last complete copy was given up, by permitted exception.
     pub(super) given_up: BTreeMap<&'static str, u64>,
-    pub(super) left: u64,
+    pub(super) shutdowns: u64,
     pub(super) acknowledged: u64,
     pub(super) dropped: u64,
     pub(super) fenced: u64,
-    pub(super) lost_asleep: u64,
-    pub(super) moves: u64,
+    pub(super) lost_frozen: u64,
+    pub(super) migrations: u64,
     pub(super) aborted: u64,
-    pub(super) given_back: u64,
+    pub(super) handed_back: u64,
     pub(super) taken_back: u64,
     pub(super) released_lost: u64,
     pub(super) revived: u64,
@@ -63,50 +64,50 @@ pub(super) struct Oracle {
     pub(super) regrouped: u64,
     pub(super) taken_over: u64,
     pub(super) restarted: u64,
-    pub(super) went_on: u64,
-    pub(super) in_vain: u64,
+    pub(super) kept_resumed: u64,
+    pub(super) failed_takeovers: u64,
 }
 
-impl Oracle {
-    pub(super) fn paused(&mut self, vm: VmId, guest: Snapshot) {
+impl SafetyOracle {
+    pub(super) fn paused(&mut self, vm: VmId, guest: GuestSnapshot) {
         self.paused.insert(vm, guest);
     }
 
-    pub(super) fn wished(&mut self, vm: VmId, desired: Desired) {
-        if desired != Desired::Running {
+    pub(super) fn note_desired(&mut self, vm: VmId, desired: DesiredState) {
+        if desired != DesiredState::Running {
             self.unwanted.insert(vm);
         }
     }
 
-    pub(super) fn claimed(&mut self, vm: VmId, anew: bool) {
+    pub(super) fn note_claim(&mut self, vm: VmId, restarted: bool) {
         self.unwanted.remove(&vm);
-        self.revived += u64::from(anew);
+        self.revived += u64::from(restarted);
     }
 
     /// An operator gave up what a dead target may have acknowledged.
-    pub(super) fn forgive(&mut self, vm: VmId) {
+    pub(super) fn accept_loss(&mut self, vm: VmId) {
         self.ledger.remove(&vm);
     }
 }
 
-impl World {
-    /// Holds at every instant.
+impl SimWorld {
+    /// Checks the invariants that hold at every step.
     pub(super) fn check(&mut self) {
         let mut broken = None;
         let mut alive = Vec::new();
         let mut emitters: Vec<(VmId, NodeId)> = Vec::new();
-        for (place, node) in self.nodes.iter().enumerate() {
+        for (index, node) in self.nodes.iter().enumerate() {
             let Some(daemon) = &node.daemon else { continue };
-            let clocks = self.clocks(place);
-            for (vm, part) in &daemon.parts {
-                let Some(machine) = &part.machine else { continue };
+            let clocks = self.clocks(index);
+            for (vm, actor) in &daemon.actors {
+                let Some(machine) = &actor.machine else { continue };
                 let truth = self.log.state.vms.get(vm);
-                if machine.alive() && truth.is_some_and(|vm| vm.phase.owner() == daemon.life) {
+                if machine.alive() && truth.is_some_and(|vm| vm.phase.owner() == daemon.identity) {
                     alive.push((*vm, self.log.up_ms(self.now)));
                 }
-                if machine.emits(clocks) && node.suspended_since.is_none() {
+                if machine.can_send(clocks) && node.suspended_since.is_none() {
                     let owner = truth.and_then(|vm| vm.phase.owner());
-                    if owner != daemon.life {
+                    if owner != daemon.identity {
                         broken = Some(format!("{vm} can act on {} while the log says {owner:?} (rule 1)", node.id));
                     }
                     if let Some((_, other)) = emitters.iter().find(|(other, _)| other == vm) {
@@ -114,9 +115,10 @@ impl World {
                     }
                     emitters.push((*vm, node.id));
                 }
-                let arriving = truth
-                    .is_some_and(|vm| matches!(vm.phase, Phase::Arriving { from, .. } if Some(from) == daemon.life));
-                if arriving && machine.state == State::Runs {
+                let arriving = truth.is_some_and(
+                    |vm| matches!(vm.phase, Phase::Arriving { from, .. } if Some(from) == daemon.identity),
+                );
+                if arriving && machine.state == SimMachineState::Running {
                     broken = Some(format!("the source of {vm} runs although its target won (rule 17)"));
                 }
             }
@@ -127,33 +129,35 @@ impl World {
         }
     }
 
-    /// A core lets its guest act.
-    pub(super) fn check_resume(&mut self, process: Process, vm: VmId, generation: Generation) {
+    /// Checks a core's decision to resume its guest.
+    pub(super) fn check_resume(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
         let returned = taken.is_some_and(|taken| taken.in_vain);
         let Some(daemon) = self.daemon(process) else { return };
-        let (life, leaving) = (daemon.life, daemon.leaving);
-        let Some(part) = daemon.parts.get(&vm) else { return };
-        let (doubt, shown) = (part.doubt, part.shown);
-        let copy = part.lockstep.copy.clone();
-        let Some(machine) = &part.machine else {
-            return self.violate(format!("{vm} is to act on {node}, where it has no machine"));
+        let (identity, leaving) = (daemon.identity, daemon.leaving);
+        let Some(actor) = daemon.actors.get(&vm) else { return };
+        let (doubt, shown) = (actor.stale_since, actor.confirmed_at);
+        let copy = actor.lockstep.copy.clone();
+        let Some(machine) = &actor.machine else {
+            return self.violate(format!("{vm} is resumed on {node}, where it has no machine"));
         };
         if leaving {
-            return self.violate(format!("{vm} is let act on {node} by a daemon that ends (rule 18)"));
+            return self.violate(format!("{vm} is resumed on {node} by a daemon that is exiting (rule 18)"));
         }
-        let (standby, acted, loaded, boot) = (machine.standby, machine.acted, machine.loaded, machine.boot());
+        let (standby, acted, loaded, boot) = (machine.standby, machine.has_run, machine.loaded, machine.boot());
         let guest = machine.guest.clone();
-        // No read excludes a takeover. The guest is then one that has run on since, with its output held (rule 10).
-        let was_its = taken.is_some_and(|taken| Some(taken.from) == life)
+        // No read can rule out a concurrent takeover. The guest then runs on with its output held (rule 10).
+        let was_its = taken.is_some_and(|taken| Some(taken.from) == identity)
             && truth.is_some_and(|(_, now)| now == generation.next());
-        if truth != Some((life, generation)) && !(was_its && machine.hold.is_some()) {
-            self.violate(format!("{vm} is let act on {node} at {generation} while the log says {truth:?} (rule 2)"));
+        if truth != Some((identity, generation)) && !(was_its && machine.hold.is_some()) {
+            self.violate(format!(
+                "{vm} is resumed on {node} at {generation}, but the committed state is {truth:?} (rule 2)"
+            ));
         }
         if shown.is_none_or(|shown| shown < doubt) {
-            self.violate(format!("{vm} is let act on {node} though nothing was read since {doubt} (rule 3)"));
+            self.violate(format!("{vm} is resumed on {node} without a read since {doubt} (rule 3)"));
         }
         if acted {
             return;
@@ -161,90 +165,93 @@ impl World {
         if standby {
             let as_kept = returned && self.oracle.kept.get(&vm) == Some(&guest);
             let as_it_was = copy.as_ref().or(self.oracle.paused.get(&vm)) == Some(&guest);
-            let whole = loaded && guest.device == guest.digest() && (as_it_was || as_kept);
-            if !whole {
-                self.violate(format!("{vm} goes on at {node} with other memory or device state than it had (rule 17)"));
+            let complete = loaded && guest.device == guest.digest() && (as_it_was || as_kept);
+            if !complete {
+                self.violate(format!("{vm} resumes on {node} with other memory or device state than it had (rule 17)"));
             }
         } else if !self.oracle.booted.insert((vm, boot)) {
             self.violate(format!("{vm} is booted a second time under one claim (rule 17)"));
         }
     }
 
-    /// A core ends a machine.
-    pub(super) fn check_discard(&mut self, process: Process, vm: VmId) {
+    /// Checks a core's decision to discard a machine.
+    pub(super) fn check_discard(&mut self, process: ProcessId, vm: VmId) {
         self.check_last_copy(process, vm);
         let phase = self.log.state.vms.get(&vm).map(|vm| vm.phase.clone());
         let Some(daemon) = self.daemon(process) else { return };
-        let life = daemon.life;
-        let machine = daemon.parts.get(&vm).and_then(|part| part.machine.as_ref());
-        let Some(machine) = machine.filter(|machine| machine.alive() && machine.acted) else { return };
-        let off = machine.state == State::Off;
+        let identity = daemon.identity;
+        let machine = daemon.actors.get(&vm).and_then(|actor| actor.machine.as_ref());
+        let Some(machine) = machine.filter(|machine| machine.alive() && machine.has_run) else { return };
+        let off = machine.state == SimMachineState::Off;
         let Some(phase) = phase else { return };
-        if phase.owner() == life {
-            self.violate(format!("{vm} is ended on its owner {life:?} (off: {off}) before the log agreed (rule 1)"));
+        if phase.owner() == identity {
+            self.violate(format!("{vm} is killed on its owner {identity:?} (off: {off}) before the commit (rule 1)"));
         }
-        if matches!(phase, Phase::Arriving { from, .. } if Some(from) == life) {
+        if matches!(phase, Phase::Arriving { from, .. } if Some(from) == identity) {
             self.violate(format!("the source of {vm} gives up its copy before the target runs it (rule 17)"));
         }
     }
 
-    /// A VM was given up in the log: is it true, what is said of why?
-    pub(super) fn released(&mut self, before: &ClusterState, vm: VmId, by: NodeId, cause: &StopCause) {
+    /// Checks that the stated cause of a release is true.
+    pub(super) fn check_release(&mut self, before: &ClusterState, vm: VmId, by: NodeId, cause: &StopCause) {
         let owner = before.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let Some(owner) = owner else { return };
-        let host = &self.nodes[self.node_of(owner.node)];
-        let daemon = host.daemon.as_ref().filter(|daemon| daemon.life == Some(owner));
-        let machine: Option<&Machine> = daemon.and_then(|daemon| daemon.parts.get(&vm)?.machine.as_ref());
-        let runs = machine.is_some_and(|machine| matches!(machine.state, State::Runs | State::Still) && machine.acted);
+        let host = &self.nodes[self.node_index(owner.node)];
+        let daemon = host.daemon.as_ref().filter(|daemon| daemon.identity == Some(owner));
+        let machine: Option<&SimMachine> = daemon.and_then(|daemon| daemon.actors.get(&vm)?.machine.as_ref());
+        let runs = machine.is_some_and(|machine| {
+            matches!(machine.state, SimMachineState::Running | SimMachineState::Paused) && machine.has_run
+        });
         let current = before.nodes.get(&by).map(|node| node.incarnation);
-        let false_word = match cause {
+        let is_false = match cause {
             StopCause::DaemonEnded => owner.node != by || current <= Some(owner.incarnation),
             StopCause::Operator => !self.oracle.unwanted.contains(&vm),
             StopCause::GuestPowerOff | StopCause::QemuEnded(_) | StopCause::StartFailed(_) => runs,
             StopCause::New | StopCause::HostLost(_) => true,
         };
-        if false_word {
+        if is_false {
             self.violate(format!("{vm} was given up by {by} because of {cause:?}, which is not true (rule 1)"));
         }
     }
 
-    /// A target gave a VM back, or a secondary that had taken it over: its guest must not have acted there, for the other copy is
-    /// older.
-    pub(super) fn given_back(&mut self, before: &ClusterState, vm: VmId) {
+    /// Checks that a guest handed back by a target or secondary never acted there, since the other copy is older.
+    pub(super) fn check_hand_back(&mut self, before: &ClusterState, vm: VmId) {
         let before = before.vms.get(&vm);
         if before.is_some_and(|vm| vm.taken.is_some()) {
-            self.oracle.in_vain += 1;
+            self.oracle.failed_takeovers += 1;
             self.milestones.reach(Milestone::TookOverInVain);
         } else {
-            self.oracle.given_back += 1;
+            self.oracle.handed_back += 1;
         }
         let generation = before.map(|vm| vm.generation);
         if generation.is_some_and(|generation| self.oracle.acted.contains(&(vm, generation))) {
-            self.violate(format!("{vm} was given back by a target at which its guest had acted (rule 17)"));
+            self.violate(format!("{vm} was handed back by a target at which its guest had acted (rule 17)"));
         }
     }
 
     /// An announcement leaves a gate.
-    pub(super) fn announced(&mut self, process: Process, vm: VmId) {
+    pub(super) fn check_announcement(&mut self, process: ProcessId, vm: VmId) {
         let owner = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let clocks = self.clocks(process.node);
         let Some(daemon) = self.daemon(process) else { return };
         // It leaves as any frame does.
-        let machine = daemon.parts.get(&vm).and_then(|part| part.machine.as_ref());
-        if daemon.life != owner && machine.is_some_and(|machine| machine.fence.passes(clocks)) {
+        let machine = daemon.actors.get(&vm).and_then(|actor| actor.machine.as_ref());
+        if daemon.identity != owner && machine.is_some_and(|machine| machine.fence.is_open(clocks)) {
             self.violate(format!("{vm} is announced where it is not: the log says {owner:?} (rule 1)"));
         }
     }
 
     /// A frame passed a gate and reaches the client.
-    pub(super) fn emitted(&mut self, vm: VmId, by: Owner, generation: Generation, frame: Frame) {
+    pub(super) fn check_frame(&mut self, vm: VmId, by: Owner, generation: Generation, frame: GuestFrame) {
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let since = |now: Generation| (generation.0 + 1..=now.0).map(|it| (vm, Generation(it)));
         let by_itself = truth.is_some_and(|(owner, now)| {
-            owner == Some(by) && now > generation && since(now).all(|it| self.oracle.of_pairs.contains(&it))
+            owner == Some(by) && now > generation && since(now).all(|it| self.oracle.pair_generations.contains(&it))
         });
         if truth != Some((Some(by), generation)) && !by_itself {
-            self.violate(format!("{by} let a frame of {vm} out at {generation} while the log says {truth:?} (rule 1)"));
+            self.violate(format!(
+                "{by} sent a frame of {vm} at {generation}, but the committed state is {truth:?} (rule 1)"
+            ));
         }
         if let Some(last) = self.oracle.ledger.get(&vm)
             && (frame.boot, frame.counter) <= (last.boot, last.counter)

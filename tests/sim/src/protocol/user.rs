@@ -1,45 +1,45 @@
-//! Users: each works through some node, and believes what that node's copy of the state says.
+//! Simulated users. Each works through one node and trusts its copy of the state.
 
 use pollux_state::{
     Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId},
-    operation::MoveWishes,
-    vm::{Desired, Phase, Protection, Terms, Vm, VmSpec},
+    operation::MigrationOptions,
+    vm::{DesiredState, LockstepPolicy, Phase, Protection, Vm, VmSpec},
 };
 
 use crate::small_vm;
 
 use super::{
-    Control,
-    agenda::Happening,
+    NegativeControl,
+    events::SimEvent,
     fence::{FENCE_MS, LOST_AFTER_MS},
-    world::{NODES, Node, VMS, World},
+    world::{NODES, SimHost, SimWorld, VMS},
 };
 
 /// Share of the users who are operators that look for VMs of dead hosts, out of a thousand.
 const RELEASE_PERMILLE: u64 = 80;
-/// Share of those who look after a host that has been silent for long, while there is one, out of a thousand.
-const WORRY_PERMILLE: u64 = 300;
+/// Share of users who deal with a long-unresponsive host, if there is one.
+const DECLARE_LOST_PERMILLE: u64 = 300;
 
-impl World {
-    /// One deed now, and the next is set.
-    pub(super) fn user(&mut self) {
-        if self.calm {
+impl SimWorld {
+    /// Performs one action and schedules the next.
+    pub(super) fn user_action(&mut self) {
+        if self.faults_over {
             return;
         }
-        let pause = self.soon(10, self.temper.user_ms);
-        self.put(pause, Happening::User);
+        let pause = self.random_delay(10, self.profile.user_ms);
+        self.schedule(pause, SimEvent::User);
         let node = self.rng.index(NODES);
         if self.nodes[node].daemon.is_none() {
             return;
         }
         let vms: Vec<Vm> = self.nodes[node].state.vms.values().cloned().collect();
         if vms.len() < VMS {
-            let home = self.some_node();
+            let home = self.pick_node();
             return self.create_vm(node, home);
         }
-        if let Some(vm) = self.vm_of_a_sleeper()
-            && self.rng.chance(WORRY_PERMILLE)
+        if let Some(vm) = self.vm_on_frozen_host()
+            && self.rng.chance(DECLARE_LOST_PERMILLE)
         {
             return if matches!(vm.phase, Phase::Arriving { .. }) {
                 self.take_back(&vm)
@@ -48,44 +48,44 @@ impl World {
             };
         }
         let vm = &vms[self.rng.index(vms.len())];
-        let is_bare = self.temper.regroups && vm.protection != Protection::Lockstep;
-        let waits = self.temper.regroups && vm.desired == Desired::Running && !vm.has_heir();
-        if waits && !is_bare && self.rng.chance(900) {
+        let lacks_lockstep = self.profile.regroups && vm.protection != Protection::Lockstep;
+        let waits = self.profile.regroups && vm.desired == DesiredState::Running && !vm.has_synced_secondary();
+        if waits && !lacks_lockstep && self.rng.chance(900) {
             return;
         }
-        if is_bare || (!self.temper.regroups && self.rng.chance(self.temper.protect)) {
-            let protection = if is_bare { Protection::Lockstep } else { self.protection() };
+        if lacks_lockstep || (!self.profile.regroups && self.rng.chance(self.profile.protect)) {
+            let protection = if lacks_lockstep { Protection::Lockstep } else { self.pick_protection() };
             return self.send_as_user(
                 node,
-                Command::Vm(VmCommand::Protect { vm: vm.id, protection, terms: Terms::default() }),
+                Command::Vm(VmCommand::Protect { vm: vm.id, protection, terms: LockstepPolicy::default() }),
             );
         }
         if self.rng.chance(RELEASE_PERMILLE) {
             return self.release_lost(vm.id);
         }
-        if let Some(command) = self.wish(vm) {
+        if let Some(command) = self.pick_command(vm) {
             self.send_as_user(node, command);
         }
     }
 
-    pub(super) fn some_node(&mut self) -> NodeId {
+    pub(super) fn pick_node(&mut self) -> NodeId {
         let node = self.rng.index(NODES);
         self.nodes[node].id
     }
 
-    fn wish(&mut self, vm: &Vm) -> Option<Command> {
-        let wish = |desired, home| Some(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired, home }));
-        match (&vm.shown_phase(), self.rng.below(100)) {
+    fn pick_command(&mut self, vm: &Vm) -> Option<Command> {
+        let set_desired = |desired, home| Some(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired, home }));
+        match (&vm.display_phase(), self.rng.below(100)) {
             (Phase::Running { .. }, 0..75) => {
-                let blackout_ms_max = u32::try_from(self.soon(50, 400)).unwrap_or(u32::MAX);
+                let blackout_ms_max = u32::try_from(self.random_delay(50, 400)).unwrap_or(u32::MAX);
                 let (throttle, warm) = (self.rng.chance(300), self.rng.chance(150));
-                let wishes = MoveWishes { blackout_ms_max, bandwidth: None, throttle, warm };
-                let to = self.some_node();
+                let options = MigrationOptions { blackout_ms_max, bandwidth: None, throttle, warm };
+                let to = self.pick_node();
                 Some(Command::Vm(VmCommand::BeginMove {
                     vm: vm.id,
                     expect: vm.generation,
                     to,
-                    wishes,
+                    wishes: options,
                     along: Vec::new(),
                 }))
             }
@@ -95,12 +95,12 @@ impl World {
                 None
             }
             (Phase::Stopped { .. }, 0..60) => {
-                let home = self.some_node();
-                wish(Desired::Running, Some(home).filter(|_| self.rng.chance(500)))
+                let home = self.pick_node();
+                set_desired(DesiredState::Running, Some(home).filter(|_| self.rng.chance(500)))
             }
             (Phase::Stopped { .. }, 60..65) => Some(Command::Vm(VmCommand::DeleteVm { vm: vm.id })),
-            (_, 75..85) => wish(Desired::Stopped { force: self.rng.chance(500) }, None),
-            (_, 85..95) => wish(Desired::Running, None),
+            (_, 75..85) => set_desired(DesiredState::Stopped { force: self.rng.chance(500) }, None),
+            (_, 85..95) => set_desired(DesiredState::Running, None),
             (Phase::Running { .. }, 95..) => {
                 let force = self.rng.chance(500);
                 Some(VmCommand::Reboot { vm: vm.id, force }.into())
@@ -109,43 +109,43 @@ impl World {
         }
     }
 
-    /// A user has had enough of a move.
-    pub(super) fn cancel_move(&mut self, node: usize, vm: VmId) {
-        if let Some((op, ..)) = self.log.state.vms.get(&vm).and_then(|vm| vm.shown_phase().moving()) {
+    /// A user cancels a migration.
+    pub(super) fn cancel_migration(&mut self, node: usize, vm: VmId) {
+        if let Some((op, ..)) = self.log.state.vms.get(&vm).and_then(|vm| vm.display_phase().migration()) {
             self.send_as_user(node, Command::Cancel { op });
         }
     }
 
-    /// True if an operator may declare a host lost: its daemon is dead, and stays dead until the log has it; or the host was
-    /// silent for so long that none of its guests is heard any more, dead or not.
+    /// True if an operator may declare a host lost: its daemon is dead and stays so until the commit, or it has been
+    /// unresponsive long enough for all its guests to be fenced.
     fn is_lost(&mut self, node: usize) -> bool {
         let control = self.settings.control;
         let host = &self.nodes[node];
-        let out_of_reach = !host.linked && control == Some(Control::CarelessOperator);
-        let patience = if control == Some(Control::HastyOperator) { FENCE_MS / 2 } else { LOST_AFTER_MS };
+        let out_of_reach = !host.has_quorum && control == Some(NegativeControl::CarelessOperator);
+        let timeout = if control == Some(NegativeControl::HastyOperator) { FENCE_MS / 2 } else { LOST_AFTER_MS };
         let Some(daemon) = &host.daemon else { return true };
-        let asleep = daemon.stopped.is_some_and(|since| self.now - since >= patience);
-        self.oracle.lost_asleep += u64::from(asleep && !self.log.down);
-        asleep || out_of_reach
+        let frozen = daemon.stopped.is_some_and(|since| self.now - since >= timeout);
+        self.oracle.lost_frozen += u64::from(frozen && !self.log.down);
+        frozen || out_of_reach
     }
 
-    /// One that a host has the right to run which has been silent for so long that it may be given up.
-    fn vm_of_a_sleeper(&mut self) -> Option<Vm> {
-        let asleep = |node: &Node| {
+    /// Picks a VM whose owner has been frozen long enough to be declared lost.
+    fn vm_on_frozen_host(&mut self) -> Option<Vm> {
+        let frozen = |node: &SimHost| {
             let stopped = node.daemon.as_ref().and_then(|daemon| daemon.stopped);
             stopped.is_some_and(|since| self.now - since >= LOST_AFTER_MS)
         };
-        let owned = |vm: &&Vm| vm.phase.owner().is_some_and(|owner| asleep(&self.nodes[self.node_of(owner.node)]));
+        let owned = |vm: &&Vm| vm.phase.owner().is_some_and(|owner| frozen(&self.nodes[self.node_index(owner.node)]));
         let vms: Vec<&Vm> = self.log.state.vms.values().filter(owned).collect();
         if vms.is_empty() { None } else { Some(vms[self.rng.index(vms.len())].clone()) }
     }
 
-    /// An operator goes and looks at the target.
+    /// An operator takes a migration back if its target is lost.
     fn take_back(&mut self, vm: &Vm) {
         let Some(Phase::Arriving { to, .. }) = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone()) else {
             return;
         };
-        if !self.is_lost(self.node_of(to.node)) || self.log.down {
+        if !self.is_lost(self.node_index(to.node)) || self.log.down {
             return;
         }
         let expect = self.log.state.vms[&vm.id].generation;
@@ -154,11 +154,11 @@ impl World {
         self.append(proposal);
     }
 
-    /// The same operator looks at the owner of a VM, wherever it is in its life.
+    /// An operator releases a VM, in any phase, if its owner is lost.
     fn release_lost(&mut self, vm: VmId) {
         let Some(known) = self.log.state.vms.get(&vm) else { return };
         let (expect, Some(owner)) = (known.generation, known.phase.owner()) else { return };
-        if !self.is_lost(self.node_of(owner.node)) || self.log.down {
+        if !self.is_lost(self.node_index(owner.node)) || self.log.down {
             return;
         }
         let command = Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: "joan".into() });
@@ -169,7 +169,7 @@ impl World {
     pub(super) fn send_as_user(&mut self, node: usize, command: Command) {
         let proposal = self.user_proposal(node, command);
         let delay = self.leader_delay();
-        self.put(delay, Happening::Append { proposal, sender: node, from: None });
+        self.schedule(delay, SimEvent::Append { proposal, sender: node, from: None });
     }
 
     pub(super) fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
@@ -180,6 +180,6 @@ impl World {
         self.created += 1;
         let autostart = self.rng.chance(700);
         let spec = VmSpec { autostart, ..small_vm(format!("vm-{}", self.created)) };
-        self.send_as_user(node, Command::CreateVm { spec, home, desired: Desired::Running });
+        self.send_as_user(node, Command::CreateVm { spec, home, desired: DesiredState::Running });
     }
 }

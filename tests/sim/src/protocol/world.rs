@@ -1,4 +1,4 @@
-//! Everything there is, and how time passes.
+//! The state and event loop of the protocol simulation.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -9,45 +9,45 @@ use pollux_state::{
     ClusterState, Command,
     id::{Generation, NodeId, OpId, Owner, VmId},
 };
-use pollux_vm::{Ticket, VmCore};
+use pollux_vm::{RequestTicket, VmCore};
 
 use super::{
-    Settings, Time,
-    agenda::{Agenda, Happening, Moment, Process, Task},
-    fault::{Kind, Temper},
-    guest::Machine,
-    keeping::Left,
-    link::Session,
-    lockstep::Lockstep,
-    log::Log,
+    SimSettings, Time,
+    events::{DaemonTask, ProcessId, SimEvent, SimEventQueue, SimInstant},
+    fault::{FaultProfile, ProtocolFaultKind},
+    guest::SimMachine,
+    kept_guests::SimKeptGuest,
+    link::SimSession,
+    lockstep::SimPairState,
+    log::SimLog,
     milestone::Milestone,
-    oracle::Oracle,
+    oracle::SafetyOracle,
 };
-use crate::{Faults, Milestones, Rng, trace::Trace};
+use crate::{FaultCounts, MilestoneCounts, Rng, trace::RunTrace};
 
 /// Nodes of the cluster.
 pub(super) const NODES: usize = 3;
 /// VMs there are at first, and again after one was deleted.
 pub(super) const VMS: usize = 4;
 
-/// See the module.
-pub(super) struct World {
-    pub(super) settings: Settings,
+/// All simulated state.
+pub(super) struct SimWorld {
+    pub(super) settings: SimSettings,
     pub(super) now: Time,
     pub(super) rng: Rng,
-    pub(super) agenda: Agenda,
-    pub(super) trace: Trace,
-    pub(super) temper: Temper,
-    pub(super) log: Log,
-    pub(super) nodes: Vec<Node>,
-    pub(super) sessions: BTreeMap<u64, Session>,
+    pub(super) queue: SimEventQueue,
+    pub(super) trace: RunTrace,
+    pub(super) profile: FaultProfile,
+    pub(super) log: SimLog,
+    pub(super) nodes: Vec<SimHost>,
+    pub(super) sessions: BTreeMap<u64, SimSession>,
     /// `cut[a][b]`: nothing gets from node a to node b.
     pub(super) cut: [[bool; NODES]; NODES],
-    pub(super) oracle: Oracle,
-    pub(super) faults: Faults<Kind>,
-    pub(super) milestones: Milestones<Milestone>,
+    pub(super) oracle: SafetyOracle,
+    pub(super) faults: FaultCounts<ProtocolFaultKind>,
+    pub(super) milestones: MilestoneCounts<Milestone>,
     /// Faults are over.
-    pub(super) calm: bool,
+    pub(super) faults_over: bool,
     /// The first rule that was seen broken.
     pub(super) violation: Option<String>,
     pub(super) created: u64,
@@ -57,31 +57,31 @@ pub(super) struct World {
 }
 
 /// A host.
-pub(super) struct Node {
+pub(super) struct SimHost {
     pub(super) id: NodeId,
-    pub(super) daemon: Option<Daemon>,
+    pub(super) daemon: Option<SimDaemon>,
     /// Its copy of the state, as of `applied`.
     pub(super) state: ClusterState,
     pub(super) applied: u64,
     /// For how long it was suspended, up to the last time that it woke.
     pub(super) suspended: Time,
-    /// It is suspended: its daemon and its guests stand still, and so do its kernel's timers.
+    /// While suspended, its daemon, guests and kernel timers are frozen.
     pub(super) suspended_since: Option<Time>,
     /// Reaches the quorum.
-    pub(super) linked: bool,
+    pub(super) has_quorum: bool,
     /// Applies what was committed long after the others.
     pub(super) lazy: bool,
     /// Rises with each start of the host.
     pub(super) boot: u64,
-    /// On its disk: the last move it was the target of.
-    pub(super) records: BTreeMap<VmId, Record>,
-    /// In its memory and on its disk: guests that a daemon left to the next.
-    pub(super) left: BTreeMap<VmId, Left>,
+    /// On disk: the last migration it was the target of.
+    pub(super) records: BTreeMap<VmId, RunRecord>,
+    /// In memory and on disk: guests kept for the next daemon.
+    pub(super) kept: BTreeMap<VmId, SimKeptGuest>,
 }
 
-/// A target's record of a move on its disk.
+/// A target's on-disk record of a migration.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Record {
+pub(super) struct RunRecord {
     pub(super) op: OpId,
     /// The guest may have acted.
     pub(super) committed_to_run: bool,
@@ -89,53 +89,53 @@ pub(super) struct Record {
     pub(super) by: u64,
     /// The host's boot at which it did.
     pub(super) boot: u64,
-    /// That process ended in order: what it had to say of the move, the log had taken.
-    pub(super) in_order: bool,
+    /// That process exited gracefully, after its report on the migration was committed.
+    pub(super) clean_exit: bool,
 }
 
 /// A process of a daemon. Its QEMUs die with it.
-pub(super) struct Daemon {
+pub(super) struct SimDaemon {
     pub(super) serial: u64,
-    /// By SIGSTOP, or with its host, since then.
+    /// When it was frozen, by SIGSTOP or a host suspend.
     pub(super) stopped: Option<Time>,
-    /// It ends once its guests stand still for the next one.
+    /// It exits once its guests are paused and kept.
     pub(super) keeping: bool,
-    /// It ends in order, once the log has taken what only this life can say.
+    /// It exits gracefully once its final reports are committed.
     pub(super) leaving: bool,
-    /// The log did not take that in time: its guests in lockstep are for the next one, too.
+    /// Those were not committed in time, so its lockstep guests are kept too.
     pub(super) stranded: bool,
-    /// Tasks that wait for it to go on.
-    pub(super) backlog: VecDeque<Task>,
-    /// The life it was given.
-    pub(super) life: Option<Owner>,
+    /// Tasks deferred until it resumes.
+    pub(super) backlog: VecDeque<DaemonTask>,
+    /// Its node and incarnation, once committed.
+    pub(super) identity: Option<Owner>,
     pub(super) applying: bool,
-    pub(super) parts: BTreeMap<VmId, Part>,
+    pub(super) actors: BTreeMap<VmId, SimActor>,
     /// Proposals without an answer.
-    pub(super) open: BTreeMap<OpId, Open>,
-    pub(super) reads: Vec<Read>,
-    /// Sessions whose target has not made up its mind.
+    pub(super) proposals: BTreeMap<OpId, PendingProposal>,
+    pub(super) reads: Vec<PendingRead>,
+    /// Incoming sessions not yet admitted or refused.
     pub(super) greetings: Vec<u64>,
 }
 
 /// A proposal that is repeated until it is answered or withdrawn.
-pub(super) struct Open {
-    pub(super) about: Option<(VmId, Ticket)>,
+pub(super) struct PendingProposal {
+    pub(super) about: Option<(VmId, RequestTicket)>,
     pub(super) at: Time,
     pub(super) command: Command,
 }
 
 /// A read of the log that is repeated until it succeeds.
-pub(super) struct Read {
+pub(super) struct PendingRead {
     pub(super) vm: VmId,
-    pub(super) ticket: Ticket,
+    pub(super) ticket: RequestTicket,
     /// The beginning of the attempt that succeeded, the time that it took, and how far the log must be applied.
-    pub(super) reached: Option<(Moment, Time, u64)>,
+    pub(super) reached: Option<(SimInstant, Time, u64)>,
 }
 
 /// A VM on a node: the core, and what the shell keeps for it.
-pub(super) struct Part {
+pub(super) struct SimActor {
     pub(super) core: VmCore,
-    pub(super) machine: Option<Machine>,
+    pub(super) machine: Option<SimMachine>,
     pub(super) session: Option<u64>,
     pub(super) admitted: Option<(OpId, Owner, Generation)>,
     /// Source: pages of the next round.
@@ -143,101 +143,101 @@ pub(super) struct Part {
     /// Target: the device state that arrived.
     pub(super) device: Option<u64>,
     /// Time at which it last became doubtful that the core's view is current.
-    pub(super) doubt: Time,
+    pub(super) stale_since: Time,
     /// Beginning of the newest read or answer of the log on which the core relies.
-    pub(super) shown: Option<Time>,
+    pub(super) confirmed_at: Option<Time>,
     pub(super) tick: Option<Time>,
-    /// The task that tells the fence that the guest may still act.
+    /// The current fence renewal loop.
     pub(super) renewal: Option<u64>,
-    pub(super) lockstep: Lockstep,
-    pub(super) regroup: super::regroup::Regroup,
-    /// Its machine was made of what an earlier daemon left.
-    pub(super) taken_up: bool,
-    /// Its daemon ends, and had to wait for the log's word about it.
-    pub(super) owed: bool,
+    pub(super) lockstep: SimPairState,
+    pub(super) regroup: super::succession::SimSuccession,
+    /// Its machine was restored from a kept guest.
+    pub(super) restored: bool,
+    /// Its exiting daemon had to wait for a commit about it.
+    pub(super) report_pending: bool,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, settings: Settings) -> Self {
+impl SimWorld {
+    pub(super) fn new(seed: u64, settings: SimSettings) -> Self {
         let mut rng = Rng::new(seed);
-        let temper = Temper::draw(&mut rng, seed, settings.control);
-        let node = |number: usize| Node {
+        let profile = FaultProfile::draw(&mut rng, seed, settings.control);
+        let node = |number: usize| SimHost {
             id: NodeId(number as u64 + 1),
             daemon: None,
             state: ClusterState::default(),
             applied: 0,
             suspended: 0,
             suspended_since: None,
-            linked: true,
+            has_quorum: true,
             lazy: false,
             boot: 0,
             records: BTreeMap::new(),
-            left: BTreeMap::new(),
+            kept: BTreeMap::new(),
         };
         Self {
             now: 1,
-            agenda: Agenda::new(),
-            trace: Trace::new(settings.print),
-            log: Log::default(),
+            queue: SimEventQueue::new(),
+            trace: RunTrace::new(settings.print),
+            log: SimLog::default(),
             nodes: (0..NODES).map(node).collect(),
             sessions: BTreeMap::new(),
             cut: [[false; NODES]; NODES],
-            oracle: Oracle::default(),
-            faults: Faults::default(),
-            milestones: Milestones::default(),
-            calm: false,
+            oracle: SafetyOracle::default(),
+            faults: FaultCounts::default(),
+            milestones: MilestoneCounts::default(),
+            faults_over: false,
             violation: None,
             created: 0,
             version: 0,
             serials: 0,
             settings,
             rng,
-            temper,
+            profile,
         }
     }
 
-    /// Lets the next thing happen.
+    /// Processes the next event.
     pub(super) fn step(&mut self) {
-        let (at, what) = self.agenda.next().expect("guests are asked to count for ever");
+        let (at, what) = self.queue.pop().expect("guest traffic keeps the queue non-empty");
         self.now = self.now.max(at);
         match what {
-            Happening::Append { proposal, sender, from } => self.append_arrives(proposal, sender, from),
-            Happening::ReadAtLeader { from, vm, ticket, began } => self.read_at_leader(from, vm, ticket, began),
-            Happening::To(process, task) => self.pass_on(process, task),
-            Happening::Traffic(vm) => self.traffic(vm),
-            Happening::User => self.user(),
-            Happening::Pairs => self.look_after_pairs(),
-            Happening::LeaseAtLeader { from, vm, generation, ticket } => {
+            SimEvent::Append { proposal, sender, from } => self.append_arrives(proposal, sender, from),
+            SimEvent::ReadAtLeader { from, vm, ticket, began } => self.read_at_leader(from, vm, ticket, began),
+            SimEvent::To(process, task) => self.dispatch(process, task),
+            SimEvent::Traffic(vm) => self.traffic(vm),
+            SimEvent::User => self.user_action(),
+            SimEvent::CheckPairs => self.assign_secondaries(),
+            SimEvent::LeaseAtLeader { from, vm, generation, ticket } => {
                 self.lease_at_leader(from, vm, generation, ticket);
             }
-            Happening::Lost => self.look_after_lost(),
-            Happening::Restart(restart) => self.restart(restart),
-            Happening::Fault => self.fault(),
-            Happening::Trouble(vm, node) => self.trouble(vm, node),
-            Happening::Heal(healing) => self.heal(healing),
+            SimEvent::CheckLostHosts => self.check_lost_hosts(),
+            SimEvent::Restart(restart) => self.restart(restart),
+            SimEvent::Fault => self.fault(),
+            SimEvent::TargetedFault(vm, node) => self.inject_targeted(vm, node),
+            SimEvent::Heal(recovery) => self.heal(recovery),
         }
         self.end_daemons_with_kept_guests();
-        self.let_leave();
+        self.advance_shutdowns();
         self.check();
     }
 
-    pub(super) fn put(&mut self, delay: Time, what: Happening) {
+    pub(super) fn schedule(&mut self, delay: Time, what: SimEvent) {
         let tie = self.rng.bits();
-        self.agenda.put(self.now + delay, tie, what);
+        self.queue.push(self.now + delay, tie, what);
     }
 
-    pub(super) fn put_to(&mut self, process: Process, delay: Time, task: Task) {
-        self.put(delay, Happening::To(process, task));
+    pub(super) fn schedule_task(&mut self, process: ProcessId, delay: Time, task: DaemonTask) {
+        self.schedule(delay, SimEvent::To(process, task));
     }
 
     /// A delay between these, in milliseconds.
-    pub(super) fn soon(&mut self, least: Time, most: Time) -> Time {
-        self.rng.between(least, most)
+    pub(super) fn random_delay(&mut self, min: Time, max: Time) -> Time {
+        self.rng.between(min, max)
     }
 
-    /// Something goes wrong, which it does no more once the world is calm.
-    pub(super) fn mishap(&mut self, permille: u64) -> bool {
-        !self.calm && self.rng.chance(permille)
+    /// Decides randomly whether something fails. Never true after faults end.
+    pub(super) fn should_fail(&mut self, permille: u64) -> bool {
+        !self.faults_over && self.rng.chance(permille)
     }
 
     pub(super) fn serial(&mut self) -> u64 {
@@ -245,7 +245,7 @@ impl World {
         self.serials
     }
 
-    pub(super) fn say(&mut self, text: fmt::Arguments<'_>) {
+    pub(super) fn trace_line(&mut self, text: fmt::Arguments<'_>) {
         self.trace.line(self.now, text);
     }
 
@@ -254,25 +254,25 @@ impl World {
         self.violation.get_or_insert(what);
     }
 
-    pub(super) fn daemon(&mut self, process: Process) -> Option<&mut Daemon> {
+    pub(super) fn daemon(&mut self, process: ProcessId) -> Option<&mut SimDaemon> {
         self.nodes[process.node].daemon.as_mut().filter(|daemon| daemon.serial == process.serial)
     }
 
-    pub(super) fn part(&mut self, process: Process, vm: VmId) -> Option<&mut Part> {
-        self.daemon(process)?.parts.get_mut(&vm)
+    pub(super) fn actor(&mut self, process: ProcessId, vm: VmId) -> Option<&mut SimActor> {
+        self.daemon(process)?.actors.get_mut(&vm)
     }
 
-    pub(super) fn machine(&mut self, process: Process, vm: VmId) -> Option<&mut Machine> {
-        self.part(process, vm)?.machine.as_mut()
+    pub(super) fn machine(&mut self, process: ProcessId, vm: VmId) -> Option<&mut SimMachine> {
+        self.actor(process, vm)?.machine.as_mut()
     }
 
     /// The live processes.
-    pub(super) fn processes(&self) -> Vec<Process> {
-        let process = |(node, host): (usize, &Node)| Some(Process { node, serial: host.daemon.as_ref()?.serial });
+    pub(super) fn processes(&self) -> Vec<ProcessId> {
+        let process = |(node, host): (usize, &SimHost)| Some(ProcessId { node, serial: host.daemon.as_ref()?.serial });
         self.nodes.iter().enumerate().filter_map(process).collect()
     }
 
-    pub(super) fn node_of(&self, id: NodeId) -> usize {
+    pub(super) fn node_index(&self, id: NodeId) -> usize {
         self.nodes.iter().position(|node| node.id == id).expect("the cluster keeps its nodes")
     }
 }

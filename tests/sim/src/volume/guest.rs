@@ -1,22 +1,23 @@
-//! A guest: it writes, reads and flushes, several at once, often in the same places; what fails is parked and asked again.
+//! The guest model issues concurrent, often overlapping writes, reads and flushes. Failed requests are parked and
+//! retried.
 
 use std::{collections::BTreeMap, ops::Range};
 
-use pollux_mirror::{Answer, Change, EXTENT_BYTES, Event, Kind, Request, RequestId};
+use pollux_mirror::{EXTENT_BYTES, GuestRequest, MirrorEvent, RequestId, RequestKind, RequestResult, WriteKind};
 
 use super::{
     EXTENTS, Time, UNIT_BYTES,
     host::HOLD_MS,
-    oracle::Stamp,
+    oracle::WriteStamp,
     store::units,
-    world::{Happening, World},
+    world::{SimEvent, SimWorld},
 };
 
 /// Requests at once.
 const REQUESTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Guest {
+pub(super) struct SimGuest {
     pub(super) open: BTreeMap<RequestId, Open>,
     last: u64,
     pub(super) acknowledged: u64,
@@ -26,60 +27,60 @@ pub(super) struct Guest {
 /// A request of the guest.
 #[derive(Debug, Clone)]
 pub(super) struct Open {
-    pub(super) kind: Kind,
+    pub(super) kind: RequestKind,
     pub(super) range: Range<u64>,
-    pub(super) stamp: Stamp,
+    pub(super) stamp: WriteStamp,
     /// Time of the request, by the oracle.
-    asked: u64,
+    issued_at: u64,
     /// The mirror that was asked, and when.
     host: u64,
     since: Time,
-    /// It failed, and will be asked again.
+    /// It failed and will be retried.
     pub(super) parked: bool,
 }
 
-impl World {
-    pub(super) fn act(&mut self, host: u64) {
+impl SimWorld {
+    pub(super) fn issue_request(&mut self, host: u64) {
         if !self.is_host(host) {
             return;
         }
-        // In the end it only reads, so that all come to rest; unless it never stops.
-        let pause = match (&self.hot, self.calm) {
+        // After faults end it stops writing so that the replicas converge, except in the hot-write phase.
+        let pause = match (&self.hot, self.faults_over) {
             (Some(_), _) => 5,
             (None, true) => 60,
             (None, false) => self.rng.below(30),
         };
-        self.put(pause, Happening::Act(host));
+        self.schedule(pause, SimEvent::GuestIo(host));
         let paused = self.host.as_ref().is_some_and(|host| host.paused);
         if paused || self.guest.open.len() >= REQUESTS_MAX {
             return;
         }
         let durable = self.rng.chance(100);
         let kind = match self.rng.below(20) {
-            _ if self.hot.is_some() => Kind::Change { change: Change::Write, durable },
-            0..=10 if !self.calm => Kind::Change { change: Change::Write, durable },
-            11 if !self.calm => Kind::Change { change: Change::Trim, durable },
-            12 if !self.calm => Kind::Change { change: Change::Zero { punch: true }, durable },
-            13 | 14 => Kind::Flush,
-            _ => Kind::Read,
+            _ if self.hot.is_some() => RequestKind::Modify { change: WriteKind::Write, durable },
+            0..=10 if !self.faults_over => RequestKind::Modify { change: WriteKind::Write, durable },
+            11 if !self.faults_over => RequestKind::Modify { change: WriteKind::Trim, durable },
+            12 if !self.faults_over => RequestKind::Modify { change: WriteKind::Zero { punch: true }, durable },
+            13 | 14 => RequestKind::Flush,
+            _ => RequestKind::Read,
         };
-        let range = if kind == Kind::Flush { 0..0 } else { self.some_range() };
+        let range = if kind == RequestKind::Flush { 0..0 } else { self.pick_range() };
         self.guest.last += 1;
-        // Zeros, too, are told apart by who wrote them.
+        // Zero writes get a unique stamp too.
         let stamp = self.guest.last;
         let id = RequestId(self.guest.last);
-        let asked = self.oracle.now();
-        if kind.changes() {
-            self.oracle.asked(units(&range), stamp);
+        let issued_at = self.oracle.now();
+        if kind.is_write() {
+            self.oracle.note_issued(units(&range), stamp);
         }
-        self.ask_mirror(id, Open { kind, range, stamp, asked, host, since: self.now, parked: false });
+        self.submit(id, Open { kind, range, stamp, issued_at, host, since: self.now, parked: false });
     }
 
-    fn some_range(&mut self) -> Range<u64> {
+    fn pick_range(&mut self) -> Range<u64> {
         if let Some(hot) = &self.hot {
             return hot.clone();
         }
-        // Few places, so that requests meet; sometimes across the border of two extents, or at the end.
+        // Use few offsets so that requests overlap; sometimes cross an extent boundary or hit the end.
         let extent = self.rng.below(EXTENTS) * EXTENT_BYTES;
         let first = match self.rng.below(8) {
             0 => (extent + EXTENT_BYTES).min(self.size) / UNIT_BYTES - 2,
@@ -89,29 +90,29 @@ impl World {
         start..(start + self.rng.between(1, 6) * UNIT_BYTES).min(self.size)
     }
 
-    fn ask_mirror(&mut self, id: RequestId, open: Open) {
-        let request = Request { id, kind: open.kind, range: open.range.clone() };
+    fn submit(&mut self, id: RequestId, open: Open) {
+        let request = GuestRequest { id, kind: open.kind, range: open.range.clone() };
         self.guest.open.insert(id, open);
-        self.apply(Event::Request(request));
+        self.apply(MirrorEvent::Request(request));
     }
 
-    /// The device is told.
-    pub(super) fn answered(&mut self, id: RequestId, answer: &Answer, data: &[(u64, Stamp)]) {
+    /// Completes a guest request.
+    pub(super) fn on_completion(&mut self, id: RequestId, result: &RequestResult, data: &[(u64, WriteStamp)]) {
         let Some(open) = self.guest.open.get(&id).cloned() else {
-            self.violation = Some(format!("{id:?} is answered, which nobody asks"));
+            self.violation = Some(format!("{id:?} completed but was never issued"));
             return;
         };
-        if let Err(failure) = answer {
+        if let Err(failure) = result {
             self.guest.parked += 1;
             self.guest.open.entry(id).and_modify(|open| open.parked = true);
             self.trace.line(self.now, format_args!("{id:?} is parked: {failure}"));
-            let (pause, host) = (self.rng.between(50, 400), self.lives);
-            return self.put(pause, Happening::Again { host, request: id });
+            let (pause, host) = (self.rng.between(50, 400), self.incarnations);
+            return self.schedule(pause, SimEvent::Retry { host, request: id });
         }
         self.guest.open.remove(&id);
         self.guest.acknowledged += 1;
         match open.kind {
-            Kind::Read => {
+            RequestKind::Read => {
                 for (unit, stamp) in data {
                     if let Err(what) = self.oracle.read(*unit, *stamp) {
                         self.violation = Some(format!("{id:?}: {what}"));
@@ -121,8 +122,8 @@ impl World {
                     self.violation = Some(format!("{id:?} read {} units of {:?}", data.len(), open.range));
                 }
             }
-            Kind::Change { durable, .. } => self.oracle.acknowledged(units(&open.range), open.stamp, durable),
-            Kind::Flush => self.oracle.flushed(open.asked),
+            RequestKind::Modify { durable, .. } => self.oracle.note_ack(units(&open.range), open.stamp, durable),
+            RequestKind::Flush => self.oracle.note_flush(open.issued_at),
         }
     }
 
@@ -134,20 +135,20 @@ impl World {
         }
     }
 
-    /// As QEMU does with what it parked: the same again, under another number.
-    pub(super) fn again(&mut self, host: u64, request: RequestId) {
+    /// Retries a parked request under a new ID, as QEMU does.
+    pub(super) fn retry(&mut self, host: u64, request: RequestId) {
         if !self.is_host(host) {
             return;
         }
         if self.host.as_ref().is_some_and(|host| host.paused) {
-            return self.put(50, Happening::Again { host, request });
+            return self.schedule(50, SimEvent::Retry { host, request });
         }
         if let Some(mut open) = self.guest.open.remove(&request) {
             self.guest.last += 1;
             open.parked = false;
-            open.asked = self.oracle.now();
+            open.issued_at = self.oracle.now();
             (open.host, open.since) = (host, self.now);
-            self.ask_mirror(RequestId(self.guest.last), open);
+            self.submit(RequestId(self.guest.last), open);
         }
     }
 }

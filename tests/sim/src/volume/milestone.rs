@@ -1,13 +1,13 @@
-//! The milestones and the kinds of faults of this simulation.
+//! Coverage milestones and fault kinds of the volume simulation.
 
 use clap::ValueEnum;
 
-/// A moment that many runs together have to reach.
+/// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Milestone {
-    /// A replica joined the set while the guest moved.
+    /// A replica joined the set during a migration.
     JoinedDuringMove,
-    /// A replica that was being caught up had no room.
+    /// A replica ran out of space during a resync.
     FullWhileCatchingUp,
     /// A replica was removed while its host was down.
     RemovedWhileDown,
@@ -32,7 +32,7 @@ pub enum FaultKind {
     Full,
     /// A replica's disk is slow.
     Slow,
-    /// A replica's disk fails half of what it is asked.
+    /// A replica's disk fails half of its requests.
     DiskError,
     /// There is no quorum.
     QuorumLost,

@@ -1,28 +1,28 @@
 //! An operator, who adds replicas and removes them.
 
-use pollux_mirror::Event;
+use pollux_mirror::MirrorEvent;
 use pollux_wire::id::ReplicaId;
 
 use super::{
     REPLICAS_MAX, REPLICAS_MIN,
     milestone::Milestone,
-    store::Store,
-    world::{Happening, World, replica, store_of},
+    store::SimReplicaStore,
+    world::{SimEvent, SimWorld, replica, store_index},
 };
 
-/// So often it is seen whether a replica that was released has left the set; then it is removed all the same.
-const LOOKS_MAX: u64 = 20;
+/// How often to poll for a released replica to leave the set before removing it anyway.
+const POLLS_MAX: u64 = 20;
 /// In milliseconds.
-const LOOK_MS: u64 = 40;
+const POLL_MS: u64 = 40;
 
-impl World {
-    /// One more replica, made and empty.
-    pub(super) fn add(&mut self) {
-        if self.log.replicas.len() >= REPLICAS_MAX || !self.log.works {
+impl SimWorld {
+    /// Adds an empty replica.
+    pub(super) fn add_replica(&mut self) {
+        if self.log.replicas.len() >= REPLICAS_MAX || !self.log.has_quorum {
             return;
         }
         let added = replica(self.stores.len());
-        self.stores.push(Store::new());
+        self.stores.push(SimReplicaStore::new());
         self.links.push(true);
         if let Some(host) = &mut self.host {
             host.sessions.push(None);
@@ -32,62 +32,61 @@ impl World {
         self.added += 1;
         self.trace.line(self.now, format_args!("log: {added} is a replica"));
         let delay = self.rng.between(1, 40);
-        self.put(delay, Happening::Replicas);
+        self.schedule(delay, SimEvent::Replicas);
     }
 
-    /// One is to be removed: in order, or not.
-    pub(super) fn release(&mut self, store: usize) {
-        let (id, in_order) = (replica(store), !self.rng.chance(300));
+    /// Starts removing a replica, gracefully or not.
+    pub(super) fn release_replica(&mut self, store: usize) {
+        let (id, graceful) = (replica(store), !self.rng.chance(300));
         if self.log.replicas.len() <= REPLICAS_MIN {
             return;
         }
-        if in_order {
-            self.apply(Event::Release { replica: id });
+        if graceful {
+            self.apply(MirrorEvent::Release { replica: id });
         }
-        self.put(LOOK_MS, Happening::Remove { replica: id, looks: if in_order { 0 } else { LOOKS_MAX } });
+        self.schedule(POLL_MS, SimEvent::Remove { replica: id, polls: if graceful { 0 } else { POLLS_MAX } });
     }
 
-    pub(super) fn remove(&mut self, id: ReplicaId, looks: u64) {
+    pub(super) fn remove_replica(&mut self, id: ReplicaId, polls: u64) {
         if !self.log.replicas.contains(&id) {
             return;
         }
         let is_in = self.log.members.contains(&id);
         if self.log.replicas.len() <= REPLICAS_MIN || (is_in && self.log.members.len() == 1) {
-            // Not that one, after all.
-            return self.apply(Event::Added { replica: id });
+            // Cancel the removal.
+            return self.apply(MirrorEvent::Added { replica: id });
         }
-        if !self.log.works || (is_in && looks < LOOKS_MAX) {
-            return self.put(LOOK_MS, Happening::Remove { replica: id, looks: looks + 1 });
+        if !self.log.has_quorum || (is_in && polls < POLLS_MAX) {
+            return self.schedule(POLL_MS, SimEvent::Remove { replica: id, polls: polls + 1 });
         }
         self.log.replicas.remove(&id);
         self.log.members.remove(&id);
         self.log.version += 1;
         self.removed += 1;
         let version = self.log.version;
-        self.trace
-            .line(self.now, format_args!("log: version {version}, {id} is no replica; it was in the set: {is_in}"));
-        if !self.stores[store_of(id)].up {
+        self.trace.line(self.now, format_args!("log: version {version}, {id} is removed; it was in the set: {is_in}"));
+        if !self.stores[store_index(id)].up {
             self.milestones.reach(Milestone::RemovedWhileDown);
         }
-        self.stores[store_of(id)].gone = true;
-        self.stores[store_of(id)].dies();
-        self.broken(store_of(id));
+        self.stores[store_index(id)].removed = true;
+        self.stores[store_index(id)].crash();
+        self.schedule_detect(store_index(id));
         let delay = self.rng.between(1, 40);
-        self.put(delay, Happening::Replicas);
+        self.schedule(delay, SimEvent::Replicas);
     }
 
-    /// As often as the log is looked at: first the set, then who there is.
-    pub(super) fn tell_replicas(&mut self) {
+    /// Reports the committed state to the mirror: first the in-sync set, then the replica list.
+    pub(super) fn report_replicas(&mut self) {
         let (version, members) = (self.log.version, self.log.members.clone());
-        self.apply(Event::Decided { version, members });
+        self.apply(MirrorEvent::SetCommitted { version, members });
         let Some(host) = &self.host else { return };
         let known: Vec<ReplicaId> = host.mirror.status().replicas.iter().map(|it| it.replica).collect();
-        let there = self.log.replicas.clone();
-        for replica in known.iter().copied().filter(|id| !there.contains(id)) {
-            self.apply(Event::Removed { replica });
+        let current = self.log.replicas.clone();
+        for replica in known.iter().copied().filter(|id| !current.contains(id)) {
+            self.apply(MirrorEvent::Removed { replica });
         }
-        for replica in there.into_iter().filter(|id| !known.contains(id)) {
-            self.apply(Event::Added { replica });
+        for replica in current.into_iter().filter(|id| !known.contains(id)) {
+            self.apply(MirrorEvent::Added { replica });
         }
     }
 }

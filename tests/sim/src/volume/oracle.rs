@@ -2,45 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A value: which request wrote it; 0: nobody.
-pub(super) type Stamp = u64;
+/// The ID of the request that wrote a value; 0 if never written.
+pub(super) type WriteStamp = u64;
 
-/// See the module of the simulation.
+/// Tracks the legal values of every unit.
 #[derive(Debug, Default)]
-pub(super) struct Oracle {
-    units: BTreeMap<u64, Unit>,
+pub(super) struct DiskOracle {
+    units: BTreeMap<u64, UnitHistory>,
     clock: u64,
 }
 
 #[derive(Debug)]
-struct Unit {
-    /// Values that a read may show, besides those that are pending: one, or after an end those that may have survived it.
-    legal: BTreeSet<Stamp>,
+struct UnitHistory {
+    /// Values that a read may return, besides pending ones: a single one, or after a crash all that may have survived.
+    legal: BTreeSet<WriteStamp>,
     /// Values that were acknowledged, or seen, since the last flush that covers them, and the newest before: each after its time.
-    history: Vec<(u64, Stamp)>,
-    /// Asked for and not acknowledged.
-    pending: BTreeSet<Stamp>,
+    history: Vec<(u64, WriteStamp)>,
+    /// Issued but not acknowledged.
+    pending: BTreeSet<WriteStamp>,
 }
 
-impl Default for Unit {
+impl Default for UnitHistory {
     fn default() -> Self {
         Self { legal: [0].into(), history: vec![(0, 0)], pending: BTreeSet::new() }
     }
 }
 
-impl Oracle {
+impl DiskOracle {
     /// A moment: what was acknowledged before it has a smaller number.
     pub(super) fn now(&self) -> u64 {
         self.clock
     }
 
-    pub(super) fn asked(&mut self, units: impl Iterator<Item = u64>, stamp: Stamp) {
+    pub(super) fn note_issued(&mut self, units: impl Iterator<Item = u64>, stamp: WriteStamp) {
         for unit in units {
             self.units.entry(unit).or_default().pending.insert(stamp);
         }
     }
 
-    pub(super) fn acknowledged(&mut self, units: impl Iterator<Item = u64>, stamp: Stamp, durable: bool) {
+    pub(super) fn note_ack(&mut self, units: impl Iterator<Item = u64>, stamp: WriteStamp, durable: bool) {
         self.clock += 1;
         for number in units {
             let unit = self.units.entry(number).or_default();
@@ -54,14 +54,14 @@ impl Oracle {
     }
 
     /// A flush that was asked for at `asked` was acknowledged.
-    pub(super) fn flushed(&mut self, asked: u64) {
+    pub(super) fn note_flush(&mut self, asked: u64) {
         for unit in self.units.values_mut().filter(|unit| unit.legal.len() == 1) {
             let covered = unit.history.iter().map(|(at, _)| *at).filter(|at| *at <= asked).max().unwrap_or(0);
             unit.history.retain(|(at, _)| *at >= covered);
         }
     }
 
-    pub(super) fn read(&mut self, number: u64, seen: Stamp) -> Result<(), String> {
+    pub(super) fn read(&mut self, number: u64, seen: WriteStamp) -> Result<(), String> {
         self.clock += 1;
         let clock = self.clock;
         let unit = self.units.entry(number).or_default();
@@ -75,16 +75,16 @@ impl Oracle {
         Ok(())
     }
 
-    /// The guest has ended, and begins anew from a replica; `weak`: from one that has lost what it had not synced.
-    pub(super) fn restarted(&mut self, weak: bool) {
+    /// The guest reboots from a replica. `lossy`: that replica lost its unsynced data.
+    pub(super) fn note_restart(&mut self, lossy: bool) {
         self.clock += 1;
         for unit in self.units.values_mut() {
             let pending = std::mem::take(&mut unit.pending);
-            if weak {
+            if lossy {
                 unit.legal = unit.history.iter().map(|(_, stamp)| *stamp).collect();
             }
             unit.legal.extend(&pending);
-            if !pending.is_empty() || weak {
+            if !pending.is_empty() || lossy {
                 // Which of them it is nobody knows before it is read.
                 unit.history.extend(unit.legal.iter().map(|stamp| (self.clock, *stamp)));
             }
@@ -92,7 +92,7 @@ impl Oracle {
     }
 
     /// Checks the value that it holds in the end.
-    pub(super) fn check_end(&self, number: u64, held: Stamp) -> Result<(), String> {
+    pub(super) fn check_end(&self, number: u64, held: WriteStamp) -> Result<(), String> {
         match self.units.get(&number) {
             None if held == 0 => Ok(()),
             Some(unit) if unit.legal.contains(&held) || unit.pending.contains(&held) => Ok(()),

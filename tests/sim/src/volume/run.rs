@@ -1,33 +1,33 @@
 //! One run: the safety phase, the liveness phase, the verdict.
 
 use super::{
-    Control, Time, UNIT_BYTES,
+    NegativeControl, Time, UNIT_BYTES,
     milestone::{FaultKind, Milestone},
-    world::{World, replica, store_of},
+    world::{SimWorld, replica, store_index},
 };
-use crate::{Failure, Faults, Milestones, panics};
+use crate::{FaultCounts, MilestoneCounts, SimFailure, panics};
 
-/// Steps between two looks at all marks.
-const MARKS_EVERY: u64 = 64;
+/// Steps between checks of the dirty bitmaps.
+const BITMAP_CHECK_EVERY: u64 = 64;
 /// Steps of the liveness phase, at most.
-const CALM_STEPS_MAX: u64 = 60_000;
-/// So many runs, of a thousand, end with a guest that never stops writing, while all is compared. It takes as long as the rest.
+const CONVERGE_STEPS_MAX: u64 = 60_000;
+/// Share of runs that end with a comparison under continuous writes, which takes as long as the rest of the run.
 const HOT_PERMILLE: u64 = 250;
 /// All must be equal within this time.
-const CALM_MS_MAX: Time = 120_000;
+const CONVERGE_MS_MAX: Time = 120_000;
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct SimSettings {
     /// Steps of the safety phase.
     pub steps: u64,
-    /// A defect put in on purpose.
-    pub control: Option<Control>,
+    /// A deliberate defect.
+    pub control: Option<NegativeControl>,
     /// Print every line of the trace.
     pub print: bool,
 }
 
-impl Default for Settings {
+impl Default for SimSettings {
     fn default() -> Self {
         Self { steps: 6_000, control: None, print: false }
     }
@@ -36,13 +36,13 @@ impl Default for Settings {
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the whole trace: the same for the same seed and settings.
+    /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Events.
     pub steps: u64,
     /// Requests that were acknowledged.
     pub acknowledged: u64,
-    /// Requests that failed, and were asked again.
+    /// Requests that failed and were retried.
     pub parked: u64,
     /// Mirrors that began.
     pub hosts: u64,
@@ -50,13 +50,13 @@ pub struct Outcome {
     pub left: u64,
     /// Replicas that joined it while faults went on.
     pub joined: u64,
-    /// Guests that went on elsewhere.
-    pub moved: u64,
+    /// Guests that migrated.
+    pub migrated: u64,
     /// Mirrors that were sealed.
     pub sealed: u64,
     /// Guests that came back.
-    pub back: u64,
-    /// Guests that ended in order, with nothing left to copy.
+    pub returned: u64,
+    /// Guests that stopped cleanly, with nothing left to copy.
     pub stopped: u64,
     /// Replicas that were added.
     pub added: u64,
@@ -65,9 +65,9 @@ pub struct Outcome {
     /// Pieces that were compared.
     pub compared: u64,
     /// Faults that took hold.
-    pub faults: Faults<FaultKind>,
+    pub faults: FaultCounts<FaultKind>,
     /// The milestones that were reached.
-    pub milestones: Milestones<Milestone>,
+    pub milestones: MilestoneCounts<Milestone>,
 }
 
 impl Outcome {
@@ -79,9 +79,9 @@ impl Outcome {
         self.hosts += other.hosts;
         self.left += other.left;
         self.joined += other.joined;
-        self.moved += other.moved;
+        self.migrated += other.migrated;
         self.sealed += other.sealed;
-        self.back += other.back;
+        self.returned += other.returned;
         self.stopped += other.stopped;
         self.added += other.added;
         self.removed += other.removed;
@@ -95,12 +95,12 @@ impl Outcome {
 ///
 /// # Errors
 /// The first rule that was broken, be it seen by the oracle or by an assertion of the code under test.
-pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
-    let mut world = World::new(seed, settings.clone());
+pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
+    let mut world = SimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let played = panics::watched(|| play(&mut world, &mut steps));
-    match played {
-        Err(what) => Err(Box::new(Failure {
+    let result = panics::catch(|| run_phases(&mut world, &mut steps));
+    match result {
+        Err(what) => Err(Box::new(SimFailure {
             simulation: "volume",
             seed,
             steps,
@@ -116,9 +116,9 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
             hosts: world.hosts,
             left: world.left,
             joined: world.joined,
-            moved: world.moved,
+            migrated: world.migrated,
             sealed: world.sealed,
-            back: world.back,
+            returned: world.returned,
             stopped: world.stopped,
             added: world.added,
             removed: world.removed,
@@ -129,9 +129,9 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Outcome, Box<Failure>> {
     }
 }
 
-fn options(settings: &Settings) -> String {
+fn options(settings: &SimSettings) -> String {
     let mut options = String::new();
-    if settings.steps != Settings::default().steps {
+    if settings.steps != SimSettings::default().steps {
         options += &format!(" --steps {}", settings.steps);
     }
     if let Some(control) = settings.control {
@@ -140,70 +140,75 @@ fn options(settings: &Settings) -> String {
     options
 }
 
-fn play(world: &mut World, steps: &mut u64) -> Result<(), String> {
+fn run_phases(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
     while *steps < world.settings.steps {
         step(world, steps)?;
     }
-    world.calm_down();
-    // A guest that is to end or to go elsewhere takes its mirror with it, and what that was asked to compare.
-    let at_rest = |world: &World| world.unrest().or_else(|| world.is_leaving().then(|| "the guest leaves".into()));
-    come_to(world, steps, at_rest)?;
+    world.end_faults();
+    // A guest that stops or migrates ends its mirror, and any pending comparison with it.
+    let unsettled =
+        |world: &SimWorld| world.unconverged().or_else(|| world.is_paused().then(|| "the guest leaves".into()));
+    run_until(world, steps, unsettled)?;
     if world.rng.chance(HOT_PERMILLE) {
-        world.writes_for_good();
-        come_to(world, steps, World::is_comparing)?;
-        world.stops_writing();
-        come_to(world, steps, at_rest)?;
+        world.start_hot_writes();
+        run_until(world, steps, SimWorld::pending_comparison)?;
+        world.stop_hot_writes();
+        run_until(world, steps, unsettled)?;
     }
-    // Nobody sees what rots before it is repaired.
-    world.pause_for_good();
-    come_to(world, steps, |world| (!world.is_served()).then(|| "reads are under way".into()))?;
-    world.rots();
-    come_to(world, steps, |world| world.is_rotten().or_else(|| world.unrest()))?;
+    // The guest must not read the corrupt unit before the repair.
+    world.pause_permanently();
+    run_until(world, steps, |world| (!world.is_quiesced()).then(|| "reads are under way".into()))?;
+    world.inject_corruption();
+    run_until(world, steps, |world| world.pending_repair().or_else(|| world.unconverged()))?;
     world.check_end()
 }
 
-/// Goes on until nothing is in the way any more.
-fn come_to(world: &mut World, steps: &mut u64, unrest: impl Fn(&World) -> Option<String>) -> Result<(), String> {
-    let (until, most) = (world.now + CALM_MS_MAX, *steps + CALM_STEPS_MAX);
+/// Steps until nothing is pending.
+fn run_until(
+    world: &mut SimWorld,
+    steps: &mut u64,
+    pending: impl Fn(&SimWorld) -> Option<String>,
+) -> Result<(), String> {
+    let (until, steps_max) = (world.now + CONVERGE_MS_MAX, *steps + CONVERGE_STEPS_MAX);
     loop {
         step(world, steps)?;
-        let Some(unrest) = unrest(world) else { return Ok(()) };
-        if world.now > until || *steps > most {
-            return Err(format!("the replicas do not come together: {unrest}"));
+        let Some(pending) = pending(world) else { return Ok(()) };
+        if world.now > until || *steps > steps_max {
+            return Err(format!("the replicas do not converge: {pending}"));
         }
     }
 }
 
-fn step(world: &mut World, steps: &mut u64) -> Result<(), String> {
+fn step(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
     *steps += 1;
     world.step();
-    if steps.is_multiple_of(MARKS_EVERY) {
-        world.check_marks();
+    if steps.is_multiple_of(BITMAP_CHECK_EVERY) {
+        world.check_bitmaps();
     }
     world.violation.clone().map_or(Ok(()), Err)
 }
 
-impl World {
-    /// The reason why the volume is not whole and at rest, if it is not.
-    fn unrest(&self) -> Option<String> {
+impl SimWorld {
+    /// Why the volume is not fully synced and idle, if it is not.
+    fn unconverged(&self) -> Option<String> {
         let Some(host) = &self.host else { return Some("no guest runs".into()) };
         let status = host.mirror.status();
         if self.log.members != self.replicas() {
             return Some(format!("the set is {:?}; {status:?}", self.log.members));
         }
-        if status.hot > 0 || status.replicas.iter().any(|it| !it.sound || it.lacks > 0) {
+        if status.hot > 0 || status.replicas.iter().any(|it| !it.healthy || it.missing > 0) {
             return Some(format!("{status:?}"));
         }
         let active = |store: &usize| !self.stores[*store].marks().active().is_empty();
-        if let Some(store) = self.log.replicas.iter().map(|id| store_of(*id)).find(active) {
+        if let Some(store) = self.log.replicas.iter().map(|id| store_index(*id)).find(active) {
             return Some(format!("{} has active extents", replica(store)));
         }
-        self.guest.open.values().any(|open| open.kind.changes()).then(|| "writes are under way".into())
+        self.guest.open.values().any(|open| open.kind.is_write()).then(|| "writes are under way".into())
     }
 
     fn check_end(&self) -> Result<(), String> {
         for unit in 0..self.size / UNIT_BYTES {
-            let held: Vec<u64> = self.log.replicas.iter().map(|id| self.stores[store_of(*id)].get(unit)).collect();
+            let held: Vec<u64> = self.log.replicas.iter().map(|id| self.stores[store_index(*id)].get(unit)).collect();
             if held.iter().any(|it| *it != held[0]) {
                 return Err(format!("the replicas differ in unit {unit}: {held:?}"));
             }

@@ -1,50 +1,50 @@
-//! A replica: its marks, their log, and a disk.
+//! A model replica: its dirty bitmap, activity log and disk.
 
 use std::ops::Range;
 
-use pollux_mirror::{Ahead, Extents, Grains, Marks, MarksError, Record};
+use pollux_mirror::{ChunkSet, DirtyMap, DirtyMapError, DirtyRecord, ExtentPremarker, ExtentSet};
 use pollux_wire::id::ReplicaId;
 
-use super::{Control, UNIT_BYTES, oracle::Stamp};
+use super::{NegativeControl, UNIT_BYTES, oracle::WriteStamp};
 use crate::Rng;
 
-/// See the module.
+/// One replica's cached and durable state, and its current faults.
 #[derive(Debug, Default)]
-pub(super) struct Store {
-    /// Counts its processes, so that nothing of a dead one goes on.
-    pub(super) life: u64,
+pub(super) struct SimReplicaStore {
+    /// Counts its processes, so that a dead one's work is dropped.
+    pub(super) incarnation: u64,
     pub(super) up: bool,
     /// Counts how often its host was started.
     pub(super) boot: u64,
     pub(super) full: bool,
     pub(super) slow: bool,
-    /// Its disk says no, now and then.
+    /// Its disk returns random errors.
     pub(super) broken: bool,
     /// It was removed.
-    pub(super) gone: bool,
-    /// The highest it has seen; on stable storage at once.
+    pub(super) removed: bool,
+    /// The highest generation seen; immediately durable.
     pub(super) generation: u64,
     pub(super) session: u64,
     /// It has lost what it had not synced, and was not made equal since.
     pub(super) lossy: bool,
-    cache: Content,
-    stable: Content,
-    marks: Marks,
-    ahead: Ahead,
-    log: Vec<Record>,
+    cache: DiskContent,
+    stable: DiskContent,
+    marks: DirtyMap,
+    ahead: ExtentPremarker,
+    log: Vec<DirtyRecord>,
     synced: usize,
 }
 
 /// The stamp of each unit that was ever written. Not a map: the checks read every unit again and again.
 #[derive(Debug, Clone, Default)]
-struct Content(Vec<Option<Stamp>>);
+struct DiskContent(Vec<Option<WriteStamp>>);
 
-impl Content {
-    fn get(&self, unit: u64) -> Option<Stamp> {
+impl DiskContent {
+    fn get(&self, unit: u64) -> Option<WriteStamp> {
         *self.0.get(usize::try_from(unit).ok()?)?
     }
 
-    fn insert(&mut self, unit: u64, stamp: Stamp) {
+    fn insert(&mut self, unit: u64, stamp: WriteStamp) {
         let index = usize::try_from(unit).expect("volumes are small");
         self.0.resize(self.0.len().max(index + 1), None);
         self.0[index] = Some(stamp);
@@ -56,38 +56,38 @@ pub(super) fn units(range: &Range<u64>) -> Range<u64> {
     range.start / UNIT_BYTES..range.end.div_ceil(UNIT_BYTES)
 }
 
-impl Store {
-    pub(super) fn marks(&self) -> &Marks {
+impl SimReplicaStore {
+    pub(super) fn marks(&self) -> &DirtyMap {
         &self.marks
     }
 
-    pub(super) fn get(&self, unit: u64) -> Stamp {
+    pub(super) fn get(&self, unit: u64) -> WriteStamp {
         self.cache.get(unit).unwrap_or(0)
     }
 
     /// The value that is there after a power failure, if nothing more is synced.
-    pub(super) fn get_stable(&self, unit: u64) -> Stamp {
+    pub(super) fn get_stable(&self, unit: u64) -> WriteStamp {
         self.stable.get(unit).unwrap_or(0)
     }
 
     /// The marks that the log has then.
-    pub(super) fn durable_marks(&self) -> Marks {
-        Marks::replay(&self.log[..self.synced])
+    pub(super) fn durable_marks(&self) -> DirtyMap {
+        DirtyMap::replay(&self.log[..self.synced])
     }
 
-    pub(super) fn put(&mut self, unit: u64, stamp: Stamp) {
+    pub(super) fn put(&mut self, unit: u64, stamp: WriteStamp) {
         self.cache.insert(unit, stamp);
     }
 
-    /// It changes, and nobody has asked for that.
-    pub(super) fn rots(&mut self, unit: u64, stamp: Stamp) {
+    /// Silently corrupts a unit.
+    pub(super) fn corrupt(&mut self, unit: u64, stamp: WriteStamp) {
         self.cache.insert(unit, stamp);
         self.stable.insert(unit, stamp);
     }
 
     /// The record that has to be in the log before the range is changed.
-    pub(super) fn before_change(&self, range: &Range<u64>) -> Option<Record> {
-        self.marks.before_change(range)
+    pub(super) fn before_change(&self, range: &Range<u64>) -> Option<DirtyRecord> {
+        self.marks.before_write(range)
     }
 
     /// One that has never held anything.
@@ -95,10 +95,10 @@ impl Store {
         Self { up: true, ..Self::default() }
     }
 
-    /// Appends to the log. It is known from now on; on stable storage with [`Store::sync_log`].
-    pub(super) fn record(&mut self, record: Record, control: Option<Control>) {
+    /// Appends to the log. It is known from now on; on stable storage with [`SimReplicaStore::sync_log`].
+    pub(super) fn record(&mut self, record: DirtyRecord, control: Option<NegativeControl>) {
         self.marks.apply(&record);
-        if !(matches!(record, Record::Active(_)) && control == Some(Control::NoActivityLog)) {
+        if !(matches!(record, DirtyRecord::Active(_)) && control == Some(NegativeControl::NoActivityLog)) {
             self.log.push(record);
         }
     }
@@ -108,39 +108,39 @@ impl Store {
     }
 
     /// A change begins.
-    pub(super) fn changes(&mut self, range: &Range<u64>, control: Option<Control>) {
-        if control == Some(Control::ForgetOneGrain) && !self.marks.missing().is_empty() {
+    pub(super) fn begin_change(&mut self, range: &Range<u64>, control: Option<NegativeControl>) {
+        if control == Some(NegativeControl::ForgetOneGrain) && !self.marks.missing().is_empty() {
             // It forgets by claiming that nobody lacks it.
-            self.marks.changes(range);
+            self.marks.begin_write(range);
             let missing: Vec<ReplicaId> = self.marks.missing().keys().copied().collect();
             for replica in missing {
-                self.marks.apply(&Record::Regained(replica, range.clone()));
+                self.marks.apply(&DirtyRecord::Regained(replica, range.clone()));
             }
             return;
         }
-        self.marks.changes(range);
+        self.marks.begin_write(range);
     }
 
-    pub(super) fn settle(&mut self, extents: &Extents) {
+    pub(super) fn settle(&mut self, extents: &ExtentSet) {
         let record = self.ahead.settle(extents, &self.marks);
         self.record(record, None);
     }
 
-    pub(super) fn welcome(&mut self, hot: Extents) {
-        let record = self.ahead.welcome(hot);
+    pub(super) fn welcome(&mut self, hot: ExtentSet) {
+        let record = self.ahead.on_join(hot);
         self.record(record, None);
     }
 
     /// Marks extents in front of a change that is about to be marked itself.
-    pub(super) fn mark_ahead(&mut self, range: &Range<u64>, size: u64, control: Option<Control>) {
-        if let Some(ahead) = self.ahead.change(range, &self.marks, size) {
-            self.record(Record::Active(ahead), control);
+    pub(super) fn mark_ahead(&mut self, range: &Range<u64>, size: u64, control: Option<NegativeControl>) {
+        if let Some(ahead) = self.ahead.before_write(range, &self.marks, size) {
+            self.record(DirtyRecord::Active(ahead), control);
             self.sync_log();
         }
     }
 
-    pub(super) fn miss(&mut self, replica: ReplicaId) -> Result<(), MarksError> {
-        let record = self.marks.miss(replica)?;
+    pub(super) fn miss(&mut self, replica: ReplicaId) -> Result<(), DirtyMapError> {
+        let record = self.marks.record_leave(replica)?;
         self.record(record, None);
         self.sync_log();
         Ok(())
@@ -149,12 +149,12 @@ impl Store {
     pub(super) fn note(
         &mut self,
         replica: ReplicaId,
-        lacks: &Grains,
-        control: Option<Control>,
-    ) -> Result<(), MarksError> {
-        let nothing = Grains::default();
-        let lacks = if control == Some(Control::NoteTooLittle) { &nothing } else { lacks };
-        let record = self.marks.note(replica, lacks)?;
+        lacks: &ChunkSet,
+        control: Option<NegativeControl>,
+    ) -> Result<(), DirtyMapError> {
+        let nothing = ChunkSet::default();
+        let lacks = if control == Some(NegativeControl::NoteTooLittle) { &nothing } else { lacks };
+        let record = self.marks.record_missing(replica, lacks)?;
         self.record(record, None);
         self.sync_log();
         Ok(())
@@ -173,16 +173,16 @@ impl Store {
     }
 
     /// Its process ends; the page cache stays.
-    pub(super) fn dies(&mut self) {
+    pub(super) fn crash(&mut self) {
         self.up = false;
-        self.life += 1;
+        self.incarnation += 1;
         self.session = 0;
     }
 
-    /// Its host loses power: of what was not synced each unit, and each further record up to the first that is not, may be
-    /// there or not.
-    pub(super) fn loses_power(&mut self, rng: &mut Rng) {
-        self.dies();
+    /// Simulates a power loss. Each unsynced unit may or may not survive, as does a random prefix of the unsynced
+    /// records.
+    pub(super) fn lose_power(&mut self, rng: &mut Rng) {
+        self.crash();
         self.boot += 1;
         let changed: Vec<u64> =
             (0..self.cache.0.len() as u64).filter(|unit| self.cache.get(*unit) != self.stable.get(*unit)).collect();
@@ -200,12 +200,12 @@ impl Store {
     }
 
     /// Its process starts, and reads its log.
-    pub(super) fn starts(&mut self) {
+    pub(super) fn start(&mut self) {
         self.up = true;
-        self.life += 1;
-        (self.marks, self.ahead) = (Marks::replay(&self.log), Ahead::default());
-        // What was read is written as a whole, as a log is begun anew.
-        self.log = vec![Record::Whole(self.marks.clone())];
+        self.incarnation += 1;
+        (self.marks, self.ahead) = (DirtyMap::replay(&self.log), ExtentPremarker::default());
+        // Start a new log with one full record.
+        self.log = vec![DirtyRecord::Whole(self.marks.clone())];
         self.synced = 1;
     }
 }

@@ -1,55 +1,55 @@
-//! Everything there is, and what happens next.
+//! The state and event loop of the volume simulation.
 
 use std::{collections::BTreeSet, ops::Range};
 
-use pollux_mirror::{EXTENT_BYTES, Event, Failure, GRAIN_BYTES, Part, RequestId, Tag};
+use pollux_mirror::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, MirrorEvent, OpTag, ReplicaFailure, ReplicaOp, RequestId};
 use pollux_wire::id::ReplicaId;
 
 use super::{
-    Control, EXTENTS, REPLICAS, SHORT_BY, Settings, Time, UNIT_BYTES,
-    digest::Rotten,
-    guest::Guest,
-    host::Host,
+    EXTENTS, NegativeControl, REPLICAS, SHORT_BY, SimSettings, Time, UNIT_BYTES,
+    guest::SimGuest,
+    host::WriterHost,
+    migration::SimMigration,
     milestone::{FaultKind, Milestone},
-    moving::Moving,
-    oracle::{Oracle, Stamp},
-    store::{Store, units},
+    oracle::{DiskOracle, WriteStamp},
+    scrub::CorruptUnit,
+    store::{SimReplicaStore, units},
 };
-use crate::{Faults, Milestones, Rng, agenda::Agenda, trace::Trace};
+use crate::{FaultCounts, MilestoneCounts, Rng, event_queue::EventQueue, trace::RunTrace};
 
-/// Time after which the mirror is told the time again, and may copy more.
+/// Interval between mirror ticks, each of which grants copy credit.
 const TICK_MS: Time = 40;
-/// Time after which the host tries again to reach what it does not.
+/// Interval between reconnection attempts.
 const RECONNECT_MS: Time = 150;
 
-/// Something that a replica is asked, on its way.
+/// A request in flight to a replica.
 #[derive(Debug, Clone)]
-pub(super) struct Asked {
+pub(super) struct ReplicaIo {
     pub(super) host: u64,
     pub(super) generation: u64,
     pub(super) session: u64,
     pub(super) store: usize,
-    pub(super) tag: Tag,
-    pub(super) part: Part,
+    pub(super) tag: OpTag,
+    pub(super) part: ReplicaOp,
     pub(super) range: Range<u64>,
     /// Data to write, by unit.
-    pub(super) data: Vec<(u64, Stamp)>,
+    pub(super) data: Vec<(u64, WriteStamp)>,
 }
 
-/// Something that happens.
+/// A scheduled event.
 #[derive(Debug, Clone)]
-pub(super) enum Happening {
-    /// A part reaches its replica.
-    Arrive(Asked),
+pub(super) enum SimEvent {
+    /// A request reaches its replica.
+    Arrive(ReplicaIo),
     /// The record before a change is on stable storage there.
     Marked {
-        life: u64,
-        asked: Asked,
+        incarnation: u64,
+        io: ReplicaIo,
     },
     /// So many of its units are written.
     Write {
-        life: u64,
-        asked: Asked,
+        incarnation: u64,
+        io: ReplicaIo,
         done: usize,
     },
     /// An answer reaches the mirror.
@@ -57,11 +57,11 @@ pub(super) enum Happening {
         host: u64,
         session: u64,
         store: usize,
-        tag: Tag,
-        outcome: Result<(), Failure>,
-        data: Vec<(u64, Stamp)>,
+        tag: OpTag,
+        outcome: Result<(), ReplicaFailure>,
+        data: Vec<(u64, WriteStamp)>,
     },
-    /// The mirror sees that the way to a replica is broken.
+    /// The mirror detects a broken link to a replica.
     Detect {
         host: u64,
         store: usize,
@@ -74,50 +74,50 @@ pub(super) enum Happening {
         replica: ReplicaId,
         join: bool,
     },
-    /// The mirror learns what the log says, whichever there is.
+    /// The current mirror learns the committed in-sync set.
     Decided {
         version: u64,
         members: BTreeSet<ReplicaId>,
     },
     Tick(u64),
     Reconnect(u64),
-    /// A guest begins, where a mirror can.
+    /// A guest starts, if a mirror can.
     Start,
-    /// The guest asks for something.
-    Act(u64),
+    /// The guest issues a request.
+    GuestIo(u64),
     /// A parked request is made again.
-    Again {
+    Retry {
         host: u64,
         request: RequestId,
     },
-    /// A paused guest that is to move.
+    /// Seals the mirror of a guest paused for migration.
     Seal {
         host: u64,
         until: Time,
     },
-    /// A guest that is to end.
+    /// Stops a guest.
     Stop(u64),
     /// The right to write goes to another host, whose mirror begins, and perhaps goes back.
     TakeOver(u64),
-    Arrives(u64),
-    GiveBack(u64),
-    GoBack(u64),
-    /// An operator looks whether a replica has left the set and can be removed.
+    StartOnTarget(u64),
+    HandBack(u64),
+    ResumeOnSource(u64),
+    /// An operator checks whether a replica has left the set and can be removed.
     Remove {
         replica: ReplicaId,
-        looks: u64,
+        polls: u64,
     },
     /// The mirror learns which replicas there are.
     Replicas,
     Fault,
-    Heal(Healing),
+    Heal(FaultRecovery),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Healing {
+pub(super) enum FaultRecovery {
     Store(usize),
     Link(usize),
-    Room(usize),
+    Space(usize),
     Disk(usize),
     Speed(usize),
     Quorum,
@@ -125,16 +125,16 @@ pub(super) enum Healing {
 
 /// The log: who is in the set.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct SimLog {
     pub(super) generation: u64,
     pub(super) version: u64,
     pub(super) members: BTreeSet<ReplicaId>,
     pub(super) replicas: BTreeSet<ReplicaId>,
-    pub(super) works: bool,
+    pub(super) has_quorum: bool,
 }
 
-pub(super) struct World {
-    pub(super) settings: Settings,
+pub(super) struct SimWorld {
+    pub(super) settings: SimSettings,
     /// Of the volume, in bytes.
     pub(super) size: u64,
     /// Bytes that may be copied in each tick.
@@ -142,36 +142,36 @@ pub(super) struct World {
     /// Bytes of one copy.
     pub(super) copy_bytes: u64,
     /// Longest time between two faults.
-    calm_ms: Time,
+    fault_interval_ms: Time,
     pub(super) rng: Rng,
     pub(super) now: Time,
-    pub(super) agenda: Agenda<Happening>,
-    pub(super) trace: Trace,
-    pub(super) stores: Vec<Store>,
+    pub(super) queue: EventQueue<SimEvent>,
+    pub(super) trace: RunTrace,
+    pub(super) stores: Vec<SimReplicaStore>,
     pub(super) links: Vec<bool>,
-    pub(super) log: Log,
-    pub(super) host: Option<Host>,
-    pub(super) moving: Option<Moving>,
+    pub(super) log: SimLog,
+    pub(super) host: Option<WriterHost>,
+    pub(super) migration: Option<SimMigration>,
     pub(super) hosts: u64,
     /// Counts hosts, and how often one got its guest back.
-    pub(super) lives: u64,
+    pub(super) incarnations: u64,
     pub(super) sessions: u64,
-    pub(super) guest: Guest,
-    pub(super) oracle: Oracle,
-    pub(super) calm: bool,
+    pub(super) guest: SimGuest,
+    pub(super) oracle: DiskOracle,
+    pub(super) faults_over: bool,
     pub(super) violation: Option<String>,
     pub(super) left: u64,
     pub(super) joined: u64,
-    pub(super) moved: u64,
+    pub(super) migrated: u64,
     pub(super) sealed: u64,
-    pub(super) back: u64,
+    pub(super) returned: u64,
     pub(super) stopped: u64,
     pub(super) added: u64,
     pub(super) removed: u64,
     pub(super) compared: u64,
-    pub(super) faults: Faults<FaultKind>,
-    pub(super) milestones: Milestones<Milestone>,
-    pub(super) rotten: Option<Rotten>,
+    pub(super) faults: FaultCounts<FaultKind>,
+    pub(super) milestones: MilestoneCounts<Milestone>,
+    pub(super) corrupt: Option<CorruptUnit>,
     /// The range to which the guest writes all the time, and how far all is compared meanwhile.
     pub(super) hot: Option<Range<u64>>,
     pub(super) reached: u64,
@@ -181,285 +181,292 @@ pub(super) fn replica(store: usize) -> ReplicaId {
     ReplicaId(store as u64 + 1)
 }
 
-pub(super) fn store_of(replica: ReplicaId) -> usize {
+pub(super) fn store_index(replica: ReplicaId) -> usize {
     usize::try_from(replica.0 - 1).expect("a replica of this volume")
 }
 
-impl World {
-    pub(super) fn new(seed: u64, settings: Settings) -> Self {
+impl SimWorld {
+    pub(super) fn new(seed: u64, settings: SimSettings) -> Self {
         let mut rng = Rng::new(seed);
         let size = EXTENTS * EXTENT_BYTES - rng.pick(&SHORT_BY) * UNIT_BYTES;
-        // Some come together between two faults, some never.
-        let credit = rng.pick(&[6, 40, 200]) * GRAIN_BYTES;
-        let copy_bytes = rng.pick(&[2, 16, 64]) * GRAIN_BYTES;
-        let calm_ms = rng.pick(&[600, 2_000, 6_000]);
+        // Some runs resync between two faults, others never do.
+        let credit = rng.pick(&[6, 40, 200]) * DIRTY_CHUNK_BYTES;
+        let copy_bytes = rng.pick(&[2, 16, 64]) * DIRTY_CHUNK_BYTES;
+        let fault_interval_ms = rng.pick(&[600, 2_000, 6_000]);
         let mut world = Self {
             size,
             credit,
             copy_bytes,
-            calm_ms,
-            trace: Trace::new(settings.print),
+            fault_interval_ms,
+            trace: RunTrace::new(settings.print),
             settings,
             rng,
             now: 0,
-            agenda: Agenda::new(),
-            stores: (0..REPLICAS).map(|_| Store::new()).collect(),
+            queue: EventQueue::new(),
+            stores: (0..REPLICAS).map(|_| SimReplicaStore::new()).collect(),
             links: vec![true; REPLICAS],
-            log: Log {
+            log: SimLog {
                 generation: 0,
                 version: 1,
                 members: (0..REPLICAS).map(replica).collect(),
                 replicas: (0..REPLICAS).map(replica).collect(),
-                works: true,
+                has_quorum: true,
             },
             host: None,
-            moving: None,
+            migration: None,
             hosts: 0,
-            lives: 0,
+            incarnations: 0,
             sessions: 0,
-            guest: Guest::default(),
-            oracle: Oracle::default(),
-            calm: false,
+            guest: SimGuest::default(),
+            oracle: DiskOracle::default(),
+            faults_over: false,
             violation: None,
             left: 0,
             joined: 0,
-            moved: 0,
+            migrated: 0,
             sealed: 0,
-            back: 0,
+            returned: 0,
             stopped: 0,
             added: 0,
             removed: 0,
             compared: 0,
-            faults: Faults::default(),
-            milestones: Milestones::default(),
-            rotten: None,
+            faults: FaultCounts::default(),
+            milestones: MilestoneCounts::default(),
+            corrupt: None,
             hot: None,
             reached: 0,
         };
-        world.put(1, Happening::Start);
-        world.put(100, Happening::Fault);
+        world.schedule(1, SimEvent::Start);
+        world.schedule(100, SimEvent::Fault);
         world
     }
 
-    pub(super) fn put(&mut self, after: Time, what: Happening) {
+    pub(super) fn schedule(&mut self, after: Time, what: SimEvent) {
         let tie = self.rng.bits();
-        self.agenda.put(self.now + after, tie, what);
+        self.queue.push(self.now + after, tie, what);
     }
 
-    pub(super) fn is_host(&self, life: u64) -> bool {
-        self.host.as_ref().is_some_and(|host| host.life == life)
+    pub(super) fn is_host(&self, incarnation: u64) -> bool {
+        self.host.as_ref().is_some_and(|host| host.incarnation == incarnation)
     }
 
     pub(super) fn step(&mut self) {
-        let Some((at, what)) = self.agenda.next() else {
-            self.violation = Some("nothing is left to happen".into());
+        let Some((at, what)) = self.queue.pop() else {
+            self.violation = Some("the event queue is empty".into());
             return;
         };
         self.now = at;
         match what {
-            Happening::Arrive(asked) => self.arrive(asked),
-            Happening::Marked { life, asked } => self.marked(life, asked),
-            Happening::Write { life, asked, done } => self.write(life, asked, done),
-            Happening::Reply { host, session, store, tag, outcome, data } => {
+            SimEvent::Arrive(io) => self.on_request(io),
+            SimEvent::Marked { incarnation, io } => self.on_marked(incarnation, io),
+            SimEvent::Write { incarnation, io, done } => self.write(incarnation, io, done),
+            SimEvent::Reply { host, session, store, tag, outcome, data } => {
                 self.reply(host, session, store, tag, outcome, data);
             }
-            Happening::Detect { host, store, session } => self.detect(host, store, session),
-            Happening::Append { generation, version, replica, join } => {
+            SimEvent::Detect { host, store, session } => self.detect(host, store, session),
+            SimEvent::Append { generation, version, replica, join } => {
                 self.append(generation, version, replica, join);
             }
-            Happening::Decided { version, members } => self.apply(Event::Decided { version, members }),
-            Happening::Tick(host) if self.is_host(host) => {
+            SimEvent::Decided { version, members } => self.apply(MirrorEvent::SetCommitted { version, members }),
+            SimEvent::Tick(host) if self.is_host(host) => {
                 self.tick();
-                self.put(TICK_MS, Happening::Tick(host));
+                self.schedule(TICK_MS, SimEvent::Tick(host));
             }
-            Happening::Reconnect(host) if self.is_host(host) => {
+            SimEvent::Reconnect(host) if self.is_host(host) => {
                 self.reconnect();
-                self.put(RECONNECT_MS, Happening::Reconnect(host));
+                self.schedule(RECONNECT_MS, SimEvent::Reconnect(host));
             }
-            Happening::Tick(_) | Happening::Reconnect(_) => {}
-            Happening::Start => self.start(),
-            Happening::Act(host) => self.act(host),
-            Happening::Again { host, request } => self.again(host, request),
-            Happening::Seal { host, until } => self.seal(host, until),
-            Happening::Stop(host) => self.stop(host),
-            Happening::TakeOver(source) => self.take_over(source),
-            Happening::Arrives(source) => self.arrives(source),
-            Happening::GiveBack(host) => self.give_back(host),
-            Happening::GoBack(source) => self.go_back(source),
-            Happening::Remove { replica, looks } => self.remove(replica, looks),
-            Happening::Replicas => self.tell_replicas(),
-            Happening::Fault => self.fault(),
-            Happening::Heal(healing) => self.heal(healing),
+            SimEvent::Tick(_) | SimEvent::Reconnect(_) => {}
+            SimEvent::Start => self.start(),
+            SimEvent::GuestIo(host) => self.issue_request(host),
+            SimEvent::Retry { host, request } => self.retry(host, request),
+            SimEvent::Seal { host, until } => self.seal(host, until),
+            SimEvent::Stop(host) => self.stop(host),
+            SimEvent::TakeOver(source) => self.take_over(source),
+            SimEvent::StartOnTarget(source) => self.start_on_target(source),
+            SimEvent::HandBack(host) => self.hand_back(host),
+            SimEvent::ResumeOnSource(source) => self.resume_on_source(source),
+            SimEvent::Remove { replica, polls } => self.remove_replica(replica, polls),
+            SimEvent::Replicas => self.report_replicas(),
+            SimEvent::Fault => self.fault(),
+            SimEvent::Heal(recovery) => self.heal(recovery),
         }
     }
 
     fn delay(&mut self, store: usize) -> Time {
-        // Now and then one thing takes long, and what comes after it does not.
+        // Occasionally delay one operation, so that later ones overtake it.
         let late = if self.rng.chance(12) { self.rng.between(60, 260) } else { 0 };
         let slow = if self.stores[store].slow { 40 } else { 1 };
         self.rng.between(1, 6) * slow + late
     }
 
-    /// A part reaches its replica.
-    fn arrive(&mut self, asked: Asked) {
-        let store = asked.store;
-        let old = self.settings.control == Some(Control::AcceptOlder);
+    /// A request reaches its replica.
+    fn on_request(&mut self, io: ReplicaIo) {
+        let store = io.store;
+        let old = self.settings.control == Some(NegativeControl::AcceptOlder);
         let it = &mut self.stores[store];
         if !it.up {
             return;
         }
-        if asked.generation < it.generation && !old {
-            return self.answer(&asked, Err(Failure::Fenced), Vec::new());
+        if io.generation < it.generation && !old {
+            return self.send_reply(&io, Err(ReplicaFailure::Fenced), Vec::new());
         }
-        if asked.session != it.session && !(old && asked.generation < it.generation) {
+        if io.session != it.session && !(old && io.generation < it.generation) {
             return;
         }
         let control = self.settings.control;
         let delay = self.delay(store);
-        let fails =
-            matches!(asked.part, Part::Read | Part::Digest(_) | Part::Flush | Part::Change { .. } | Part::Copy { .. })
-                && self.stores[store].broken
-                && self.rng.chance(500);
+        let fails = matches!(
+            io.part,
+            ReplicaOp::Read
+                | ReplicaOp::Digest(_)
+                | ReplicaOp::Flush
+                | ReplicaOp::Modify { .. }
+                | ReplicaOp::Copy { .. }
+        ) && self.stores[store].broken
+            && self.rng.chance(500);
         if fails {
-            return self.answer(&asked, Err(Failure::Io("input/output error".into())), Vec::new());
+            return self.send_reply(&io, Err(ReplicaFailure::Io("input/output error".into())), Vec::new());
         }
         let it = &mut self.stores[store];
-        if matches!(asked.part, Part::Change { .. } | Part::Copy { .. }) && control != Some(Control::UsedMarkTakenBack)
+        if matches!(io.part, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. })
+            && control != Some(NegativeControl::UsedMarkTakenBack)
         {
-            it.mark_ahead(&asked.range, self.size, control);
+            it.mark_ahead(&io.range, self.size, control);
         }
-        match &asked.part {
-            Part::Read | Part::Digest(_) => {
-                let data = units(&asked.range).map(|unit| (unit, it.get(unit))).collect();
-                self.answer(&asked, Ok(()), data);
+        match &io.part {
+            ReplicaOp::Read | ReplicaOp::Digest(_) => {
+                let data = units(&io.range).map(|unit| (unit, it.get(unit))).collect();
+                self.send_reply(&io, Ok(()), data);
             }
-            Part::Change { .. } | Part::Copy { .. } => match it.before_change(&asked.range) {
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => match it.before_change(&io.range) {
                 Some(record) => {
-                    let life = it.life;
-                    if control == Some(Control::NoActivityLog) {
+                    let incarnation = it.incarnation;
+                    if control == Some(NegativeControl::NoActivityLog) {
                         it.record(record, control);
                     }
-                    self.put(delay, Happening::Marked { life, asked });
+                    self.schedule(delay, SimEvent::Marked { incarnation, io });
                 }
-                None => self.begin_write(asked),
+                None => self.begin_write(io),
             },
-            Part::Flush => {
-                if control != Some(Control::FlushInVain) {
+            ReplicaOp::Flush => {
+                if control != Some(NegativeControl::FlushInVain) {
                     it.flush();
                 }
-                self.answer(&asked, Ok(()), Vec::new());
+                self.send_reply(&io, Ok(()), Vec::new());
             }
-            Part::Miss(missing) => {
-                let noted = it.miss(*missing).map_err(|failure| Failure::Io(failure.to_string()));
-                self.answer(&asked, noted, Vec::new());
+            ReplicaOp::RecordLeave(missing) => {
+                let noted = it.miss(*missing).map_err(|failure| ReplicaFailure::Io(failure.to_string()));
+                self.send_reply(&io, noted, Vec::new());
             }
-            Part::Lacks(outside, lacks) => {
-                let noted = it.note(*outside, lacks, control).map_err(|failure| Failure::Io(failure.to_string()));
-                self.answer(&asked, noted, Vec::new());
+            ReplicaOp::RecordMissing(outside, lacks) => {
+                let noted =
+                    it.note(*outside, lacks, control).map_err(|failure| ReplicaFailure::Io(failure.to_string()));
+                self.send_reply(&io, noted, Vec::new());
             }
-            Part::Regained(id) => {
-                it.record(pollux_mirror::Record::Regained(*id, asked.range.clone()), control);
-                self.answer(&asked, Ok(()), Vec::new());
+            ReplicaOp::Resynced(id) => {
+                it.record(pollux_mirror::DirtyRecord::Regained(*id, io.range.clone()), control);
+                self.send_reply(&io, Ok(()), Vec::new());
             }
-            Part::Returned(id) => {
-                it.record(pollux_mirror::Record::Returned(*id), control);
-                self.answer(&asked, Ok(()), Vec::new());
+            ReplicaOp::RemoveBitmap(id) => {
+                it.record(pollux_mirror::DirtyRecord::Returned(*id), control);
+                self.send_reply(&io, Ok(()), Vec::new());
             }
-            Part::Welcome(hot) => {
+            ReplicaOp::Joined(hot) => {
                 it.welcome(hot.clone());
                 it.lossy = false;
-                self.answer(&asked, Ok(()), Vec::new());
+                self.send_reply(&io, Ok(()), Vec::new());
             }
-            Part::Settled(extents) => {
+            ReplicaOp::Settled(extents) => {
                 it.settle(extents);
-                self.answer(&asked, Ok(()), Vec::new());
+                self.send_reply(&io, Ok(()), Vec::new());
             }
             // No guest is in lockstep here.
-            Part::Epoch(_) => self.answer(&asked, Ok(()), Vec::new()),
+            ReplicaOp::Epoch(_) => self.send_reply(&io, Ok(()), Vec::new()),
         }
     }
 
-    /// It goes on only while the process lives and nobody has opened a newer session.
-    fn goes_on(&self, life: u64, asked: &Asked) -> bool {
-        let it = &self.stores[asked.store];
-        let old = self.settings.control == Some(Control::AcceptOlder);
-        it.up && it.life == life && (it.session == asked.session || old)
+    /// A request continues only while the process lives and no newer session is open.
+    fn is_live(&self, incarnation: u64, io: &ReplicaIo) -> bool {
+        let it = &self.stores[io.store];
+        let old = self.settings.control == Some(NegativeControl::AcceptOlder);
+        it.up && it.incarnation == incarnation && (it.session == io.session || old)
     }
 
-    fn marked(&mut self, life: u64, asked: Asked) {
-        if !self.goes_on(life, &asked) {
+    fn on_marked(&mut self, incarnation: u64, io: ReplicaIo) {
+        if !self.is_live(incarnation, &io) {
             return;
         }
         let control = self.settings.control;
-        let it = &mut self.stores[asked.store];
-        it.mark_ahead(&asked.range, self.size, control);
-        if let Some(record) = it.before_change(&asked.range) {
+        let it = &mut self.stores[io.store];
+        it.mark_ahead(&io.range, self.size, control);
+        if let Some(record) = it.before_change(&io.range) {
             it.record(record, control);
         }
         it.sync_log();
-        self.begin_write(asked);
+        self.begin_write(io);
     }
 
-    fn begin_write(&mut self, asked: Asked) {
+    fn begin_write(&mut self, io: ReplicaIo) {
         let control = self.settings.control;
-        let it = &mut self.stores[asked.store];
-        it.changes(&asked.range, control);
-        let life = it.life;
-        let delay = self.delay(asked.store);
-        self.put(delay, Happening::Write { life, asked, done: 0 });
+        let it = &mut self.stores[io.store];
+        it.begin_change(&io.range, control);
+        let incarnation = it.incarnation;
+        let delay = self.delay(io.store);
+        self.schedule(delay, SimEvent::Write { incarnation, io, done: 0 });
     }
 
-    /// A unit at a time, so that an end can come between any two.
-    fn write(&mut self, life: u64, asked: Asked, done: usize) {
-        if !self.goes_on(life, &asked) {
+    /// Writes one unit at a time, so that a crash can tear the write.
+    fn write(&mut self, incarnation: u64, io: ReplicaIo, done: usize) {
+        if !self.is_live(incarnation, &io) {
             return;
         }
-        let full = self.stores[asked.store].full;
-        let it = &mut self.stores[asked.store];
-        if let Some((unit, stamp)) = asked.data.get(done) {
+        let full = self.stores[io.store].full;
+        let it = &mut self.stores[io.store];
+        if let Some((unit, stamp)) = io.data.get(done) {
             if full && it.get(*unit) == 0 {
-                if matches!(asked.part, Part::Copy { .. }) {
+                if matches!(io.part, ReplicaOp::Copy { .. }) {
                     self.milestones.reach(Milestone::FullWhileCatchingUp);
                 }
-                return self.answer(&asked, Err(Failure::NoSpace), Vec::new());
+                return self.send_reply(&io, Err(ReplicaFailure::NoSpace), Vec::new());
             }
-            if self.stores[asked.store].broken && self.rng.chance(50) {
-                return self.answer(&asked, Err(Failure::Io("input/output error".into())), Vec::new());
+            if self.stores[io.store].broken && self.rng.chance(50) {
+                return self.send_reply(&io, Err(ReplicaFailure::Io("input/output error".into())), Vec::new());
             }
-            self.stores[asked.store].put(*unit, *stamp);
+            self.stores[io.store].put(*unit, *stamp);
             let delay = self.rng.below(2);
-            return self.put(delay, Happening::Write { life, asked, done: done + 1 });
+            return self.schedule(delay, SimEvent::Write { incarnation, io, done: done + 1 });
         }
-        if matches!(asked.part, Part::Change { durable: true, .. })
-            && self.settings.control != Some(Control::FlushInVain)
+        if matches!(io.part, ReplicaOp::Modify { durable: true, .. })
+            && self.settings.control != Some(NegativeControl::FlushInVain)
         {
-            it.sync_units(units(&asked.range));
+            it.sync_units(units(&io.range));
         }
-        self.answer(&asked, Ok(()), Vec::new());
+        self.send_reply(&io, Ok(()), Vec::new());
     }
 
-    fn answer(&mut self, asked: &Asked, outcome: Result<(), Failure>, data: Vec<(u64, Stamp)>) {
-        let (host, session, store, tag) = (asked.host, asked.session, asked.store, asked.tag);
+    fn send_reply(&mut self, io: &ReplicaIo, outcome: Result<(), ReplicaFailure>, data: Vec<(u64, WriteStamp)>) {
+        let (host, session, store, tag) = (io.host, io.session, io.store, io.tag);
         if !self.links[store] {
             return;
         }
         let delay = self.delay(store);
-        self.put(delay, Happening::Reply { host, session, store, tag, outcome, data });
+        self.schedule(delay, SimEvent::Reply { host, session, store, tag, outcome, data });
     }
 
     fn append(&mut self, generation: u64, version: u64, replica: ReplicaId, join: bool) {
-        if !self.log.works {
-            // Whoever proposes repeats it.
-            return self.put(30, Happening::Append { generation, version, replica, join });
+        if !self.log.has_quorum {
+            // The proposer retries.
+            return self.schedule(30, SimEvent::Append { generation, version, replica, join });
         }
         if generation != self.log.generation || version != self.log.version || !self.log.replicas.contains(&replica) {
-            return self.tell_decision();
+            return self.report_decision();
         }
         self.log.version += 1;
         if join {
             self.log.members.insert(replica);
-            self.joined += u64::from(!self.calm);
-            if self.moving.is_some() {
+            self.joined += u64::from(!self.faults_over);
+            if self.migration.is_some() {
                 self.milestones.reach(Milestone::JoinedDuringMove);
             }
         } else if self.log.members.len() > 1 || !self.log.members.contains(&replica) {
@@ -467,119 +474,121 @@ impl World {
         } else {
             self.violation = Some(format!("{replica}, the last of the set, was to leave it"));
         }
-        let Log { version, members, .. } = &self.log;
+        let SimLog { version, members, .. } = &self.log;
         self.trace.line(self.now, format_args!("log: version {version}: {members:?}"));
-        self.tell_decision();
+        self.report_decision();
     }
 
-    pub(super) fn tell_decision(&mut self) {
+    pub(super) fn report_decision(&mut self) {
         let (version, members) = (self.log.version, self.log.members.clone());
         let delay = self.rng.between(1, 20);
-        self.put(delay, Happening::Decided { version, members });
+        self.schedule(delay, SimEvent::Decided { version, members });
     }
 
     fn fault(&mut self) {
-        if self.calm {
+        if self.faults_over {
             return;
         }
-        let next = self.rng.between(20, self.calm_ms);
-        self.put(next, Happening::Fault);
+        let next = self.rng.between(20, self.fault_interval_ms);
+        self.schedule(next, SimEvent::Fault);
         let there: Vec<ReplicaId> = self.log.replicas.iter().copied().collect();
-        let store = store_of(self.rng.pick(&there));
-        let while_ms = self.rng.between(20, 2_000);
+        let store = store_index(self.rng.pick(&there));
+        let duration_ms = self.rng.between(20, 2_000);
         let kind = self.rng.below(16);
-        self.trace.line(self.now, format_args!("fault {kind} of store {store} for {while_ms} ms"));
+        self.trace.line(self.now, format_args!("fault {kind} of store {store} for {duration_ms} ms"));
         match kind {
             0 | 1 if self.stores[store].up => {
                 self.counts(FaultKind::Crash);
-                self.stores[store].dies();
-                self.broken(store);
-                self.put(while_ms, Happening::Heal(Healing::Store(store)));
+                self.stores[store].crash();
+                self.schedule_detect(store);
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
             }
             2 | 3 if self.stores[store].up => {
                 self.counts(FaultKind::PowerLoss);
                 let rng = &mut self.rng;
-                self.stores[store].loses_power(rng);
-                self.broken(store);
-                self.put(while_ms, Happening::Heal(Healing::Store(store)));
+                self.stores[store].lose_power(rng);
+                self.schedule_detect(store);
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
             }
             4 | 5 if self.links[store] => {
                 self.counts(FaultKind::Cut);
                 self.links[store] = false;
-                self.broken(store);
-                self.put(while_ms, Happening::Heal(Healing::Link(store)));
+                self.schedule_detect(store);
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Link(store)));
             }
             6 => {
-                if self.host.is_some() || self.moving.is_some() {
+                if self.host.is_some() || self.migration.is_some() {
                     self.counts(FaultKind::WriterCrash);
                 }
-                self.host_dies();
+                self.crash_host();
             }
             7 => {
                 self.counts(FaultKind::Full);
                 self.stores[store].full = true;
-                self.put(while_ms, Happening::Heal(Healing::Room(store)));
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Space(store)));
             }
             8 => {
                 self.counts(FaultKind::Slow);
                 self.stores[store].slow = true;
-                self.put(while_ms, Happening::Heal(Healing::Speed(store)));
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Speed(store)));
             }
             9 if self.rng.chance(300) => {
                 // Everything at once.
                 self.counts(FaultKind::AllPowerLoss);
                 self.milestones.reach(Milestone::AllLostPower);
-                self.host_dies();
+                self.crash_host();
                 for store in 0..self.stores.len() {
                     if self.stores[store].up {
                         let rng = &mut self.rng;
-                        self.stores[store].loses_power(rng);
-                        self.put(while_ms, Happening::Heal(Healing::Store(store)));
+                        self.stores[store].lose_power(rng);
+                        self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
                     }
                 }
             }
             9 => {
                 self.counts(FaultKind::QuorumLost);
-                self.log.works = false;
-                self.put(while_ms, Happening::Heal(Healing::Quorum));
+                self.log.has_quorum = false;
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Quorum));
             }
             10 | 11 => self.pause(false),
             12 if self.rng.chance(300) => self.pause(true),
             13 => {
                 self.counts(FaultKind::DiskError);
                 self.stores[store].broken = true;
-                self.put(while_ms, Happening::Heal(Healing::Disk(store)));
+                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Disk(store)));
             }
-            14 => self.add(),
-            15 => self.release(store),
+            14 => self.add_replica(),
+            15 => self.release_replica(store),
             _ => {}
         }
     }
 
-    /// A fault takes hold. A volume has no protection of its own.
+    /// Counts a fault. Volumes have no protection mode.
     fn counts(&mut self, kind: FaultKind) {
         self.faults.count(kind, []);
     }
 
-    fn heal(&mut self, healing: Healing) {
-        match healing {
-            Healing::Store(store) if !self.stores[store].up && !self.stores[store].gone => self.stores[store].starts(),
-            Healing::Store(_) => {}
-            Healing::Link(store) => self.links[store] = true,
-            Healing::Room(store) => self.stores[store].full = false,
-            Healing::Disk(store) => self.stores[store].broken = false,
-            Healing::Speed(store) => self.stores[store].slow = false,
-            Healing::Quorum => self.log.works = true,
+    fn heal(&mut self, recovery: FaultRecovery) {
+        match recovery {
+            FaultRecovery::Store(store) if !self.stores[store].up && !self.stores[store].removed => {
+                self.stores[store].start()
+            }
+            FaultRecovery::Store(_) => {}
+            FaultRecovery::Link(store) => self.links[store] = true,
+            FaultRecovery::Space(store) => self.stores[store].full = false,
+            FaultRecovery::Disk(store) => self.stores[store].broken = false,
+            FaultRecovery::Speed(store) => self.stores[store].slow = false,
+            FaultRecovery::Quorum => self.log.has_quorum = true,
         }
     }
 
-    /// Checks that two replicas of the set differ on stable storage only in extents that are active on one of them, by its log as
-    /// it is on stable storage: whatever ends now, those are compared afterwards (safety rule 14).
-    pub(super) fn check_marks(&mut self) {
-        if self.rotten.is_some() {
+    /// Checks that in-sync replicas differ on stable storage only in extents that one of their durable logs marks
+    /// active. Those are compared after any crash (safety rule 14).
+    pub(super) fn check_bitmaps(&mut self) {
+        if self.corrupt.is_some() {
             return;
         }
-        let members: Vec<usize> = self.log.members.iter().map(|id| store_of(*id)).collect();
+        let members: Vec<usize> = self.log.members.iter().map(|id| store_index(*id)).collect();
         let marks: Vec<_> = members.iter().map(|store| self.stores[*store].durable_marks()).collect();
         let active = |unit: u64| {
             let extent = u32::try_from(unit * UNIT_BYTES / EXTENT_BYTES).expect("there are few");
@@ -599,14 +608,20 @@ impl World {
         }
     }
 
-    /// No further faults; those there are end.
-    pub(super) fn calm_down(&mut self) {
-        self.calm = true;
+    /// Stops injecting faults and ends the active ones.
+    pub(super) fn end_faults(&mut self) {
+        self.faults_over = true;
         for store in 0..self.stores.len() {
-            for healing in [Healing::Store, Healing::Link, Healing::Room, Healing::Disk, Healing::Speed] {
-                self.heal(healing(store));
+            for recovery in [
+                FaultRecovery::Store,
+                FaultRecovery::Link,
+                FaultRecovery::Space,
+                FaultRecovery::Disk,
+                FaultRecovery::Speed,
+            ] {
+                self.heal(recovery(store));
             }
         }
-        self.heal(Healing::Quorum);
+        self.heal(FaultRecovery::Quorum);
     }
 }

@@ -1,86 +1,86 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use pollux_link::{Class, Disturbance, Harm, Way};
+use pollux_link::{LinkFault, LinkFaultKind, TrafficClass, TrafficDirection};
 use pollux_wire::id::NodeId;
 use tokio::time::Instant;
 
 use crate::harness::*;
 
 /// Length of a fault: longer than any call takes without one.
-const FAULT: Duration = Duration::from_millis(600);
+const FAULT_DURATION: Duration = Duration::from_millis(600);
 
-/// Disturbs what passes between `a` and `b`, at `a`.
-fn disturb(a: &Node, b: &Node, harm: Harm, way: Way) -> Instant {
-    let until = Instant::now() + FAULT;
-    a.endpoint.disturb(Disturbance { harm, peers: BTreeSet::from([b.to().address]), way, until });
+/// Injects a fault at `a` into its traffic with `b`.
+fn inject_fault(a: &TestNode, b: &TestNode, kind: LinkFaultKind, direction: TrafficDirection) -> Instant {
+    let until = Instant::now() + FAULT_DURATION;
+    a.endpoint.inject_fault(LinkFault { kind, peers: BTreeSet::from([b.peer_address().address]), direction, until });
     until
 }
 
 /// Returns the time that a call from `a` to `b` takes.
-async fn call(a: &Node, b: &Node) -> Duration {
+async fn call(a: &TestNode, b: &TestNode) -> Duration {
     let begun = Instant::now();
-    a.endpoint.call(&b.to(), Class::Bulk, ECHO, Bytes::from_static(b"hello"), SOON).await.unwrap();
+    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::from_static(b"hello"), TIMEOUT).await.unwrap();
     begun.elapsed()
 }
 
 #[tokio::test]
-async fn a_cut_link_carries_nothing_and_carries_again_by_itself() {
-    for way in [Way::Both, Way::In, Way::Out] {
+async fn cut_link_drops_everything_until_the_deadline() {
+    for direction in [TrafficDirection::Both, TrafficDirection::In, TrafficDirection::Out] {
         let (a, b) = pair();
         call(&a, &b).await;
 
-        let until = disturb(&a, &b, Harm::Cut, way);
+        let until = inject_fault(&a, &b, LinkFaultKind::Cut, direction);
         call(&a, &b).await;
 
-        assert!(Instant::now() >= until, "{way:?}: something came through before the deadline");
+        assert!(Instant::now() >= until, "{direction:?}: something came through before the deadline");
     }
 }
 
 #[tokio::test]
-async fn a_cut_concerns_the_named_peers_and_can_be_ended_early() {
+async fn cut_affects_only_named_peers_and_can_end_early() {
     let authority = authority(1);
-    let [a, b, c] = [1, 2, 3].map(|node| start(&authority, node, pollux_link::Role::Member));
+    let [a, b, c] = [1, 2, 3].map(|node| start(&authority, node, pollux_link::PeerRole::Member));
     call(&a, &b).await;
-    let until = disturb(&a, &b, Harm::Cut, Way::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Cut, TrafficDirection::Both);
     call(&a, &c).await;
     assert!(Instant::now() < until, "the link to another peer works");
 
-    let patience = Duration::from_millis(50);
-    a.endpoint.call(&b.to(), Class::Bulk, ECHO, Bytes::new(), patience).await.unwrap_err();
-    a.endpoint.calm();
+    let timeout = Duration::from_millis(50);
+    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), timeout).await.unwrap_err();
+    a.endpoint.clear_fault();
     call(&a, &b).await;
 }
 
 #[tokio::test]
-async fn a_slow_link_delays_each_answer_until_the_fault_is_over() {
+async fn slow_link_delays_responses_until_the_deadline() {
     let (a, b) = pair();
     call(&a, &b).await;
     let delay = Duration::from_millis(100);
 
-    let until = disturb(&a, &b, Harm::Slow(delay), Way::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Slow(delay), TrafficDirection::Both);
     assert!(call(&a, &b).await >= delay);
 
     tokio::time::sleep_until(until + delay).await;
     eventually_fast(&a, &b, delay).await;
 }
 
-/// Waits until calls are fast again: packets of the slow time may still be acknowledged.
-async fn eventually_fast(a: &Node, b: &Node, delay: Duration) {
-    let late = Instant::now() + SOON;
+/// Waits until calls are fast again: delayed packets may still await acknowledgement.
+async fn eventually_fast(a: &TestNode, b: &TestNode, delay: Duration) {
+    let deadline = Instant::now() + TIMEOUT;
     while call(a, b).await >= delay {
-        assert!(Instant::now() < late, "it stays slow");
+        assert!(Instant::now() < deadline, "it stays slow");
     }
 }
 
 #[tokio::test]
-async fn a_bad_link_loses_some_datagrams_and_calls_get_through() {
+async fn calls_succeed_on_a_lossy_link() {
     let (a, b) = pair();
     call(&a, &b).await;
-    let lost = || a.endpoint.path(NodeId(2), Class::Bulk).map_or(0, |path| path.lost_packets);
+    let lost = || a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk).map_or(0, |path| path.lost_packets);
     let before = lost();
 
-    let until = disturb(&a, &b, Harm::Lose(30), Way::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Lose(30), TrafficDirection::Both);
     while Instant::now() < until {
         call(&a, &b).await;
     }

@@ -1,10 +1,10 @@
-//! Endpoints on the loopback interface: what reaches whom, who is refused, and what each side knows afterwards.
+//! Tests of endpoints on the loopback interface: delivery, rejection, and error reporting on both sides.
 
 mod calls;
 mod faults;
 mod harness;
 mod joining;
+mod protocol_violations;
+mod rejected_peers;
 mod restarts;
-mod rude;
 mod sessions;
-mod strangers;

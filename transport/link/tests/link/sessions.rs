@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{Class, OpenError, Role, StreamError};
+use pollux_link::{OpenError, PeerRole, StreamError, TrafficClass};
 use pollux_wire::{fault, limits};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -13,12 +13,12 @@ fn pattern(from: usize, size: usize) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sixty_four_mib_go_there_and_come_back() {
+async fn session_echoes_sixty_four_mib() {
     const TOTAL: usize = 64 << 20;
     const CHUNK: usize = 251 * 1024;
     let (a, b) = pair();
     let header = Bytes::from_static(b"mirror, mirror");
-    let (mut send, mut recv) = a.endpoint.open(&b.to(), MIRROR, header.clone(), 0, SOON).await.unwrap();
+    let (mut send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, header.clone(), 0, TIMEOUT).await.unwrap();
     let mut echoed = vec![0; header.len()];
     recv.read_exact(&mut echoed).await.unwrap();
     assert_eq!(echoed, header);
@@ -37,7 +37,7 @@ async fn sixty_four_mib_go_there_and_come_back() {
     let receiving = async {
         let mut seen = 0;
         while let Some(bytes) = recv.read_chunk(CHUNK).await.unwrap() {
-            // The chunk is a whole number of periods: the pattern at any place is that at its rest.
+            // The chunk is a whole number of periods, so the pattern depends only on the offset modulo 251.
             let at = seen % 251;
             assert!(bytes.chunks(CHUNK - 251).all(|part| {
                 let at = (at + (part.as_ptr() as usize - bytes.as_ptr() as usize)) % 251;
@@ -50,7 +50,7 @@ async fn sixty_four_mib_go_there_and_come_back() {
     let ((), seen) = tokio::join!(sending, receiving);
     assert_eq!(seen, TOTAL);
     println!("128 MiB in both directions in {:?}", begun.elapsed());
-    let path = a.endpoint.path(b.to().node, Class::Bulk).unwrap();
+    let path = a.endpoint.path_stats(b.peer_address().node, TrafficClass::Bulk).unwrap();
     println!("{path:?}");
     assert!(path.mtu_bytes <= 6500, "ten datagrams must stay below 64 KiB: {path:?}");
 }
@@ -58,7 +58,7 @@ async fn sixty_four_mib_go_there_and_come_back() {
 #[tokio::test]
 async fn a_session_is_an_async_stream() {
     let (a, b) = pair();
-    let (mut send, mut recv) = a.endpoint.open(&b.to(), MIRROR, Bytes::new(), 1, SOON).await.unwrap();
+    let (mut send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, Bytes::new(), 1, TIMEOUT).await.unwrap();
     send.write_u64(42).await.unwrap();
     send.shutdown().await.unwrap();
     let mut rest = Vec::new();
@@ -67,23 +67,24 @@ async fn a_session_is_an_async_stream() {
 }
 
 #[tokio::test]
-async fn a_crash_does_not_look_like_an_end() {
+async fn dropped_stream_is_not_a_clean_end() {
     let (a, b) = pair();
-    let (mut send, mut recv) = a.endpoint.open(&b.to(), MIRROR, Bytes::new(), 0, SOON).await.unwrap();
+    let (mut send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, Bytes::new(), 0, TIMEOUT).await.unwrap();
     send.write_all(b"half a").await.unwrap();
     let mut echoed = [0; 6];
     recv.read_exact(&mut echoed).await.unwrap();
     drop(send);
     // The mirror sees an error, not an end, and drops its own half in turn.
-    let end = tokio::time::timeout(SOON, recv.read_chunk(100)).await.unwrap();
+    let end = tokio::time::timeout(TIMEOUT, recv.read_chunk(100)).await.unwrap();
     assert!(matches!(end, Err(StreamError::Abandoned(_))), "{end:?}");
 }
 
 #[tokio::test]
 async fn sessions_of_other_roles_or_kinds_are_refused_with_a_reason() {
     let authority = authority(1);
-    let (a, b) = (start(&authority, 1, Role::Witness), start(&authority, 2, Role::Member));
-    let open = async |kind| a.endpoint.open(&b.to(), kind, Bytes::new(), 0, SOON).await.map(drop).unwrap_err();
+    let (a, b) = (start(&authority, 1, PeerRole::Witness), start(&authority, 2, PeerRole::Member));
+    let open =
+        async |kind| a.endpoint.open(&b.peer_address(), kind, Bytes::new(), 0, TIMEOUT).await.map(drop).unwrap_err();
     let error = open(MEMBERS_MIRROR).await;
     assert!(matches!(&error, OpenError::Refused { fault, .. } if fault.code == fault::ROLE), "{error}");
     let error = open(63).await;
@@ -96,20 +97,20 @@ async fn sessions_of_other_roles_or_kinds_are_refused_with_a_reason() {
 async fn a_header_has_a_limit() {
     let (a, b) = pair();
     let header = Bytes::from(vec![7; limits::SESSION_HEADER_BYTES_MAX]);
-    let (_send, mut recv) = a.endpoint.open(&b.to(), MIRROR, header.clone(), 0, SOON).await.unwrap();
+    let (_send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, header.clone(), 0, TIMEOUT).await.unwrap();
     let mut echoed = vec![0; header.len()];
     recv.read_exact(&mut echoed).await.unwrap();
     assert_eq!(echoed, header);
 
     let over = Bytes::from(vec![7; limits::SESSION_HEADER_BYTES_MAX + 1]);
-    let refused = a.endpoint.open(&b.to(), MIRROR, over, 0, SOON).await.map(drop);
+    let refused = a.endpoint.open(&b.peer_address(), MIRROR, over, 0, TIMEOUT).await.map(drop);
     assert!(matches!(refused, Err(OpenError::TooLarge { .. })), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_control_session_stays_usable_while_bulk_floods_the_same_connection() {
     let (a, b) = pair();
-    let (mut bulk, mut bulk_back) = a.endpoint.open(&b.to(), MIRROR, Bytes::new(), 0, SOON).await.unwrap();
+    let (mut bulk, mut bulk_back) = a.endpoint.open(&b.peer_address(), MIRROR, Bytes::new(), 0, TIMEOUT).await.unwrap();
     let mut flood = tokio::task::JoinSet::new();
     flood.spawn(async move {
         let page = Bytes::from(vec![1; 1 << 20]);
@@ -117,7 +118,7 @@ async fn a_control_session_stays_usable_while_bulk_floods_the_same_connection() 
         let fill = async { while bulk.send(page.clone()).await.is_ok() {} };
         tokio::join!(drain, fill);
     });
-    let (mut send, mut recv) = a.endpoint.open(&b.to(), MIRROR, Bytes::new(), 10, SOON).await.unwrap();
+    let (mut send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, Bytes::new(), 10, TIMEOUT).await.unwrap();
     let mut worst = Duration::ZERO;
     for round in 0..50_u64 {
         let begun = Instant::now();
@@ -134,17 +135,17 @@ async fn a_control_session_stays_usable_while_bulk_floods_the_same_connection() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closing_in_the_middle_of_a_transfer_is_noticed_at_once() {
+async fn close_during_transfer_is_noticed_immediately() {
     for _ in 0..10 {
         let (a, b) = pair();
-        let (mut send, mut recv) = a.endpoint.open(&b.to(), MIRROR, Bytes::new(), 0, SOON).await.unwrap();
+        let (mut send, mut recv) = a.endpoint.open(&b.peer_address(), MIRROR, Bytes::new(), 0, TIMEOUT).await.unwrap();
         let mut flood = tokio::task::JoinSet::new();
         flood.spawn(async move {
             let page = Bytes::from(vec![1; 1 << 20]);
             while send.send(page.clone()).await.is_ok() {}
         });
         flood.spawn(async move { while let Ok(Some(_)) = recv.read_chunk(usize::MAX).await {} });
-        let path = || a.endpoint.path(b.to().node, Class::Bulk).unwrap();
+        let path = || a.endpoint.path_stats(b.peer_address().node, TrafficClass::Bulk).unwrap();
         eventually("the transfer is under way", || path().received_bytes > 4 << 20).await;
 
         b.endpoint.close().await;

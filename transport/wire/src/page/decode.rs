@@ -5,22 +5,22 @@ use alloc::vec::Vec;
 use zerocopy::FromBytes;
 
 use super::{
-    HEADER_BYTES, Header, KIND_DIFFERENCE, KIND_SENT, KIND_ZERO, PageError, RUN_BYTES, RawHeader, RawRun, Stamp,
-    checksum,
+    FrameStamp, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageError, PageFrameHeader, RUN_BYTES, RawHeader,
+    RawRun, checksum,
 };
 use crate::limits::PAGE_BYTES;
 
 /// The pages of one frame, checked.
 #[derive(Debug)]
-pub struct Batch<'a> {
-    stamp: Stamp,
+pub struct PageBatch<'a> {
+    stamp: FrameStamp,
     runs: &'a [RawRun],
     content: &'a [u8],
 }
 
 /// A sequence of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Run<'a> {
+pub enum PageRun<'a> {
     /// All zero.
     Zero {
         /// The first page's number.
@@ -35,8 +35,8 @@ pub enum Run<'a> {
         /// The pages, one after the other.
         content: &'a [u8],
     },
-    /// Pages that change by a difference.
-    Changed {
+    /// Delta-encoded pages.
+    Delta {
         /// The first page's number.
         first: u64,
         /// The differences of the pages (XOR), one after the other.
@@ -53,8 +53,8 @@ pub fn decode<'a>(
     body: &'a [u8],
     guest_pages: u64,
     scratch: &'a mut Vec<u8>,
-) -> Result<Batch<'a>, PageError> {
-    let checked = Header::parse(header)?;
+) -> Result<PageBatch<'a>, PageError> {
+    let checked = PageFrameHeader::parse(header)?;
     if body.len() != checked.body_bytes() {
         return Err(PageError::Length { announced_bytes: checked.body_bytes(), found_bytes: body.len() });
     }
@@ -74,7 +74,7 @@ pub fn decode<'a>(
     } else {
         payload
     };
-    Ok(Batch { stamp: checked.stamp, runs, content })
+    Ok(PageBatch { stamp: checked.stamp, runs, content })
 }
 
 fn check_runs(runs: &[RawRun], pages_sent: usize, guest_pages: u64) -> Result<(), PageError> {
@@ -86,21 +86,21 @@ fn check_runs(runs: &[RawRun], pages_sent: usize, guest_pages: u64) -> Result<()
         }
         match run.kind {
             KIND_ZERO => {}
-            KIND_SENT | KIND_DIFFERENCE => sent += pages,
+            KIND_SENT | KIND_DELTA => sent += pages,
             _ => return Err(PageError::Runs),
         }
         next = first.checked_add(pages).ok_or(PageError::Runs)?;
         if next > guest_pages {
-            return Err(PageError::Beyond { page: next - 1, guest_pages });
+            return Err(PageError::OutOfRange { page: next - 1, guest_pages });
         }
     }
     if u64::try_from(pages_sent) == Ok(sent) { Ok(()) } else { Err(PageError::Runs) }
 }
 
-impl<'a> Batch<'a> {
+impl<'a> PageBatch<'a> {
     /// The replication to which it belongs, and its position there.
     #[must_use]
-    pub fn stamp(&self) -> &Stamp {
+    pub fn stamp(&self) -> &FrameStamp {
         &self.stamp
     }
 
@@ -111,20 +111,20 @@ impl<'a> Batch<'a> {
     }
 
     /// The runs, ascending.
-    pub fn runs(&self) -> impl Iterator<Item = Run<'a>> + use<'a> {
+    pub fn runs(&self) -> impl Iterator<Item = PageRun<'a>> + use<'a> {
         let mut rest = self.content;
         self.runs.iter().map(move |run| {
             let (first, pages) = (run.first.get(), run.pages.get());
             if run.kind == KIND_ZERO {
-                return Run::Zero { first, pages };
+                return PageRun::Zero { first, pages };
             }
             // The sum of the pages was checked when the frame was decoded.
             let (content, after) = rest.split_at(usize::try_from(pages).unwrap_or(usize::MAX) * PAGE_BYTES);
             rest = after;
-            if run.kind == KIND_DIFFERENCE {
-                return Run::Changed { first, difference: content };
+            if run.kind == KIND_DELTA {
+                return PageRun::Delta { first, difference: content };
             }
-            Run::Sent { first, content }
+            PageRun::Sent { first, content }
         })
     }
 }

@@ -12,44 +12,44 @@ use zerocopy::{
 };
 
 use super::{
-    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DIFFERENCE, KIND_SENT, KIND_ZERO, MAGIC, RUN_BYTES, RawHeader, RawRun, Stamp,
+    FLAG_LZ4, FORMAT, FrameStamp, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, RUN_BYTES, RawHeader, RawRun,
     checksum,
 };
 use crate::limits::{PAGE_BYTES, PAGES_PER_FRAME_MAX, RUNS_PER_FRAME_MAX};
 
 /// LZ4 has to save at least one part in this many, or the batch is sent uncompressed: decompressing has a cost for the
 /// sink, too.
-const WORTHWHILE: usize = 16;
-/// Maximum number of batches that are not tried after one that did not compress. Memory full of random data stays so
-/// for many batches, and a failed attempt costs as much as a successful one.
-const UNTRIED_MAX: u32 = 15;
+const MIN_SAVING_DIVISOR: usize = 16;
+/// Maximum number of batches sent without trying LZ4 after one that did not compress. Random data tends to span many
+/// batches, and a failed attempt costs as much as a successful one.
+const SKIP_COMPRESSION_MAX: u32 = 15;
 /// Space before the payload, in bytes: for a header and the maximum number of runs.
-const ROOM_BYTES: usize = HEADER_BYTES + RUNS_PER_FRAME_MAX * RUN_BYTES;
+const HEADROOM_BYTES: usize = HEADER_BYTES + RUNS_PER_FRAME_MAX * RUN_BYTES;
 /// Maximum content of a frame, in bytes.
 const CONTENT_BYTES_MAX: usize = PAGES_PER_FRAME_MAX * PAGE_BYTES;
 
 /// The frame cannot take this page: it is full, or the page is not after the previous ones. Finish it and begin
 /// another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the frame has no room for this page")]
-pub struct NoRoom;
+#[error("the page does not fit into the frame")]
+pub struct FrameFull;
 
 /// A finished frame, which is part of a larger buffer.
 #[derive(Debug)]
-pub struct Frame {
+pub struct PageFrame {
     buffer: Vec<u8>,
     range: Range<usize>,
 }
 
-impl Frame {
-    /// The buffer, and the position of the frame in it. After sending, pass the buffer to [`Encoder::reuse`].
+impl PageFrame {
+    /// The buffer, and the position of the frame in it. After sending, pass the buffer to [`PageEncoder::reuse`].
     #[must_use]
     pub fn into_parts(self) -> (Vec<u8>, Range<usize>) {
         (self.buffer, self.range)
     }
 }
 
-impl Deref for Frame {
+impl Deref for PageFrame {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -59,37 +59,37 @@ impl Deref for Frame {
 
 /// Gathers pages and encodes them as frames. Belongs to one stream.
 #[derive(Debug)]
-pub struct Encoder {
-    runs: Vec<Pending>,
+pub struct PageEncoder {
+    runs: Vec<PendingRun>,
     /// The space for the header, then the content.
     gathered: Vec<u8>,
     /// Bytes of content so far.
     filled: usize,
     /// The buffer for the next frame.
     spare: Option<Vec<u8>>,
-    untried: u32,
-    untried_next: u32,
+    skip: u32,
+    skip_next: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Pending {
+struct PendingRun {
     first: u64,
     pages: u32,
     kind: u8,
 }
 
-impl Default for Encoder {
+impl Default for PageEncoder {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Encoder {
+impl PageEncoder {
     /// An encoder with room for one frame.
     #[must_use]
     pub fn new() -> Self {
         let runs = Vec::with_capacity(RUNS_PER_FRAME_MAX);
-        Self { runs, gathered: buffer(), filled: 0, spare: None, untried: 0, untried_next: 0 }
+        Self { runs, gathered: buffer(), filled: 0, spare: None, skip: 0, skip_next: 0 }
     }
 
     /// Takes back the buffer of a frame that was sent. It keeps only one.
@@ -114,17 +114,17 @@ impl Encoder {
     /// Adds consecutive zero pages.
     ///
     /// # Errors
-    /// [`NoRoom`], with nothing added.
-    pub fn zero(&mut self, first: u64, pages: u32) -> Result<(), NoRoom> {
+    /// [`FrameFull`], with nothing added.
+    pub fn zero(&mut self, first: u64, pages: u32) -> Result<(), FrameFull> {
         self.extend(KIND_ZERO, first, pages)
     }
 
     /// Adds one page with its content.
     ///
     /// # Errors
-    /// [`NoRoom`], with nothing added.
-    pub fn page(&mut self, number: u64, content: &[u8; PAGE_BYTES]) -> Result<(), NoRoom> {
-        self.place()?.copy_from_slice(content);
+    /// [`FrameFull`], with nothing added.
+    pub fn page(&mut self, number: u64, content: &[u8; PAGE_BYTES]) -> Result<(), FrameFull> {
+        self.next_slot()?.copy_from_slice(content);
         self.extend(KIND_SENT, number, 1)?;
         self.filled += PAGE_BYTES;
         Ok(())
@@ -133,67 +133,67 @@ impl Encoder {
     /// Adds one page whose content `read` writes in place; a page of zeros is added without content. Returns the kind.
     ///
     /// # Errors
-    /// [`NoRoom`], with nothing added.
-    pub fn gather(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<Gathered, NoRoom> {
-        let place = self.place()?;
-        read(place);
-        if is_zero(place) {
+    /// [`FrameFull`], with nothing added.
+    pub fn gather(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<GatheredPage, FrameFull> {
+        let slot = self.next_slot()?;
+        read(slot);
+        if is_zero(slot) {
             self.zero(number, 1)?;
-            return Ok(Gathered::Zero);
+            return Ok(GatheredPage::Zero);
         }
         self.extend(KIND_SENT, number, 1)?;
         self.filled += PAGE_BYTES;
-        Ok(Gathered::Content)
+        Ok(GatheredPage::Content)
     }
 
     /// Adds one page as a difference to the receiver's copy, which `read` writes in place.
     ///
     /// # Errors
-    /// [`NoRoom`], with nothing added.
-    pub fn difference(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<(), NoRoom> {
-        read(self.place()?);
-        self.extend(KIND_DIFFERENCE, number, 1)?;
+    /// [`FrameFull`], with nothing added.
+    pub fn add_delta(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<(), FrameFull> {
+        read(self.next_slot()?);
+        self.extend(KIND_DELTA, number, 1)?;
         self.filled += PAGE_BYTES;
         Ok(())
     }
 
-    /// The place for the next page's content.
-    fn place(&mut self) -> Result<&mut [u8; PAGE_BYTES], NoRoom> {
+    /// The slot for the next page's content.
+    fn next_slot(&mut self) -> Result<&mut [u8; PAGE_BYTES], FrameFull> {
         if self.filled == CONTENT_BYTES_MAX {
-            return Err(NoRoom);
+            return Err(FrameFull);
         }
-        self.gathered[ROOM_BYTES + self.filled..].first_chunk_mut().ok_or(NoRoom)
+        self.gathered[HEADROOM_BYTES + self.filled..].first_chunk_mut().ok_or(FrameFull)
     }
 
-    fn extend(&mut self, kind: u8, first: u64, pages: u32) -> Result<(), NoRoom> {
+    fn extend(&mut self, kind: u8, first: u64, pages: u32) -> Result<(), FrameFull> {
         if pages == 0 {
             return Ok(());
         }
         if first.checked_add(u64::from(pages)).is_none() {
-            return Err(NoRoom);
+            return Err(FrameFull);
         }
         if let Some(last) = self.runs.last_mut() {
             let end = last.first + u64::from(last.pages);
             if first < end {
-                return Err(NoRoom);
+                return Err(FrameFull);
             }
             if first == end && kind == last.kind {
-                last.pages = last.pages.checked_add(pages).ok_or(NoRoom)?;
+                last.pages = last.pages.checked_add(pages).ok_or(FrameFull)?;
                 return Ok(());
             }
         }
         if self.runs.len() == RUNS_PER_FRAME_MAX {
-            return Err(NoRoom);
+            return Err(FrameFull);
         }
-        self.runs.push(Pending { first, pages, kind });
+        self.runs.push(PendingRun { first, pages, kind });
         Ok(())
     }
 
     /// The frame with everything added since the last one. With `compress`, LZ4 is used if it helps.
-    pub fn finish(&mut self, stamp: &Stamp, compress: bool) -> Frame {
+    pub fn finish(&mut self, stamp: &FrameStamp, compress: bool) -> PageFrame {
         let spare = self.spare.take().unwrap_or_else(buffer);
         let pages = self.filled / PAGE_BYTES;
-        let (flags, payload_bytes, mut buffer) = match self.pack(compress, spare) {
+        let (flags, payload_bytes, mut buffer) = match self.try_compress(compress, spare) {
             Ok((bytes, packed)) => (FLAG_LZ4, bytes, packed),
             Err(spare) => (0, self.filled, core::mem::replace(&mut self.gathered, spare)),
         };
@@ -211,47 +211,47 @@ impl Encoder {
             round: U32::new(stamp.round),
             crc: U32::ZERO,
         };
-        let start = ROOM_BYTES - HEADER_BYTES - self.runs.len() * RUN_BYTES;
-        let range = start..ROOM_BYTES + payload_bytes;
+        let start = HEADROOM_BYTES - HEADER_BYTES - self.runs.len() * RUN_BYTES;
+        let range = start..HEADROOM_BYTES + payload_bytes;
         let (raw_header, body) = buffer[range.clone()].split_at_mut(HEADER_BYTES);
-        for (place, run) in body.chunks_exact_mut(RUN_BYTES).zip(&self.runs) {
+        for (slot, run) in body.chunks_exact_mut(RUN_BYTES).zip(&self.runs) {
             let raw = RawRun { first: U64::new(run.first), pages: U32::new(run.pages), kind: run.kind, zero: [0; 3] };
-            place.copy_from_slice(raw.as_bytes());
+            slot.copy_from_slice(raw.as_bytes());
         }
         header.crc = U32::new(checksum(header, body));
         raw_header.copy_from_slice(header.as_bytes());
         self.runs.clear();
         self.filled = 0;
-        Frame { buffer, range }
+        PageFrame { buffer, range }
     }
 
     /// Compresses the content into `spare` and returns its size; or returns `spare`, if that is not worth while.
-    fn pack(&mut self, compress: bool, mut spare: Vec<u8>) -> Result<(usize, Vec<u8>), Vec<u8>> {
+    fn try_compress(&mut self, compress: bool, mut spare: Vec<u8>) -> Result<(usize, Vec<u8>), Vec<u8>> {
         if !compress || self.filled == 0 {
             return Err(spare);
         }
-        if self.untried > 0 {
-            self.untried -= 1;
+        if self.skip > 0 {
+            self.skip -= 1;
             return Err(spare);
         }
-        let content = &self.gathered[ROOM_BYTES..ROOM_BYTES + self.filled];
-        let limit = content.len() - content.len() / WORTHWHILE;
+        let content = &self.gathered[HEADROOM_BYTES..HEADROOM_BYTES + self.filled];
+        let limit = content.len() - content.len() / MIN_SAVING_DIVISOR;
         // The output has room for the worst case, so compressing cannot fail; if it did, the pages would be sent
         // uncompressed.
-        let size = lz4_flex::block::compress_into(content, &mut spare[ROOM_BYTES..]).unwrap_or(usize::MAX);
+        let size = lz4_flex::block::compress_into(content, &mut spare[HEADROOM_BYTES..]).unwrap_or(usize::MAX);
         if size > limit {
-            self.untried_next = (self.untried_next * 2 + 1).min(UNTRIED_MAX);
-            self.untried = self.untried_next;
+            self.skip_next = (self.skip_next * 2 + 1).min(SKIP_COMPRESSION_MAX);
+            self.skip = self.skip_next;
             return Err(spare);
         }
-        self.untried_next = 0;
+        self.skip_next = 0;
         Ok((size, spare))
     }
 }
 
 /// The kind of an added page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gathered {
+pub enum GatheredPage {
     /// Only zeros.
     Zero,
     /// Any other content.
@@ -260,7 +260,7 @@ pub enum Gathered {
 
 /// Size of a buffer: the space for the header, and the content, compressed in the worst case.
 fn buffer_bytes() -> usize {
-    ROOM_BYTES + lz4_flex::block::get_maximum_output_size(CONTENT_BYTES_MAX)
+    HEADROOM_BYTES + lz4_flex::block::get_maximum_output_size(CONTENT_BYTES_MAX)
 }
 
 fn buffer() -> Vec<u8> {

@@ -7,8 +7,8 @@ use super::*;
 
 const GUEST_PAGES: u64 = 100_000;
 
-fn stamp() -> Stamp {
-    Stamp {
+fn stamp() -> FrameStamp {
+    FrameStamp {
         vm: VmId(7),
         operation: OpId([0xaa; 16]),
         generation: Generation(3),
@@ -32,11 +32,11 @@ fn pages_of(frame: &[u8]) -> Result<Vec<Page>, PageError> {
     let mut pages = Vec::new();
     for run in batch.runs() {
         match run {
-            Run::Zero { first, pages: count } => pages.extend((first..first + u64::from(count)).map(|n| (n, None))),
-            Run::Sent { first, content } => {
+            PageRun::Zero { first, pages: count } => pages.extend((first..first + u64::from(count)).map(|n| (n, None))),
+            PageRun::Sent { first, content } => {
                 pages.extend((first..).zip(content.chunks(PAGE_BYTES)).map(|(n, page)| (n, Some(page.to_vec()))));
             }
-            Run::Changed { .. } => panic!("nobody sent a difference"),
+            PageRun::Delta { .. } => panic!("unexpected delta run"),
         }
     }
     assert_eq!(batch.pages(), pages.len() as u64);
@@ -44,21 +44,21 @@ fn pages_of(frame: &[u8]) -> Result<Vec<Page>, PageError> {
     Ok(pages)
 }
 
-/// Mends the checksum of a tampered frame, so that the checks behind it are reached.
-fn mend(frame: &mut [u8]) {
-    let header = sealed(split(frame).0, &frame[HEADER_BYTES..]);
+/// Recomputes the checksum of a tampered frame, so that the later checks are reached.
+fn fix_checksum(frame: &mut [u8]) {
+    let header = with_checksum(split(frame).0, &frame[HEADER_BYTES..]);
     frame[..HEADER_BYTES].copy_from_slice(&header);
 }
 
 fn small_frame() -> Vec<u8> {
-    let mut encoder = Encoder::new();
+    let mut encoder = PageEncoder::new();
     encoder.zero(2, 5).unwrap();
     encoder.page(9, &[0x5a; PAGE_BYTES]).unwrap();
     encoder.finish(&stamp(), false).to_vec()
 }
 
 #[test]
-fn the_frame_is_these_bytes() {
+fn frame_matches_golden_bytes() {
     let golden_header = [
         &b"PLPG"[..],
         &[1, 0, 2, 0],
@@ -85,13 +85,13 @@ const GOLDEN_CRC: [u8; 4] = [0x32, 0x0b, 0x7a, 0x2a];
 
 #[test]
 fn neighbours_share_a_run_and_order_is_kept() {
-    let mut encoder = Encoder::new();
+    let mut encoder = PageEncoder::new();
     for number in 0..4 {
         encoder.page(number, &[1; PAGE_BYTES]).unwrap();
     }
     encoder.zero(4, 2).unwrap();
     encoder.zero(6, 2).unwrap();
-    assert_eq!(encoder.page(5, &[1; PAGE_BYTES]), Err(NoRoom), "a page behind the last");
+    assert_eq!(encoder.page(5, &[1; PAGE_BYTES]), Err(FrameFull), "a page behind the last");
     assert_eq!(encoder.pages(), 8);
     let frame = encoder.finish(&stamp(), true).to_vec();
     assert!(encoder.is_empty());
@@ -102,24 +102,24 @@ fn neighbours_share_a_run_and_order_is_kept() {
 
 #[test]
 fn a_frame_is_full_at_its_limits() {
-    let mut encoder = Encoder::new();
+    let mut encoder = PageEncoder::new();
     for number in 0..PAGES_PER_FRAME_MAX as u64 {
         encoder.page(number, &[1; PAGE_BYTES]).unwrap();
     }
-    assert_eq!(encoder.page(1000, &[1; PAGE_BYTES]), Err(NoRoom));
+    assert_eq!(encoder.page(1000, &[1; PAGE_BYTES]), Err(FrameFull));
     encoder.zero(1000, u32::MAX).unwrap();
     encoder.finish(&stamp(), false);
 
     for number in 0..RUNS_PER_FRAME_MAX as u64 {
         encoder.zero(number * 2, 1).unwrap();
     }
-    assert_eq!(encoder.zero(5000, 1), Err(NoRoom));
+    assert_eq!(encoder.zero(5000, 1), Err(FrameFull));
     assert_eq!(pages_of(&encoder.finish(&stamp(), true)).unwrap().len(), RUNS_PER_FRAME_MAX);
 }
 
 #[test]
-fn what_does_not_compress_goes_as_it_is_and_is_not_tried_each_time() {
-    let mut encoder = Encoder::new();
+fn incompressible_data_is_sent_raw_and_backs_off() {
+    let mut encoder = PageEncoder::new();
     let mut seed = 1_u64;
     let mut noise = [0_u8; PAGE_BYTES];
     noise.fill_with(|| {
@@ -127,11 +127,11 @@ fn what_does_not_compress_goes_as_it_is_and_is_not_tried_each_time() {
         seed.to_be_bytes()[0]
     });
     encoder.page(1, &noise).unwrap();
-    assert!(!Header::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed);
+    assert!(!PageFrameHeader::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed);
     let mut raw = 0;
     loop {
         encoder.page(1, &[7; PAGE_BYTES]).unwrap();
-        if Header::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed {
+        if PageFrameHeader::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed {
             break;
         }
         raw += 1;
@@ -140,12 +140,12 @@ fn what_does_not_compress_goes_as_it_is_and_is_not_tried_each_time() {
 }
 
 #[test]
-fn a_buffer_that_is_used_again_leaves_nothing_of_what_it_held() {
-    let mut fresh = Encoder::new();
+fn reused_buffer_leaks_no_old_content() {
+    let mut fresh = PageEncoder::new();
     fresh.page(9, &[0x5a; PAGE_BYTES]).unwrap();
     let expected = fresh.finish(&stamp(), false).to_vec();
 
-    let mut encoder = Encoder::new();
+    let mut encoder = PageEncoder::new();
     for number in 0..PAGES_PER_FRAME_MAX as u64 {
         encoder.page(number * 2, &[0xff; PAGE_BYTES]).unwrap();
     }
@@ -159,22 +159,22 @@ fn a_buffer_that_is_used_again_leaves_nothing_of_what_it_held() {
     assert_eq!(*encoder.finish(&stamp(), false), expected[..]);
     encoder.reuse(vec![1; 7]);
     encoder.page(9, &[0x5a; PAGE_BYTES]).unwrap();
-    assert_eq!(*encoder.finish(&stamp(), false), expected[..], "a buffer of another size is none of ours");
+    assert_eq!(*encoder.finish(&stamp(), false), expected[..], "a buffer of the wrong size is ignored");
 }
 
 #[test]
-fn a_gathered_page_of_zeros_is_a_bit_and_one_byte_makes_it_content() {
-    let mut encoder = Encoder::new();
+fn gather_detects_zero_pages_exactly() {
+    let mut encoder = PageEncoder::new();
     let fill = |at: usize| {
         move |page: &mut [u8; PAGE_BYTES]| {
             page.fill(0);
             page[at] = 1;
         }
     };
-    assert_eq!(encoder.gather(1, fill(0)), Ok(Gathered::Content));
-    assert_eq!(encoder.gather(2, |page| page.fill(0)), Ok(Gathered::Zero));
-    assert_eq!(encoder.gather(3, fill(PAGE_BYTES - 1)), Ok(Gathered::Content));
-    assert_eq!(encoder.gather(3, fill(0)), Err(NoRoom), "not behind the last");
+    assert_eq!(encoder.gather(1, fill(0)), Ok(GatheredPage::Content));
+    assert_eq!(encoder.gather(2, |page| page.fill(0)), Ok(GatheredPage::Zero));
+    assert_eq!(encoder.gather(3, fill(PAGE_BYTES - 1)), Ok(GatheredPage::Content));
+    assert_eq!(encoder.gather(3, fill(0)), Err(FrameFull), "not behind the last");
     let pages = pages_of(&encoder.finish(&stamp(), true)).unwrap();
     assert_eq!(
         pages.iter().map(|(number, content)| (*number, content.is_some())).collect::<Vec<_>>(),
@@ -184,11 +184,11 @@ fn a_gathered_page_of_zeros_is_a_bit_and_one_byte_makes_it_content() {
 }
 
 #[test]
-fn a_difference_stays_one_also_where_it_is_zero() {
-    let mut encoder = Encoder::new();
+fn zero_delta_stays_a_delta() {
+    let mut encoder = PageEncoder::new();
     encoder.page(1, &[1; PAGE_BYTES]).unwrap();
-    encoder.difference(2, |page| page.fill(0)).unwrap();
-    encoder.difference(3, |page| page.fill(7)).unwrap();
+    encoder.add_delta(2, |page| page.fill(0)).unwrap();
+    encoder.add_delta(3, |page| page.fill(7)).unwrap();
     let frame = encoder.finish(&stamp(), true);
     let (mut scratch, (header, body)) = (Vec::new(), split(&frame));
     let batch = decode(header, body, GUEST_PAGES, &mut scratch).unwrap();
@@ -196,17 +196,17 @@ fn a_difference_stays_one_also_where_it_is_zero() {
     let difference = [[0; PAGE_BYTES], [7; PAGE_BYTES]].concat();
     assert_eq!(
         runs,
-        [Run::Sent { first: 1, content: &[1; PAGE_BYTES] }, Run::Changed { first: 2, difference: &difference }]
+        [PageRun::Sent { first: 1, content: &[1; PAGE_BYTES] }, PageRun::Delta { first: 2, difference: &difference }]
     );
 }
 
 #[test]
-fn damage_is_named() {
-    let whole = small_frame();
+fn corruption_yields_specific_errors() {
+    let intact = small_frame();
     let refused = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut frame = whole.clone();
+        let mut frame = intact.clone();
         change(&mut frame);
-        mend(&mut frame);
+        fix_checksum(&mut frame);
         pages_of(&frame).unwrap_err()
     };
     assert_eq!(refused(&|frame| frame[0] = 0), PageError::NotAFrame);
@@ -219,10 +219,10 @@ fn damage_is_named() {
     assert_eq!(refused(&|frame| frame[72] = 0), PageError::Runs, "an empty run");
     assert_eq!(refused(&|frame| frame[76] = 4), PageError::Runs, "a run of no kind");
     assert_eq!(refused(&|frame| frame[76] = 2), PageError::Runs, "more pages than content");
-    let beyond = PageError::Beyond { page: 0xff00_0009, guest_pages: GUEST_PAGES };
+    let beyond = PageError::OutOfRange { page: 0xff00_0009, guest_pages: GUEST_PAGES };
     assert_eq!(refused(&|frame| frame[83] = 0xff), beyond);
 
-    let mut flipped = whole.clone();
+    let mut flipped = intact.clone();
     flipped[2000] ^= 1;
     assert_eq!(pages_of(&flipped), Err(PageError::Checksum));
 }
@@ -235,8 +235,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_goes_in_comes_out(guest in guest(), compress in any::<bool>()) {
-        let mut encoder = Encoder::new();
+    fn pages_survive_a_round_trip(guest in guest(), compress in any::<bool>()) {
+        let mut encoder = PageEncoder::new();
         for (number, content) in &guest {
             let added = match content {
                 None => encoder.zero(*number, 1),
@@ -257,7 +257,7 @@ proptest! {
 
     #[test]
     fn a_tampered_frame_never_panics(at in 0_usize..220, with in 1_u8.., compress in any::<bool>()) {
-        let mut encoder = Encoder::new();
+        let mut encoder = PageEncoder::new();
         encoder.zero(2, 5).unwrap();
         encoder.page(9, &[0x5a; PAGE_BYTES]).unwrap();
         encoder.page(10, &[0x5b; PAGE_BYTES]).unwrap();
@@ -265,7 +265,7 @@ proptest! {
         let at = at % frame.len();
         frame[at] ^= with;
         prop_assert!(pages_of(&frame).is_err(), "one flipped byte is always noticed");
-        mend(&mut frame);
+        fix_checksum(&mut frame);
         let _ = decode(split(&frame).0, &frame[HEADER_BYTES..], GUEST_PAGES, &mut Vec::new());
     }
 }

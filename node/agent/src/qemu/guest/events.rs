@@ -1,64 +1,66 @@
-//! The events of a guest's machine, for its actor; and disk requests that failed, which are repeated.
+//! Forwards a machine's events to its actor, and retries failed disk requests.
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_qemu::{MachineEvent, Status};
+use pollux_qemu::{MachineEvent, MachineStatus};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
 
 use super::{
-    super::{clock::LostTime, drives::AGAIN_MS},
+    super::{clock_drift::ClockDrift, drives::IO_RETRY_MS},
     QemuGuest,
 };
 use crate::host::GuestEvent;
 
 /// Maximum time for the volumes of a guest whose watchdog has expired to answer. A guest with slower ones may be waiting for them.
-const DISKS_ANSWER_MAX: Duration = Duration::from_millis(1_000);
+const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 impl QemuGuest {
     /// Forwards the events of its machine until that has ended.
-    pub(in crate::qemu) async fn report(self: Arc<Self>, events: mpsc::Sender<GuestEvent>) {
-        let mut again_at: Option<Instant> = None;
+    pub(in crate::qemu) async fn forward_events(self: Arc<Self>, events: mpsc::Sender<GuestEvent>) {
+        let mut retry_at: Option<Instant> = None;
         let mut tpm_has_failed = false;
         loop {
-            let said = tokio::select! {
-                said = self.machine.next_event() => said,
-                // Without its TPM the guest could neither move nor be saved.
-                why = self.drives.tpm_fails(), if !tpm_has_failed => {
+            let machine_event = tokio::select! {
+                machine_event = self.machine.next_event() => machine_event,
+                // Without its TPM the guest could be neither migrated nor saved.
+                why = self.drives.wait_tpm_failure(), if !tpm_has_failed => {
                     tpm_has_failed = true;
-                    self.run.resume_is_over().await;
+                    self.run.wait_for_resume().await;
                     if events.send(GuestEvent::Failed(why)).await.is_err() {
                         return;
                     }
                     continue;
                 }
-                () = sleep_until(again_at.unwrap_or_else(Instant::now)), if again_at.is_some() => {
-                    let issued = self.issue_again().await;
-                    again_at = (!issued).then(|| Instant::now() + Duration::from_millis(AGAIN_MS));
+                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
+                    let issued = self.retry_io().await;
+                    retry_at = (!issued).then(|| Instant::now() + Duration::from_millis(IO_RETRY_MS));
                     continue;
                 }
             };
-            let event = match said {
+            let event = match machine_event {
                 MachineEvent::Stopped if self.run.is_halted() => continue,
-                MachineEvent::Stopped => match self.stands_still_unasked().await {
-                    Some(Status::DiskFailed) => {
-                        self.disks_failed().await;
+                MachineEvent::Stopped => match self.unexpected_stop_status().await {
+                    Some(MachineStatus::DiskFailed) => {
+                        self.record_disk_failures().await;
                         let Some(why) = self.drives.lost_writes() else {
-                            if events.send(GuestEvent::Starved).await.is_err() {
+                            if events.send(GuestEvent::DiskStalled).await.is_err() {
                                 return;
                             }
-                            again_at = Some(Instant::now() + Duration::from_millis(AGAIN_MS));
+                            retry_at = Some(Instant::now() + Duration::from_millis(IO_RETRY_MS));
                             continue;
                         };
                         // Its requests would be refused for ever (safety rule 12).
                         GuestEvent::Failed(why)
                     }
-                    Some(Status::Failed(word)) => {
-                        GuestEvent::Failed(format!("this host cannot execute the guest any further (QEMU: {word})"))
+                    Some(MachineStatus::Failed(status)) => {
+                        GuestEvent::Failed(format!("this host cannot execute the guest any further (QEMU: {status})"))
                     }
-                    Some(Status::Running | Status::Paused(_) | Status::Incoming) | None => continue,
+                    Some(MachineStatus::Running | MachineStatus::Paused(_) | MachineStatus::Incoming) | None => {
+                        continue;
+                    }
                 },
                 MachineEvent::GuestShutdown { guest: true, .. } => GuestEvent::Off,
                 MachineEvent::GuestShutdown { guest: false, reason } => {
@@ -66,23 +68,27 @@ impl QemuGuest {
                 }
                 MachineEvent::Panicked => GuestEvent::Failed("the guest's kernel panicked".into()),
                 MachineEvent::WatchdogExpired => {
-                    let answer = self.drives.answer(DISKS_ANSWER_MAX).await;
-                    tracing::warn!(vm = self.machine.name(), disks_answer = answer, "the guest's watchdog has expired");
-                    if !answer && events.send(GuestEvent::Starved).await.is_err() {
+                    let responsive = self.drives.try_flush(DISK_PROBE_TIMEOUT).await;
+                    tracing::warn!(
+                        vm = self.machine.name(),
+                        disks_answer = responsive,
+                        "the guest's watchdog has expired"
+                    );
+                    if !responsive && events.send(GuestEvent::DiskStalled).await.is_err() {
                         return;
                     }
                     GuestEvent::Hung
                 }
-                MachineEvent::ControlLost { reason } => GuestEvent::Ended(format!("QEMU cannot be driven: {reason}")),
+                MachineEvent::ControlLost { reason } => GuestEvent::Ended(format!("lost control of QEMU: {reason}")),
                 MachineEvent::Exited(exit) => {
-                    self.run.resume_is_over().await;
+                    self.run.wait_for_resume().await;
                     let _ = events.send(GuestEvent::Ended(exit.to_string())).await;
                     return;
                 }
                 MachineEvent::Reset { .. } | MachineEvent::Resumed => continue,
             };
             // The result of a resume in progress is reported by that.
-            self.run.resume_is_over().await;
+            self.run.wait_for_resume().await;
             // If the actor is gone, it ends the guest.
             if events.send(event).await.is_err() {
                 return;
@@ -91,27 +97,27 @@ impl QemuGuest {
     }
 
     /// The state of its machine, if that has stopped and this node has not paused it.
-    async fn stands_still_unasked(&self) -> Option<Status> {
+    async fn unexpected_stop_status(&self) -> Option<MachineStatus> {
         // Whether it may run is known only after a resume in progress.
-        self.run.resume_is_over().await;
+        self.run.wait_for_resume().await;
         // The end of a machine that does not answer is reported by itself.
         if self.run.may_run() { self.machine.status().await.ok() } else { None }
     }
 
-    /// Records the disks for which the guest waits, for people.
-    async fn disks_failed(&self) {
-        self.run.clock(LostTime::stands);
+    /// Records which disks stall the guest, for display.
+    async fn record_disk_failures(&self) {
+        self.run.with_clock(ClockDrift::on_pause);
         let disks = self.machine.failed_disks().await.unwrap_or_default();
         for (disk, reason) in &disks {
             tracing::warn!(vm = self.machine.name(), disk, reason, "a disk failed, and the guest waits for it");
         }
-        self.drives.have_failed(disks);
+        self.drives.record_failures(disks);
     }
 
-    /// Resumes a guest whose disk failed, if it may run: the device repeats the refused requests (safety rule 16).
-    /// `false`: it is halted now, or gets another device; ask again.
-    async fn issue_again(&self) -> bool {
-        let Some(issued) = self.run.try_go_on(self.machine.cont()).await else { return false };
+    /// Resumes a guest after a disk error, if it may run, so that the device retries the failed requests (safety rule
+    /// 16). `false`: a halt or hotplug is in progress; try again.
+    async fn retry_io(&self) -> bool {
+        let Some(issued) = self.run.try_continue(self.machine.cont()).await else { return false };
         if let Err(error) = issued {
             tracing::warn!(vm = self.machine.name(), %error, "cannot resume a guest that waits for its disk");
         }

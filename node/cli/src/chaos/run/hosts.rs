@@ -1,70 +1,73 @@
-//! A run on real hosts: first the fate of each VM, then the faults.
+//! A chaos run on real hosts: first the forecast for each VM, then the faults.
 
 use pollux_api::FaultForecast;
 use pollux_chaos::{
-    course::Script, ending::in_order, exercise::Exercise, interrupt::Interrupt, options::Options, record::Record,
+    interrupt::Interrupt, live_run::LiveRun, options::ChaosRunOptions, record::RunRecord, schedule::FaultScript,
+    signals::run_gracefully,
 };
 
 use super::{
     super::{
         super::{
-            Context,
-            exit::{Exit, Failure},
+            CliContext,
+            exit::{CliError, CliExit},
             lab,
             output::{note, show},
         },
         forecast,
     },
-    begin, conclude, told,
+    finish_run, prepare_outputs, print_progress,
 };
 
-/// The end of a run.
-enum Done {
-    /// It was to change nothing.
+/// The result of a run.
+enum RunOutcome {
+    /// A dry run.
     Planned(Vec<FaultForecast>),
-    /// It was played.
-    Played(Box<(Record, Script)>),
+    /// The faults were injected.
+    Executed(Box<(RunRecord, FaultScript)>),
 }
 
-pub(super) async fn run(context: &Context, options: Options) -> Result<(), Failure> {
+pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Result<(), CliError> {
     let format = context.format;
     let program = lab::program()?;
-    // Other hosts have the package's.
-    let guest = if options.via.is_empty() { lab::guest(&program) } else { None };
-    let guest = guest.unwrap_or_else(|| lab::PACKAGED.into());
-    let (setting, file, seed) = options.on_hosts(program, context.client.socket().to_owned(), guest)?;
+    // Remote hosts use the packaged guest.
+    let guest = if options.via.is_empty() { lab::find_guest(&program) } else { None };
+    let guest = guest.unwrap_or_else(|| lab::PACKAGED_GUEST_DIR.into());
+    let (setting, file, seed) = options.live_config(program, context.client.socket().to_owned(), guest)?;
     let (out, time) = (options.out_for(seed), options.time_for(&file));
 
     let (wanted, to) = (options.clone(), out.clone());
-    let work = move |interrupt: &Interrupt| -> Result<Done, Failure> {
-        let exercise = Exercise::prepare(setting, file, seed, interrupt)?;
+    let work = move |interrupt: &Interrupt| -> Result<RunOutcome, CliError> {
+        let exercise = LiveRun::prepare(setting, file, seed, interrupt)?;
         let plan = exercise.plan()?;
         if wanted.dry_run {
-            return Ok(Done::Planned(plan));
+            return Ok(RunOutcome::Planned(plan));
         }
-        let tell = |line: &str| told(format, line);
-        plan.iter().for_each(|fault| tell(forecast::text(fault).trim_end()));
-        // Whatever else is wrong may be over by then: each fault waits for that.
-        forecast::judge(plan.iter().flat_map(forecast::losses))?;
-        exercise.is_permitted()?;
-        begin(&to, &wanted)?;
-        tell(&format!("seed {seed}; the report will be in {}", to.display()));
-        Ok(Done::Played(Box::new(exercise.play(&to, time, &tell, interrupt)?)))
+        let report = |line: &str| print_progress(format, line);
+        plan.iter().for_each(|fault| report(forecast::text(fault).trim_end()));
+        // Other problems may clear up in time; each fault waits for that.
+        forecast::check_problems(plan.iter().flat_map(forecast::losses))?;
+        exercise.check_permission()?;
+        prepare_outputs(&to, &wanted)?;
+        report(&format!("seed {seed}; the report will be in {}", to.display()));
+        Ok(RunOutcome::Executed(Box::new(exercise.play(&to, time, &report, interrupt)?)))
     };
-    let asked = || note("interrupted; the fault is being ended. Press Ctrl-C again to leave it to its time");
-    let done = in_order(work, asked).await.map_err(|error| Failure::new(Exit::Internal, format!("{error:#}")))?;
+    let on_interrupt = || note("interrupted; ending the fault. Press Ctrl-C again to exit and let it expire");
+    let done = run_gracefully(work, on_interrupt)
+        .await
+        .map_err(|error| CliError::new(CliExit::Internal, format!("{error:#}")))?;
     match done {
         None => {
-            Err(Failure::new(Exit::Interrupted, "ended without a verdict; a fault in force ends when its time is over"))
+            Err(CliError::new(CliExit::Interrupted, "ended without a verdict; an active fault ends when it expires"))
         }
         Some(Err(failure)) => Err(failure),
-        Some(Ok(Done::Planned(plan))) => {
+        Some(Ok(RunOutcome::Planned(plan))) => {
             show(format, &plan, |plan| plan.iter().map(forecast::text).collect())?;
-            forecast::judge_all(&plan)
+            forecast::check_plan(&plan)
         }
-        Some(Ok(Done::Played(played))) => {
+        Some(Ok(RunOutcome::Executed(played))) => {
             let (record, script) = *played;
-            conclude(format, &out, &options, record, Some(&script))
+            finish_run(format, &out, &options, record, Some(&script))
         }
     }
 }

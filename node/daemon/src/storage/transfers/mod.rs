@@ -3,33 +3,33 @@
 //! A failure removes the volume of the import, or the file of the export. The creation of a VM from an image ([`vm`]) is an import, too.
 
 mod export;
+mod export_file;
 mod import;
 mod install;
-mod new_file;
-pub(crate) mod note;
+pub(crate) mod journal;
 mod vm;
 
 use std::time::Duration;
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_image::{ConvertError, Progress, SourceError};
-use pollux_pools::Volumes;
-use pollux_wire::fault::in_words;
+use pollux_image::{ConvertError, ConvertProgress, SourceError};
+use pollux_pools::NodeStorage;
+use pollux_wire::fault::error_chain;
 use tokio::sync::watch;
 
-use crate::{api::Api, jobs::Teller};
+use crate::{api::Api, jobs::TransferProgress};
 
 /// Interval between reports of progress, in milliseconds.
-const TELL_MS: u64 = 200;
+const PROGRESS_INTERVAL_MS: u64 = 200;
 
-/// The phase in which all is copied,
+/// The phase of the full copy.
 const COPYING: &str = "copying";
-/// and the one in which later changes are written over that.
+/// The phase that applies incremental files.
 const APPLYING: &str = "applying";
 
 impl Api {
-    /// Does work whether or not the client waits for it.
-    pub(crate) fn worker(&self) -> Result<&Volumes, ApiError> {
+    /// Runs work that outlives the client's request.
+    pub(crate) fn worker(&self) -> Result<&NodeStorage, ApiError> {
         let starting =
             || ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment");
         self.0.volumes().ok_or_else(starting)
@@ -40,7 +40,7 @@ fn absolute(path: &str) -> Result<&str, ApiError> {
     if path.starts_with('/') && !path.chars().any(char::is_control) {
         return Ok(path);
     }
-    Err(ApiError::new(ErrorCode::InvalidPath, "the path of the file must be absolute, and on the answering node"))
+    Err(ApiError::new(ErrorCode::InvalidPath, "the path of the file must be absolute, and on the responding node"))
 }
 
 /// Runs `work` on a thread that may block, away from the threads on which everything else runs.
@@ -49,41 +49,41 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Runs `work`, and reports its progress. `writes`: the name of its phase before it compares.
-async fn told<T>(
-    teller: &Teller,
-    progress: &watch::Sender<Progress>,
+async fn with_progress<T>(
+    reporter: &TransferProgress,
+    progress: &watch::Sender<ConvertProgress>,
     writes: &'static str,
     work: impl Future<Output = Result<T, ConvertError>>,
 ) -> Result<(), ConvertError> {
-    let tell = || {
+    let report = || {
         let now = *progress.borrow();
-        teller.send_modify(|view| {
+        reporter.send_modify(|view| {
             if now.comparing { "comparing" } else { writes }.clone_into(&mut view.phase);
             (view.read_bytes, view.written_bytes) = (now.read_bytes, now.written_bytes);
         });
     };
-    let mut tick = tokio::time::interval(Duration::from_millis(TELL_MS));
+    let mut tick = tokio::time::interval(Duration::from_millis(PROGRESS_INTERVAL_MS));
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             ended = &mut work => {
-                tell();
+                report();
                 return ended.map(drop);
             }
-            _ = tick.tick() => tell(),
+            _ = tick.tick() => report(),
         }
     }
 }
 
-fn end(teller: &Teller, how: Result<(), ApiError>) {
-    teller.send_modify(|view| {
+fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
+    reporter.send_modify(|view| {
         "ended".clone_into(&mut view.phase);
-        view.error = how.err().map(|error| match &view.vm {
+        view.error = result.err().map(|error| match &view.vm {
             Some(vm) => error.vm(vm),
             None => error.volume(&view.volume),
         });
     });
-    let view = teller.borrow().clone();
+    let view = reporter.borrow().clone();
     match &view.error {
         None => {
             tracing::info!(
@@ -97,17 +97,17 @@ fn end(teller: &Teller, how: Result<(), ApiError>) {
     }
 }
 
-fn not_converted(error: &ConvertError) -> ApiError {
+fn convert_error(error: &ConvertError) -> ApiError {
     let code = match error {
         ConvertError::Source(SourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
-        ConvertError::TooMuch { .. } => ErrorCode::InsufficientSpace,
+        ConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,
         ConvertError::Source(SourceError::Open { .. } | SourceError::Link { .. } | SourceError::Special { .. }) => {
             ErrorCode::InvalidPath
         }
         ConvertError::Source(_) | ConvertError::TooSmall { .. } => ErrorCode::InvalidImage,
-        ConvertError::Tool(_) | ConvertError::Disk(_) | ConvertError::Differs | ConvertError::Io { .. } => {
+        ConvertError::Tool(_) | ConvertError::Disk(_) | ConvertError::Mismatch | ConvertError::Io { .. } => {
             ErrorCode::Internal
         }
     };
-    ApiError::new(code, in_words(error))
+    ApiError::new(code, error_chain(error))
 }

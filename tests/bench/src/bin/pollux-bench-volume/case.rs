@@ -1,16 +1,16 @@
-//! The work of fio, and the figures of it that count.
+//! The fio workloads and their metrics.
 
 /// A workload of fio.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Case {
+pub(crate) struct FioCase {
     pub(crate) name: &'static str,
-    /// fio's word for it.
+    /// fio's `rw` option.
     pub(crate) pattern: &'static str,
     pub(crate) block_bytes: u32,
-    /// Requests under way.
+    /// Queue depth.
     pub(crate) depth: u32,
     pub(crate) reads: bool,
-    /// Operations count, else bytes.
+    /// Report IOPS instead of bandwidth.
     pub(crate) small: bool,
     /// Over more than the activity log keeps hot, so that nearly every write has to be marked first.
     pub(crate) wide: bool,
@@ -18,21 +18,21 @@ pub(crate) struct Case {
     pub(crate) cold: bool,
 }
 
-pub(crate) const CASES: [Case; 8] = [
-    Case::small("rand-read-4k-qd16", "randread", 16, true),
-    Case::small("rand-write-4k-qd16", "randwrite", 16, false),
-    Case::small("rand-read-4k-qd1", "randread", 1, true),
-    Case::small("rand-write-4k-qd1", "randwrite", 1, false),
-    Case::large("seq-read-1m", "read", true),
-    Case::large("seq-write-1m", "write", false),
-    Case { cold: true, ..Case::small("cold-write-4k-qd1", WARM_UP_PATTERN, 1, false) },
-    Case { wide: true, ..Case::small("wide-write-4k-qd16", "randwrite", 16, false) },
+pub(crate) const CASES: [FioCase; 8] = [
+    FioCase::small("rand-read-4k-qd16", "randread", 16, true),
+    FioCase::small("rand-write-4k-qd16", "randwrite", 16, false),
+    FioCase::small("rand-read-4k-qd1", "randread", 1, true),
+    FioCase::small("rand-write-4k-qd1", "randwrite", 1, false),
+    FioCase::large("seq-read-1m", "read", true),
+    FioCase::large("seq-write-1m", "write", false),
+    FioCase { cold: true, ..FioCase::small("cold-write-4k-qd1", WARM_UP_PATTERN, 1, false) },
+    FioCase { wide: true, ..FioCase::small("wide-write-4k-qd16", "randwrite", 16, false) },
 ];
 
-/// fio's word for one block in each extent of 4 MiB: the next 4,092 KiB are left out.
+/// fio's pattern for one block per 4 MiB extent: it skips the next 4,092 KiB.
 pub(crate) const WARM_UP_PATTERN: &str = "write:4092k";
 
-impl Case {
+impl FioCase {
     const fn small(name: &'static str, pattern: &'static str, depth: u32, reads: bool) -> Self {
         Self { name, pattern, block_bytes: 4 << 10, depth, reads, small: true, wide: false, cold: false }
     }
@@ -41,23 +41,23 @@ impl Case {
         Self { name, pattern, block_bytes: 1 << 20, depth: 4, reads, small: false, wide: false, cold: false }
     }
 
-    /// One write in each extent comes before it, so that all are hot: what is measured is how it goes on, not how it begins.
+    /// True if each extent is written once beforehand, so that all are hot and the steady state is measured.
     pub(crate) fn warms_up(self) -> bool {
         !self.reads && !self.cold && !self.wide
     }
 
-    /// The figures that count.
+    /// The metrics to report.
     pub(crate) fn metrics(self) -> [Metric; 2] {
         [if self.small { Metric::Iops } else { Metric::MbPerS }, Metric::P99]
     }
 }
 
-/// A figure of a run.
+/// A metric of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Metric {
     Iops,
     MbPerS,
-    /// Of the time from asking to answer, in microseconds.
+    /// 99th percentile latency, in microseconds.
     P99,
 }
 
@@ -71,16 +71,16 @@ impl Metric {
     }
 }
 
-/// The figures of a run.
+/// The results of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Seen {
+pub(crate) struct FioResult {
     pub(crate) iops: f64,
     pub(crate) mb_per_s: f64,
     pub(crate) p99_us: f64,
 }
 
-impl Seen {
-    pub(crate) fn figure(&self, metric: Metric) -> f64 {
+impl FioResult {
+    pub(crate) fn value(&self, metric: Metric) -> f64 {
         match metric {
             Metric::Iops => self.iops,
             Metric::MbPerS => self.mb_per_s,

@@ -1,4 +1,4 @@
-//! The place of everything: the files, the lab, and the servers under way. Nothing of it stays.
+//! The benchmark's files, lab and running servers, all of which are cleaned up afterwards.
 
 use std::{
     fs,
@@ -15,48 +15,48 @@ use nix::{
     unistd::Pid,
 };
 use pollux_disk::{EngineKind, Pool};
-use pollux_lab::{Daemon, Host, Lab, LabConfig, LabName};
-use pollux_link::{Authority, Role};
-use pollux_volume::Place as ReplicaPlace;
+use pollux_lab::{Lab, LabConfig, LabDaemon, LabHost, LabName};
+use pollux_link::{ClusterCa, PeerRole};
+use pollux_volume::ReplicaPath as ReplicaPlace;
 use pollux_wire::id::{ClusterId, NodeId};
 
-use crate::{case::Case, server::Server};
+use crate::{case::FioCase, server::Server};
 
 /// The name of each replica in its pool.
 pub(crate) const NAME: &str = "bench";
-/// The size of each: several times what fits a processor's cache, and little beside a machine's memory.
+/// The size of each replica: well above a CPU cache, and well below a machine's memory.
 pub(crate) const SIZE_BYTES: u64 = 1 << 30;
 /// And of the wide one: four times what the activity log keeps hot.
 pub(crate) const WIDE_BYTES: u64 = 4 << 30;
 /// Nodes of the lab: where the guest would be, and two others.
 pub(crate) const NODES: u8 = 3;
-const PATIENCE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(10);
-const PIECE_BYTES: usize = 1 << 20;
-/// Sweeps when its standard input ends, which is when nobody holds the other end any more.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CHUNK_BYTES: usize = 1 << 20;
+/// Cleans up when its standard input closes.
 const SWEEP: &str = r#"cat > /dev/null; "$0" sweep --lab "$1"; rm -rf "$2""#;
 
 /// A replica in a pool of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum File {
-    Alone,
-    PairHere,
-    PairThere,
-    ThreeHere,
-    ThreeThere,
-    ThreeBeyond,
+pub(crate) enum ReplicaFile {
+    Single,
+    PairLocal,
+    PairRemote,
+    TripleLocal,
+    TripleSecond,
+    TripleThird,
     Wide,
 }
 
-impl File {
+impl ReplicaFile {
     fn name(self) -> &'static str {
         match self {
-            Self::Alone => "alone",
-            Self::PairHere => "pair-here",
-            Self::PairThere => "pair-there",
-            Self::ThreeHere => "three-here",
-            Self::ThreeThere => "three-there",
-            Self::ThreeBeyond => "three-beyond",
+            Self::Single => "alone",
+            Self::PairLocal => "pair-here",
+            Self::PairRemote => "pair-there",
+            Self::TripleLocal => "three-here",
+            Self::TripleSecond => "three-there",
+            Self::TripleThird => "three-beyond",
             Self::Wide => "wide",
         }
     }
@@ -66,42 +66,42 @@ impl File {
     }
 }
 
-/// See the module's text.
-pub(crate) struct Place {
+/// Owns the temporary directory, the lab and the servers.
+pub(crate) struct VolumeWorkspace {
     directory: Mutex<Option<tempfile::TempDir>>,
     path: PathBuf,
     lab: LabName,
     /// There while there may be a lab.
     sweeper: Mutex<Option<Child>>,
-    servers: Mutex<Vec<Served>>,
+    servers: Mutex<Vec<ServerProcess>>,
 }
 
-/// A process that serves.
-struct Served {
+/// A running server.
+struct ServerProcess {
     child: Child,
-    what: String,
-    /// It ends in order when it is told to, and says by its exit code whether all was as it must be.
+    name: String,
+    /// It shuts down gracefully on SIGTERM, and its exit code reports its self-checks.
     ours: bool,
 }
 
-impl Place {
-    /// A directory, and nothing in it.
-    pub(crate) fn make(at: &Path) -> Result<Self> {
+impl VolumeWorkspace {
+    /// Creates an empty workspace.
+    pub(crate) fn create(at: &Path) -> Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("pollux-bench-")
             .tempdir_in(at)
-            .with_context(|| format!("cannot make a directory in {}", at.display()))?;
+            .with_context(|| format!("cannot create a directory in {}", at.display()))?;
         let lab = format!("bv{}", std::process::id()).parse()?;
         let path = directory.path().to_owned();
         let (directory, sweeper, servers) = (Mutex::new(Some(directory)), Mutex::default(), Mutex::default());
         Ok(Self { directory, path, lab, sweeper, servers })
     }
 
-    pub(crate) fn pool(&self, file: File) -> PathBuf {
+    pub(crate) fn pool(&self, file: ReplicaFile) -> PathBuf {
         self.path.join(file.name())
     }
 
-    pub(crate) fn data(&self, file: File) -> PathBuf {
+    pub(crate) fn data(&self, file: ReplicaFile) -> PathBuf {
         self.pool(file).join(NAME).join("data")
     }
 
@@ -118,19 +118,19 @@ impl Place {
         self.path.join(format!("node{node}"))
     }
 
-    /// Replicas, full of data that is no zeros, all the same.
-    pub(crate) fn fill(&self, files: &[File]) -> Result<()> {
+    /// Creates replicas with identical non-zero data.
+    pub(crate) fn fill(&self, files: &[ReplicaFile]) -> Result<()> {
         let mut outs = Vec::new();
         for file in files {
             fs::create_dir(self.pool(*file))?;
             let pool = Pool::open(&self.pool(*file))?;
-            ReplicaPlace { pool, name: NAME.to_owned(), engine: EngineKind::Best, rewind: None }.make(file.size())?;
+            ReplicaPlace { pool, name: NAME.to_owned(), engine: EngineKind::Best, rewind: None }.create(file.size())?;
             outs.push((fs::File::options().write(true).open(self.data(*file))?, file.size()));
         }
-        let (mut number, mut piece) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; PIECE_BYTES]);
+        let (mut number, mut chunk) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; CHUNK_BYTES]);
         let most = files.iter().map(|file| file.size()).max().unwrap_or(0);
-        for at in (0..most).step_by(PIECE_BYTES) {
-            for word in piece.chunks_exact_mut(8) {
+        for at in (0..most).step_by(CHUNK_BYTES) {
+            for word in chunk.chunks_exact_mut(8) {
                 // Xorshift: never zero.
                 number ^= number << 13;
                 number ^= number >> 7;
@@ -139,76 +139,76 @@ impl Place {
             }
             for (out, size) in &mut outs {
                 if at < *size {
-                    out.write_all(&piece)?;
+                    out.write_all(&chunk)?;
                 }
             }
         }
         outs.iter().try_for_each(|(out, _)| Ok(out.sync_all()?))
     }
 
-    /// Nodes, each in a network namespace of its own, with these cables, and certificates for them.
-    pub(crate) fn set_up_nodes(&self, cables: pollux_bench::Cables) -> Result<()> {
+    /// Creates the nodes, each with its own network namespace, shaped link and certificate.
+    pub(crate) fn set_up_nodes(&self, cables: pollux_bench::LinkShaping) -> Result<()> {
         let mut command = Command::new("setsid");
         command.args(["sh", "-c", SWEEP]).arg(std::env::current_exe()?).arg(self.lab.as_str()).arg(&self.path);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let sweeper = command.spawn().context("cannot start `setsid`; install util-linux")?;
         *locked(&self.sweeper) = Some(sweeper);
-        let daemon = Daemon::Command(vec!["sleep".into(), "infinity".into()]);
+        let daemon = LabDaemon::Command(vec!["sleep".into(), "infinity".into()]);
         let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, daemon, dir: None })?;
-        let authority = Authority::create(ClusterId([7; 16]))?;
+        let authority = ClusterCa::create(ClusterId([7; 16]))?;
         for node in 1..=NODES {
             let name = format!("n{node}");
             fs::create_dir(self.identity(node))?;
-            authority.identity(NodeId(node.into()), &name, Role::Member)?.save(&self.identity(node))?;
-            cables.lay(&lab, &[&lab.host(&name)?])?;
+            authority.identity(NodeId(node.into()), &name, PeerRole::Member)?.save(&self.identity(node))?;
+            cables.apply(&lab, &[&lab.host(&name)?])?;
         }
         Ok(())
     }
 
-    pub(crate) fn node(&self, node: u8) -> Result<Host> {
+    pub(crate) fn node(&self, node: u8) -> Result<LabHost> {
         Ok(Lab::open(&self.lab)?.host(&format!("n{node}"))?)
     }
 
     /// Starts a server, and waits until `ready` says that it is, or it ends.
     pub(crate) fn start(
         &self,
-        what: &str,
+        name: &str,
         ours: bool,
         mut command: Command,
         ready: impl Fn() -> Result<bool>,
     ) -> Result<()> {
-        let complaints = self.file("complaints");
-        let stderr = fs::File::create(&complaints)?;
+        let stderr_path = self.file("complaints");
+        let stderr = fs::File::create(&stderr_path)?;
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn();
-        let child = child.with_context(|| format!("{what} does not start; run deploy/packages"))?;
-        locked(&self.servers).push(Served { child, what: what.to_owned(), ours });
-        let deadline = Instant::now() + PATIENCE;
+        let child = child.with_context(|| format!("cannot start {name}; run deploy/packages"))?;
+        locked(&self.servers).push(ServerProcess { child, name: name.to_owned(), ours });
+        let deadline = Instant::now() + TIMEOUT;
         while !ready()? {
             let ended = locked(&self.servers).last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
             if let Some(status) = ended {
-                bail!("{what} ended: {status}: {}", fs::read_to_string(&complaints).unwrap_or_default().trim());
+                bail!("{name} exited: {status}: {}", fs::read_to_string(&stderr_path).unwrap_or_default().trim());
             }
-            ensure!(Instant::now() < deadline, "{what} is not ready after {} s", PATIENCE.as_secs());
-            std::thread::sleep(LOOK);
+            ensure!(Instant::now() < deadline, "{name} is not ready after {} s", TIMEOUT.as_secs());
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// Ends all servers, the last first. Ours say whether all was as it must be.
-    pub(crate) fn end_servers(&self) -> Result<()> {
-        let mut wrong = Ok(());
+    /// Stops all servers in reverse order, and checks the exit status of ours.
+    pub(crate) fn stop_servers(&self) -> Result<()> {
+        let mut result = Ok(());
         loop {
             let Some(mut server) = locked(&self.servers).pop() else { break };
-            let ended = server.end();
-            if wrong.is_ok() {
-                wrong = ended;
+            let ended = server.stop();
+            if result.is_ok() {
+                result = ended;
             }
         }
         let _ = fs::remove_file(self.socket());
-        wrong
+        result
     }
 
-    /// Nothing is left of it.
+    /// Removes everything.
     pub(crate) fn clear(&self) -> Result<()> {
         let servers = std::mem::take(&mut *locked(&self.servers));
         for mut server in servers {
@@ -228,7 +228,7 @@ impl Place {
     }
 
     /// Puts everything that the run before has written on the disk, and everything that the case reads or writes over into memory.
-    pub(crate) fn settle(&self, server: Server, case: Case) -> Result<()> {
+    pub(crate) fn sync_and_cache(&self, server: Server, case: FioCase) -> Result<()> {
         for file in server.files(case) {
             let mut data = fs::File::open(self.data(*file))?;
             data.sync_all()?;
@@ -237,13 +237,13 @@ impl Place {
         Ok(())
     }
 
-    /// Checks that whoever writes to several replicas has written the same to all.
-    pub(crate) fn compare(&self, server: Server, case: Case) -> Result<()> {
+    /// Checks that a replicating server left all replicas identical.
+    pub(crate) fn compare(&self, server: Server, case: FioCase) -> Result<()> {
         let [first, others @ ..] = server.files(case) else { return Ok(()) };
         for other in others {
             let (mut one, mut two) = (fs::File::open(self.data(*first))?, fs::File::open(self.data(*other))?);
-            let (mut here, mut there) = (vec![0; PIECE_BYTES], vec![0; PIECE_BYTES]);
-            for at in (0..first.size()).step_by(PIECE_BYTES) {
+            let (mut here, mut there) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+            for at in (0..first.size()).step_by(CHUNK_BYTES) {
                 one.read_exact(&mut here)?;
                 two.read_exact(&mut there)?;
                 ensure!(here == there, "replicas {} and {} differ from {at} on", first.name(), other.name());
@@ -253,27 +253,27 @@ impl Place {
     }
 }
 
-impl Served {
-    fn end(&mut self) -> Result<()> {
+impl ServerProcess {
+    fn stop(&mut self) -> Result<()> {
         if !self.ours {
             let _ = self.child.kill();
             let _ = self.child.wait();
             return Ok(());
         }
-        let deadline = Instant::now() + PATIENCE;
-        let pid = i32::try_from(self.child.id()).context("a process has a number")?;
+        let deadline = Instant::now() + TIMEOUT;
+        let pid = i32::try_from(self.child.id()).context("invalid process ID")?;
         kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
         loop {
             if let Some(status) = self.child.try_wait()? {
-                ensure!(status.success(), "{} was not well: {status}", self.what);
+                ensure!(status.success(), "{} failed: {status}", self.name);
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 let _ = self.child.kill();
                 let _ = self.child.wait();
-                bail!("{} does not end", self.what);
+                bail!("{} did not exit", self.name);
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

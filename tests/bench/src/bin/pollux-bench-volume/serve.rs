@@ -1,6 +1,6 @@
-//! Ours, as a daemon has them, in processes of their own: the server on a bare replica; a volume with one replica here and the others on
-//! other nodes; and what such a node does for it. They end in order when they are told to, and then say whether all was as it must be:
-//! every replica in the set, nothing copied, no change of the set wished for.
+//! Our servers as standalone processes, set up as in a daemon: a bare replica, a volume with local and remote replicas,
+//! and a remote replica. On SIGTERM they shut down gracefully and check that every replica is in sync, nothing was
+//! resynced and no change of the set was requested.
 
 use std::{
     collections::BTreeSet,
@@ -26,12 +26,13 @@ use pollux_disk::{
     nbd::{ServeOptions, serve},
 };
 use pollux_link::{
-    Binding, Class, Endpoint, Fault, Identity, JoinReply, JoinRequest, Peer, RecvStream, Roles, SendStream, Service, To,
+    AllowedRoles, Endpoint, EndpointOptions, JoinReply, JoinRequest, LinkService, NodeIdentity, PeerAddress,
+    RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
-use pollux_mirror::Limits;
+use pollux_mirror::MirrorLimits;
 use pollux_volume::{
-    Claim, Door, Drive, Opened, Place, Plan, Reached, Remote, ReplicaClient, ReplicaConnector, ReplicaRegistry, Set,
-    SetChange, Volume, VolumeHandle, boot_id,
+    ConnectedReplica, Drive, InSyncSet, OpenedSession, RemoteReplica, ReplicaClaim, ReplicaClient, ReplicaConnector,
+    ReplicaPath, ReplicaRegistry, SessionAuthorizer, SetChange, Volume, VolumeHandle, VolumeStartParams, boot_id,
 };
 use pollux_wire::fault::BoxError;
 use pollux_wire::{
@@ -49,24 +50,24 @@ use tokio_util::sync::CancellationToken;
 use crate::place::NAME;
 
 /// Longest time for a volume to put everything on stable storage.
-const FINISH_MAX: Duration = Duration::from_secs(15);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
 const VOLUME: VolumeId = VolumeId(1);
 /// The node on which the guest would be.
-const HERE: NodeId = NodeId(1);
-const ME: Owner = Owner { node: HERE, incarnation: Incarnation(1) };
+const LOCAL_NODE: NodeId = NodeId(1);
+const ME: Owner = Owner { node: LOCAL_NODE, incarnation: Incarnation(1) };
 
 #[derive(Args)]
-pub(crate) struct Bare {
+pub(crate) struct BareArgs {
     /// The pool's directory.
     #[arg(long)]
     pool: PathBuf,
-    /// The socket to make.
+    /// The socket to create.
     #[arg(long)]
     socket: PathBuf,
     /// The replica's size, in bytes.
     #[arg(long)]
     size: u64,
-    /// The way in which bytes get into the file.
+    /// The I/O engine.
     #[arg(long, value_enum, default_value_t = Engine::Best)]
     engine: Engine,
 }
@@ -79,17 +80,17 @@ pub(crate) enum Engine {
 }
 
 #[derive(Args)]
-pub(crate) struct Mirrored {
-    /// The pool's directory, of the replica here.
+pub(crate) struct VolumeArgs {
+    /// The pool directory of the local replica.
     #[arg(long)]
     pool: PathBuf,
-    /// The socket to make.
+    /// The socket to create.
     #[arg(long)]
     socket: PathBuf,
     /// The volume's size, in bytes.
     #[arg(long)]
     size: u64,
-    /// By which right; higher than any before.
+    /// The writer's generation; higher than any before.
     #[arg(long)]
     generation: u64,
     /// The directory of this node's certificate, if there are others.
@@ -101,7 +102,7 @@ pub(crate) struct Mirrored {
 }
 
 #[derive(Args)]
-pub(crate) struct Beyond {
+pub(crate) struct RemoteReplicaArgs {
     /// The pool's directory.
     #[arg(long)]
     pool: PathBuf,
@@ -111,13 +112,13 @@ pub(crate) struct Beyond {
     /// The address to listen on.
     #[arg(long)]
     node: SocketAddr,
-    /// Made when it can be reached.
+    /// A file to create once it is reachable.
     #[arg(long)]
     ready: PathBuf,
 }
 
 /// Serves a bare replica to one client after the other.
-pub(crate) async fn bare(options: Bare) -> Result<()> {
+pub(crate) async fn bare(options: BareArgs) -> Result<()> {
     let kind = match options.engine {
         Engine::Best => EngineKind::Best,
         Engine::Ring => EngineKind::Ring,
@@ -128,45 +129,46 @@ pub(crate) async fn bare(options: Bare) -> Result<()> {
 }
 
 /// Serves a volume to one client after the other.
-pub(crate) async fn mirrored(options: Mirrored) -> Result<()> {
+pub(crate) async fn mirrored(options: VolumeArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
     let endpoint = match (&options.identity, options.nodes.first()) {
         (Some(identity), Some(address)) => {
-            Some(Endpoint::bind(Binding::new(*address, Identity::load(identity)?), Arc::new(Nothing))?)
+            Some(Endpoint::bind(EndpointOptions::new(*address, NodeIdentity::load(identity)?), Arc::new(NullService))?)
         }
         (None, _) | (_, None) => None,
     };
     let replicas: BTreeSet<ReplicaId> = (1..=options.nodes.len().max(1) as u64).map(ReplicaId).collect();
     let (size, generation) = (options.size, Generation(options.generation));
-    let connector = Arc::new(Lanes {
+    let connector = Arc::new(BenchConnector {
         registry: registry.clone(),
         endpoint: endpoint.clone(),
-        here: place(&options.pool)?,
+        local: replica_location(&options.pool)?,
         nodes: options.nodes,
         size,
         generation,
-        unrest: AtomicBool::new(false),
+        set_changed: AtomicBool::new(false),
     });
-    let going = BTreeSet::new();
-    let set = watch::Sender::new(Set { version: 1, members: replicas.clone(), replicas: replicas.clone(), going });
+    let retiring = BTreeSet::new();
+    let set =
+        watch::Sender::new(InSyncSet { version: 1, members: replicas.clone(), replicas: replicas.clone(), retiring });
     let (authority, prefer) = (ReplicaId(1), vec![ReplicaId(1)]);
-    let limits = Limits::default();
-    let plan = Plan { name: NAME.into(), size, generation, handover: None, authority, prefer, limits };
+    let limits = MirrorLimits::default();
+    let plan = VolumeStartParams { name: NAME.into(), size, generation, handover: None, authority, prefer, limits };
     let (volume, handle) = Volume::start(plan, connector.clone(), set.subscribe()).await?;
-    sound(&handle, replicas.len())?;
+    check_in_sync(&handle, replicas.len())?;
 
     let (mut drive, put) = Drive::empty(size);
-    let (mut putting, mut nothing) = (pin!(put.put(volume)), Vec::new());
-    let there = poll_fn(|cx| {
-        let _ = drive.poll(cx, &mut nothing);
+    let (mut putting, mut completions) = (pin!(put.insert(volume)), Vec::new());
+    let attached = poll_fn(|cx| {
+        let _ = drive.poll(cx, &mut completions);
         putting.as_mut().poll(cx)
     });
-    ensure!(there.await, "the drive is gone");
+    ensure!(attached.await, "the drive is gone");
     serve_clients(&mut drive, &options.socket).await?;
 
-    ensure!(drive.finish(FINISH_MAX).await, "not everything is on stable storage");
-    sound(&handle, replicas.len())?;
-    ensure!(!connector.unrest.load(Ordering::Acquire), "a change of the in-sync set was wished for");
+    ensure!(drive.finish(FLUSH_TIMEOUT).await, "not everything is on stable storage");
+    check_in_sync(&handle, replicas.len())?;
+    ensure!(!connector.set_changed.load(Ordering::Acquire), "a change of the in-sync set was requested");
     drop(drive);
     registry.close().await;
     if let Some(endpoint) = endpoint {
@@ -175,37 +177,40 @@ pub(crate) async fn mirrored(options: Mirrored) -> Result<()> {
     Ok(())
 }
 
-/// Has a replica for a volume of another node.
-pub(crate) async fn beyond(options: Beyond) -> Result<()> {
+/// Hosts a replica for another node's volume.
+pub(crate) async fn remote_replica(options: RemoteReplicaArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
-    let service = Arc::new(Serves { registry: registry.clone(), door: OpenDoor(place(&options.pool)?) });
-    let endpoint = Endpoint::bind(Binding::new(options.node, Identity::load(&options.identity)?), service)?;
-    let mut told = signal(SignalKind::terminate())?;
+    let service = Arc::new(ReplicaHostService {
+        registry: registry.clone(),
+        admission: AdmitAll(replica_location(&options.pool)?),
+    });
+    let endpoint = Endpoint::bind(EndpointOptions::new(options.node, NodeIdentity::load(&options.identity)?), service)?;
+    let mut sigterm = signal(SignalKind::terminate())?;
     fs::write(&options.ready, "")?;
-    told.recv().await;
+    sigterm.recv().await;
     endpoint.close().await;
     registry.close().await;
     Ok(())
 }
 
-fn place(pool: &Path) -> Result<Place> {
-    Ok(Place { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: EngineKind::default(), rewind: None })
+fn replica_location(pool: &Path) -> Result<ReplicaPath> {
+    Ok(ReplicaPath { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: EngineKind::default(), rewind: None })
 }
 
-/// Until it is told to end.
+/// Serves clients until SIGTERM.
 async fn serve_clients(disk: &mut impl Disk, socket: &Path) -> Result<()> {
-    let listener = UnixListener::bind(socket).context("cannot make the socket")?;
-    let mut told = signal(SignalKind::terminate())?;
-    let (words, stop) = (ServeOptions { name: String::new(), read_only: false }, CancellationToken::new());
+    let listener = UnixListener::bind(socket).context("cannot create the socket")?;
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let (serve_options, stop) = (ServeOptions { name: String::new(), read_only: false }, CancellationToken::new());
     loop {
         let (stream, _) = tokio::select! {
             accepted = listener.accept() => accepted.context("cannot accept")?,
-            _ = told.recv() => return Ok(()),
+            _ = sigterm.recv() => return Ok(()),
         };
-        let mut serving = pin!(serve(stream, disk, &words, &stop));
+        let mut serving = pin!(serve(stream, disk, &serve_options, &stop));
         let end = tokio::select! {
             end = &mut serving => end,
-            _ = told.recv() => {
+            _ = sigterm.recv() => {
                 stop.cancel();
                 serving.await;
                 return Ok(());
@@ -216,121 +221,133 @@ async fn serve_clients(disk: &mut impl Disk, socket: &Path) -> Result<()> {
 }
 
 /// Every replica is in the set, is reached, and had nothing copied to it.
-fn sound(handle: &VolumeHandle, count: usize) -> Result<()> {
+fn check_in_sync(handle: &VolumeHandle, count: usize) -> Result<()> {
     let status = handle.status().borrow().clone();
     ensure!(status.replicas.len() == count, "there are {} replicas of {count}", status.replicas.len());
     for replica in &status.replicas {
-        let well = replica.sound && replica.reached && replica.lacks == 0 && replica.copied == 0;
-        ensure!(well, "a replica is not in order: {replica:?}");
+        let healthy = replica.healthy && replica.reachable && replica.missing == 0 && replica.copied == 0;
+        ensure!(healthy, "a replica is unhealthy: {replica:?}");
     }
     Ok(())
 }
 
-/// The ways of a volume that is measured: as a daemon's, without a log behind them, as nothing of the set may change.
-struct Lanes {
+/// Connects to replicas as a daemon does, but without a Raft log, since the set must not change.
+struct BenchConnector {
     registry: ReplicaRegistry,
     endpoint: Option<Endpoint>,
-    here: Place,
+    local: ReplicaPath,
     nodes: Vec<SocketAddr>,
     size: u64,
     generation: Generation,
-    unrest: AtomicBool,
+    set_changed: AtomicBool,
 }
 
-impl ReplicaConnector for Lanes {
-    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<Reached, BoxError>> {
-        let claim = Claim::new(VOLUME, replica, self.generation, ME, self.size);
+impl ReplicaConnector for BenchConnector {
+    fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>> {
+        let claim = ReplicaClaim::new(VOLUME, replica, self.generation, ME, self.size);
         if replica == ReplicaId(1) {
-            let (registry, here) = (self.registry.clone(), self.here.clone());
-            return Box::pin(async move { registry.open(&claim, &here).await.map(reached).map_err(Into::into) });
+            let (registry, local) = (self.registry.clone(), self.local.clone());
+            return Box::pin(async move { registry.open(&claim, &local).await.map(reached).map_err(Into::into) });
         }
         let address = usize::try_from(replica.0 - 1).ok().and_then(|at| self.nodes.get(at)).copied();
         let endpoint = self.endpoint.clone();
         Box::pin(async move {
-            let (endpoint, address) = endpoint.zip(address).ok_or_else(|| format!("{replica} is nowhere"))?;
-            let to = To { node: NodeId(replica.0), address };
-            Remote::open(&endpoint, &to, &claim).await.map(reached).map_err(Into::into)
+            let (endpoint, address) = endpoint.zip(address).ok_or_else(|| format!("{replica} has no address"))?;
+            let to = PeerAddress { node: NodeId(replica.0), address };
+            RemoteReplica::open(&endpoint, &to, &claim).await.map(reached).map_err(Into::into)
         })
     }
 
-    fn change(&self, change: SetChange) -> BoxFuture<'static, ()> {
-        self.unrest.store(true, Ordering::Release);
+    fn propose_change(&self, change: SetChange) -> BoxFuture<'static, ()> {
+        self.set_changed.store(true, Ordering::Release);
         eprintln!("pollux-bench-volume: {change:?}");
         // There is no log that could decide; the run is void.
         Box::pin(std::future::pending())
     }
 
-    fn may_send(&self, bytes: u64) -> BoxFuture<'static, u64> {
+    fn acquire_bandwidth(&self, bytes: u64) -> BoxFuture<'static, u64> {
         Box::pin(std::future::ready(bytes))
     }
 }
 
-fn reached<S: ReplicaClient + 'static>(opened: Opened<S>) -> Reached {
-    Reached { client: Box::new(opened.client), report: opened.report, boot: opened.boot, written: opened.written }
+fn reached<S: ReplicaClient + 'static>(opened: OpenedSession<S>) -> ConnectedReplica {
+    ConnectedReplica {
+        client: Box::new(opened.client),
+        dirty_map: opened.dirty_map,
+        boot_id: opened.boot_id,
+        written: opened.written,
+    }
 }
 
 /// The service of a node that has nothing for others.
-struct Nothing;
+struct NullService;
 
 /// The service of a node that has a replica.
-struct Serves {
+struct ReplicaHostService {
     registry: ReplicaRegistry,
-    door: OpenDoor,
+    admission: AdmitAll,
 }
 
-/// Everybody of the cluster may have the replica; its log still fences.
-struct OpenDoor(Place);
+/// Admits any cluster member; the replica's log still fences.
+struct AdmitAll(ReplicaPath);
 
 #[async_trait]
-impl Door for OpenDoor {
-    async fn admit(&self, _: NodeId, _: &Claim) -> Result<Place, BoxError> {
+impl SessionAuthorizer for AdmitAll {
+    async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
         Ok(self.0.clone())
     }
 }
 
-impl Service for Nothing {
-    fn allowed(&self, _: u16) -> Roles {
-        Roles::None
+impl LinkService for NullService {
+    fn allowed(&self, _: u16) -> AllowedRoles {
+        AllowedRoles::None
     }
 
-    fn allowed_session(&self, _: u16) -> Roles {
-        Roles::None
+    fn allowed_session(&self, _: u16) -> AllowedRoles {
+        AllowedRoles::None
     }
 
-    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
-        Box::pin(async move { Err(Fault::new(fault::METHOD, "there are no calls")) })
+    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::new(fault::METHOD, "RPCs are not supported")) })
     }
 
-    fn session(&self, _: Peer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
+    fn session(&self, _: VerifiedPeer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
         Box::pin(async move {})
     }
 
-    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
-        Box::pin(async move { Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins")) })
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::new(fault::TOKEN_UNKNOWN, "joining is not supported")) })
     }
 }
 
-impl Service for Serves {
-    fn allowed(&self, _: u16) -> Roles {
-        Roles::None
+impl LinkService for ReplicaHostService {
+    fn allowed(&self, _: u16) -> AllowedRoles {
+        AllowedRoles::None
     }
 
-    fn allowed_session(&self, kind: u16) -> Roles {
-        if kind == REPLICA { Roles::Members } else { Roles::None }
+    fn allowed_session(&self, kind: u16) -> AllowedRoles {
+        if kind == REPLICA { AllowedRoles::Members } else { AllowedRoles::None }
     }
 
-    fn call(&self, _: Peer, _: Class, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>> {
-        Box::pin(async move { Err(Fault::new(fault::METHOD, "there are no calls")) })
+    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::new(fault::METHOD, "RPCs are not supported")) })
     }
 
-    fn session(&self, peer: Peer, _: u16, header: Bytes, send: SendStream, recv: RecvStream) -> BoxFuture<'_, ()> {
+    fn session(
+        &self,
+        peer: VerifiedPeer,
+        _: u16,
+        header: Bytes,
+        send: SendStream,
+        recv: RecvStream,
+    ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let end = pollux_volume::serve(&self.registry, &self.door, &peer, &header, send, recv).await;
+            let end = pollux_volume::serve(&self.registry, &self.admission, &peer, &header, send, recv).await;
             eprintln!("pollux-bench-volume: {end}");
         })
     }
 
-    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, Fault>> {
-        Box::pin(async move { Err(Fault::new(fault::TOKEN_UNKNOWN, "nobody joins")) })
+    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+        Box::pin(async move { Err(RpcFault::new(fault::TOKEN_UNKNOWN, "joining is not supported")) })
     }
 }

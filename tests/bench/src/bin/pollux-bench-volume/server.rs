@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use crate::{case::Case, place::File};
+use crate::{case::FioCase, place::ReplicaFile};
 
 /// A server, or something that is measured without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -13,7 +13,7 @@ pub(crate) enum Server {
     PolluxRing,
     /// The same, by threads.
     PolluxThreads,
-    /// QEMU's, as it comes: page cache, a pool of threads.
+    /// `qemu-nbd` with its defaults: page cache and a thread pool.
     QemuNbd,
     /// QEMU's, by io_uring.
     QemuNbdIoUring,
@@ -35,7 +35,7 @@ pub(crate) enum Server {
 
 /// Kind of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ServerKind {
     /// Our server on a bare replica.
     Bare,
     /// A volume with so many replicas.
@@ -47,7 +47,7 @@ pub(crate) enum Kind {
 }
 
 impl Server {
-    pub(crate) const USUAL: [Self; 9] = [
+    pub(crate) const DEFAULTS: [Self; 9] = [
         Self::Pollux,
         Self::QemuNbd,
         Self::NbdkitFile,
@@ -76,48 +76,48 @@ impl Server {
         }
     }
 
-    pub(crate) fn kind(self) -> Kind {
+    pub(crate) fn kind(self) -> ServerKind {
         match self {
-            Self::Pollux | Self::PolluxRing | Self::PolluxThreads => Kind::Bare,
-            Self::QemuNbd | Self::QemuNbdIoUring | Self::NbdkitFile => Kind::Peer,
-            Self::Replicas1 => Kind::Volume(1),
-            Self::Replicas2 => Kind::Volume(2),
-            Self::Replicas3 => Kind::Volume(3),
-            Self::QemuMirror => Kind::QemuMirror,
-            Self::RawDisk => Kind::RawDisk,
-            Self::RawLink => Kind::RawLink,
+            Self::Pollux | Self::PolluxRing | Self::PolluxThreads => ServerKind::Bare,
+            Self::QemuNbd | Self::QemuNbdIoUring | Self::NbdkitFile => ServerKind::Peer,
+            Self::Replicas1 => ServerKind::Volume(1),
+            Self::Replicas2 => ServerKind::Volume(2),
+            Self::Replicas3 => ServerKind::Volume(3),
+            Self::QemuMirror => ServerKind::QemuMirror,
+            Self::RawDisk => ServerKind::RawDisk,
+            Self::RawLink => ServerKind::RawLink,
         }
     }
 
     /// True if it needs more than one node.
-    pub(crate) fn travels(self) -> bool {
+    pub(crate) fn is_multi_node(self) -> bool {
         match self.kind() {
-            Kind::Volume(replicas) => replicas > 1,
-            Kind::QemuMirror | Kind::RawLink => true,
-            Kind::Bare | Kind::Peer | Kind::RawDisk => false,
+            ServerKind::Volume(replicas) => replicas > 1,
+            ServerKind::QemuMirror | ServerKind::RawLink => true,
+            ServerKind::Bare | ServerKind::Peer | ServerKind::RawDisk => false,
         }
     }
 
-    /// True if the case says anything about it. Reads never travel: the data is there, and the same with any number of replicas.
-    pub(crate) fn is_about(self, case: Case) -> bool {
+    /// True if the case is meaningful for it. Reads are always local, so the replica count does not affect them.
+    pub(crate) fn applies_to(self, case: FioCase) -> bool {
         match self.kind() {
-            Kind::Volume(1) | Kind::Bare if case.wide => true,
+            ServerKind::Volume(1) | ServerKind::Bare if case.wide => true,
             _ if case.wide => false,
-            Kind::Bare | Kind::Volume(1 | 2) | Kind::QemuMirror if case.cold => true,
+            ServerKind::Bare | ServerKind::Volume(1 | 2) | ServerKind::QemuMirror if case.cold => true,
             _ if case.cold => false,
-            Kind::Bare | Kind::Peer | Kind::Volume(1) => true,
-            Kind::Volume(_) | Kind::QemuMirror | Kind::RawDisk | Kind::RawLink => !case.reads,
+            ServerKind::Bare | ServerKind::Peer | ServerKind::Volume(1) => true,
+            ServerKind::Volume(_) | ServerKind::QemuMirror | ServerKind::RawDisk | ServerKind::RawLink => !case.reads,
         }
     }
 
-    /// The files it works on. Whoever works on several leaves them equal; the first is where the guest would be.
-    pub(crate) fn files(self, case: Case) -> &'static [File] {
+    /// The files that it uses, and leaves identical. The first is on the node where the guest would be.
+    pub(crate) fn files(self, case: FioCase) -> &'static [ReplicaFile] {
         match self.kind() {
-            Kind::Bare | Kind::Volume(1) if case.wide => &[File::Wide],
-            Kind::Bare | Kind::Peer | Kind::RawDisk | Kind::Volume(1) => &[File::Alone],
-            Kind::Volume(2) | Kind::QemuMirror => &[File::PairHere, File::PairThere],
-            Kind::Volume(_) => &[File::ThreeHere, File::ThreeThere, File::ThreeBeyond],
-            Kind::RawLink => &[],
+            ServerKind::Bare | ServerKind::Volume(1) if case.wide => &[ReplicaFile::Wide],
+            ServerKind::Bare | ServerKind::Peer | ServerKind::RawDisk | ServerKind::Volume(1) => &[ReplicaFile::Single],
+            ServerKind::Volume(2) | ServerKind::QemuMirror => &[ReplicaFile::PairLocal, ReplicaFile::PairRemote],
+            ServerKind::Volume(_) => &[ReplicaFile::TripleLocal, ReplicaFile::TripleSecond, ReplicaFile::TripleThird],
+            ServerKind::RawLink => &[],
         }
     }
 }

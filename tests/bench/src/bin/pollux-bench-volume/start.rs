@@ -1,4 +1,4 @@
-//! The start of each server, and the moment at which it counts as ready.
+//! Starts each server and waits until it is ready.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    case::Case,
-    place::{File, Place},
-    server::{Kind, Server},
+    case::FioCase,
+    place::{ReplicaFile, VolumeWorkspace},
+    server::{Server, ServerKind},
 };
 
 /// Port on which ours listen, on the network between the nodes.
@@ -24,17 +24,17 @@ const PORT: u16 = 7700;
 /// Port of the peer's mirror.
 const NBD_PORT: u16 = 10809;
 /// Longest wait for an answer of QEMU's.
-const REPLY_MAX: std::time::Duration = std::time::Duration::from_secs(30);
+const QMP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 /// Longest time that QEMU's mirror may take until both files are equal.
-const EQUAL_MAX: std::time::Duration = std::time::Duration::from_secs(120);
-const ASK_AGAIN: std::time::Duration = std::time::Duration::from_millis(20);
+const SYNC_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Starts `server`, ready to be measured.
-pub(crate) fn start(place: &Place, server: Server, case: Case, runtime: &Handle) -> Result<()> {
+pub(crate) fn start(workspace: &VolumeWorkspace, server: Server, case: FioCase, runtime: &Handle) -> Result<()> {
     let Some(first) = server.files(case).first().copied() else { return Ok(()) };
-    let answers = || Ok(UnixStream::connect(place.socket()).is_ok());
+    let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
     match server.kind() {
-        Kind::Bare => {
+        ServerKind::Bare => {
             let engine = if server == Server::PolluxRing {
                 "ring"
             } else if server == Server::PolluxThreads {
@@ -42,84 +42,86 @@ pub(crate) fn start(place: &Place, server: Server, case: Case, runtime: &Handle)
             } else {
                 "best"
             };
-            let mut command = own("serve")?;
+            let mut command = self_command("serve")?;
             command.args(["--engine", engine, "--size", &first.size().to_string()]);
-            command.arg("--pool").arg(place.pool(first)).arg("--socket").arg(place.socket());
-            place.start(server.name(), true, command, answers)
+            command.arg("--pool").arg(workspace.pool(first)).arg("--socket").arg(workspace.socket());
+            workspace.start(server.name(), true, command, is_ready)
         }
-        Kind::Peer => place.start(server.name(), false, peer(server, place, first), answers),
-        Kind::Volume(replicas) => volume(place, server, case, replicas),
-        Kind::QemuMirror => qemu_mirror(place, server.files(case), runtime),
-        Kind::RawDisk | Kind::RawLink => Ok(()),
+        ServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
+        ServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
+        ServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
+        ServerKind::RawDisk | ServerKind::RawLink => Ok(()),
     }
 }
 
-fn peer(server: Server, place: &Place, file: File) -> Command {
+fn peer(server: Server, workspace: &VolumeWorkspace, file: ReplicaFile) -> Command {
     if server == Server::NbdkitFile {
         let mut command = Command::new("nbdkit");
-        command.args(["--foreground", "--unix"]).arg(place.socket()).arg("file").arg(place.data(file));
+        command.args(["--foreground", "--unix"]).arg(workspace.socket()).arg("file").arg(workspace.data(file));
         return command;
     }
     let aio = if server == Server::QemuNbd { "threads" } else { "io_uring" };
     let mut command = Command::new("qemu-nbd");
     command.args(["--persistent", "--format=raw", "--cache=writeback", "--aio", aio]);
-    command.arg("--socket").arg(place.socket()).arg(place.data(file));
+    command.arg("--socket").arg(workspace.socket()).arg(workspace.data(file));
     command
 }
 
-fn volume(place: &Place, server: Server, case: Case, replicas: u64) -> Result<()> {
+fn volume(workspace: &VolumeWorkspace, server: Server, case: FioCase, replicas: u64) -> Result<()> {
     // Higher than any before it, as the replicas' logs demand.
     static GENERATION: AtomicU64 = AtomicU64::new(0);
     let generation = GENERATION.fetch_add(1, Ordering::Relaxed) + 1;
     let files = server.files(case);
     let mut nodes = Vec::new();
     for (node, file) in (1_u8..).zip(files).skip(1) {
-        let (name, at, ready) = (format!("n{node}"), address(node, PORT), place.file("ready"));
+        let (name, at, ready) = (format!("n{node}"), address(node, PORT), workspace.file("ready"));
         let _ = std::fs::remove_file(&ready);
         let mut argv = vec![std::env::current_exe()?.into_os_string(), "beyond".into(), "--node".into()];
         argv.push(at.to_string().into());
-        for (flag, path) in [("--pool", place.pool(*file)), ("--identity", place.identity(node)), ("--ready", ready)] {
+        for (flag, path) in
+            [("--pool", workspace.pool(*file)), ("--identity", workspace.identity(node)), ("--ready", ready)]
+        {
             argv.extend([flag.into(), path.into_os_string()]);
         }
-        let command = place.node(node)?.command(&argv);
-        place.start(&format!("the replica on {name}"), true, command, || Ok(place.file("ready").exists()))?;
+        let command = workspace.node(node)?.command(&argv);
+        workspace.start(&format!("the replica on {name}"), true, command, || Ok(workspace.file("ready").exists()))?;
         nodes.push(at);
     }
     let mut argv = vec![std::env::current_exe()?.into_os_string(), "volume".into()];
-    let words = ["--size".to_owned(), files[0].size().to_string(), "--generation".into(), generation.to_string()];
-    argv.extend(words.map(Into::into));
-    for (flag, path) in [("--pool", place.pool(files[0])), ("--socket", place.socket())] {
+    let args = ["--size".to_owned(), files[0].size().to_string(), "--generation".into(), generation.to_string()];
+    argv.extend(args.map(Into::into));
+    for (flag, path) in [("--pool", workspace.pool(files[0])), ("--socket", workspace.socket())] {
         argv.extend([flag.into(), path.into_os_string()]);
     }
-    let answers = || Ok(UnixStream::connect(place.socket()).is_ok());
+    let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
     if replicas == 1 {
         let mut command = Command::new(&argv[0]);
         command.args(&argv[1..]);
-        return place.start(server.name(), true, command, answers);
+        return workspace.start(server.name(), true, command, is_ready);
     }
-    argv.extend(["--identity".into(), place.identity(1).into_os_string()]);
+    argv.extend(["--identity".into(), workspace.identity(1).into_os_string()]);
     for at in std::iter::once(address(1, PORT)).chain(nodes) {
         argv.extend(["--node".into(), at.to_string().into()]);
     }
-    place.start(server.name(), true, place.node(1)?.command(&argv), answers)
+    workspace.start(server.name(), true, workspace.node(1)?.command(&argv), is_ready)
 }
 
-/// As QEMU's documentation has it: both files in step before anything is measured, and from then on each write is on both before it is
-/// answered.
-fn qemu_mirror(place: &Place, files: &[File], runtime: &Handle) -> Result<()> {
-    let [here, there] = files else { unreachable!("it has two") };
+/// Sets up QEMU's mirror as documented: the files are synced before measuring, and then each write reaches both before
+/// it completes.
+fn qemu_mirror(workspace: &VolumeWorkspace, files: &[ReplicaFile], runtime: &Handle) -> Result<()> {
+    let [local, remote] = files else { unreachable!("it has two") };
     let at = address(2, NBD_PORT);
-    let (there, ip, port) = (place.data(*there).into_os_string(), at.ip().to_string(), at.port().to_string());
+    let (remote, ip, port) = (workspace.data(*remote).into_os_string(), at.ip().to_string(), at.port().to_string());
     let mut argv: Vec<std::ffi::OsString> =
         ["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--bind", &ip, "--port", &port]
             .map(Into::into)
             .into();
-    argv.push(there);
-    let node = place.node(1)?;
-    let answers = || Ok(node.within(|| TcpStream::connect(at).is_ok())?);
-    place.start("the mirror's qemu-nbd", false, place.node(2)?.command(&argv), answers)?;
+    argv.push(remote);
+    let node = workspace.node(1)?;
+    let is_ready = || Ok(node.in_netns(|| TcpStream::connect(at).is_ok())?);
+    workspace.start("the mirror's qemu-nbd", false, workspace.node(2)?.command(&argv), is_ready)?;
 
-    let (control, socket, file) = (place.file("qmp"), place.socket(), place.data(*here));
+    let (control, socket, file) = (workspace.file("qmp"), workspace.socket(), workspace.data(*local));
     let _ = std::fs::remove_file(&control);
     let mut argv = vec!["qemu-storage-daemon".to_owned()];
     for (flag, value) in [
@@ -133,42 +135,42 @@ fn qemu_mirror(place: &Place, files: &[File], runtime: &Handle) -> Result<()> {
     ] {
         argv.extend([flag.to_owned(), value]);
     }
-    let answers = || Ok(UnixStream::connect(&control).is_ok());
-    place.start("qemu-storage-daemon", false, node.command(&argv), answers)?;
+    let is_ready = || Ok(UnixStream::connect(&control).is_ok());
+    workspace.start("qemu-storage-daemon", false, node.command(&argv), is_ready)?;
     let stream = UnixStream::connect(&control).context("its control socket")?;
     runtime
-        .block_on(async { tokio::time::timeout(EQUAL_MAX, in_step(stream)).await })
-        .with_context(|| format!("QEMU's mirror is not in step after {} s", EQUAL_MAX.as_secs()))?
+        .block_on(async { tokio::time::timeout(SYNC_TIMEOUT, sync_mirror(stream)).await })
+        .with_context(|| format!("QEMU's mirror is not in sync after {} s", SYNC_TIMEOUT.as_secs()))?
 }
 
 /// Starts the job, and waits until both are equal.
-async fn in_step(control: UnixStream) -> Result<()> {
+async fn sync_mirror(control: UnixStream) -> Result<()> {
     let tasks = TaskTracker::new();
     let qmp = Qmp::connect(control, &tasks).await?;
     let job = json!({
         "job-id": "mirror", "device": "disk", "target": "there", "sync": "full", "copy-mode": "write-blocking",
     });
-    qmp.execute("blockdev-mirror", job, REPLY_MAX).await?;
+    qmp.execute("blockdev-mirror", job, QMP_TIMEOUT).await?;
     loop {
-        let jobs = qmp.execute("query-block-jobs", json!({}), REPLY_MAX).await?;
+        let jobs = qmp.execute("query-block-jobs", json!({}), QMP_TIMEOUT).await?;
         let job = jobs.get(0).context("the job has ended")?;
-        // Older ones do not tell the second.
+        // Older QEMUs do not report `actively-synced`.
         let both = job["ready"] == true && job.get("actively-synced").is_none_or(|it| *it == Value::Bool(true));
         if both {
-            ensure!(job["io-status"] == "ok", "the job says {job}");
+            ensure!(job["io-status"] == "ok", "the job failed: {job}");
             return Ok(());
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn own(role: &str) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("where is this program?")?);
+fn self_command(role: &str) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe().context("cannot determine the path of this program")?);
     command.arg(role);
     Ok(command)
 }
 
-/// A node's, on the network between the nodes.
+/// A node's address on the cluster network.
 pub(crate) fn address(node: u8, port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 77, 0, node)), port)
 }

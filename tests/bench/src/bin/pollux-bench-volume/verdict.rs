@@ -1,46 +1,48 @@
 //! The report at the end: rows, and which targets are met.
 
-use pollux_bench::{Row, Spread};
+use pollux_bench::{BenchRow, Spread};
 
 use crate::{
-    case::{Case, Metric, Seen},
-    server::{Kind, Server},
+    case::{FioCase, FioResult, Metric},
+    server::{Server, ServerKind},
 };
 
-/// One figure.
-pub(crate) type Taken = (Server, Case, Seen);
+/// One measurement.
+pub(crate) type Measurement = (Server, FioCase, FioResult);
 
-fn median(taken: &[Taken], server: Server, case: Case, metric: Metric) -> Option<f64> {
-    let of = taken.iter().filter(|it| it.0 == server && it.1 == case);
-    Spread::of(of.map(|it| it.2.figure(metric))).map(|spread| spread.median)
+fn median(results: &[Measurement], server: Server, case: FioCase, metric: Metric) -> Option<f64> {
+    let of = results.iter().filter(|it| it.0 == server && it.1 == case);
+    Spread::from_samples(of.map(|it| it.2.value(metric))).map(|spread| spread.median)
 }
 
-/// Whom each of ours is compared with, and what such a row's case is called after the case itself.
+/// Each of our servers with its baseline, and the suffix for the row's case name.
 fn comparisons(servers: &[Server]) -> Vec<(Server, Server, &'static str)> {
-    let bare = servers.iter().find(|it| it.kind() == Kind::Bare).copied();
+    let bare = servers.iter().find(|it| it.kind() == ServerKind::Bare).copied();
     let mut all = Vec::new();
     if let Some(bare) = bare {
-        let others = servers.iter().filter(|it| **it != bare && matches!(it.kind(), Kind::Peer | Kind::Bare));
+        let others =
+            servers.iter().filter(|it| **it != bare && matches!(it.kind(), ServerKind::Peer | ServerKind::Bare));
         all.extend(others.map(|other| (bare, *other, "")));
         all.push((Server::Replicas1, bare, "-replicas1"));
     }
-    let than = |ours, suffix, peers: &[Server]| peers.iter().map(|peer| (ours, *peer, suffix)).collect::<Vec<_>>();
+    let versus = |ours, suffix, peers: &[Server]| peers.iter().map(|peer| (ours, *peer, suffix)).collect::<Vec<_>>();
     let raw = [Server::RawDisk, Server::RawLink];
-    all.extend(than(Server::Replicas2, "-replicas2", &[Server::Replicas1, Server::QemuMirror]));
-    all.extend(than(Server::Replicas2, "-replicas2", &raw));
-    all.extend(than(Server::Replicas3, "-replicas3", &[Server::Replicas2]));
+    all.extend(versus(Server::Replicas2, "-replicas2", &[Server::Replicas1, Server::QemuMirror]));
+    all.extend(versus(Server::Replicas2, "-replicas2", &raw));
+    all.extend(versus(Server::Replicas3, "-replicas3", &[Server::Replicas2]));
     all
 }
 
-/// Each of ours beside whom it is compared with: medians.
-pub(crate) fn rows(taken: &[Taken], cases: &[Case], servers: &[Server]) -> Vec<Row> {
+/// The medians of our servers and their baselines.
+pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[Server]) -> Vec<BenchRow> {
     let mut rows = Vec::new();
     for case in cases {
         for (ours, peer, suffix) in comparisons(servers) {
             for metric in case.metrics() {
-                let both = median(taken, ours, *case, metric).zip(median(taken, peer, *case, metric));
-                let row =
-                    |(ours, other)| Row::of(format!("{}{suffix}", case.name), metric.name(), ours, other, peer.name());
+                let both = median(results, ours, *case, metric).zip(median(results, peer, *case, metric));
+                let row = |(ours, other)| {
+                    BenchRow::new(format!("{}{suffix}", case.name), metric.name(), ours, other, peer.name())
+                };
                 rows.extend(both.map(row));
             }
         }
@@ -48,13 +50,13 @@ pub(crate) fn rows(taken: &[Taken], cases: &[Case], servers: &[Server]) -> Vec<R
     rows
 }
 
-/// A line for each target: one replica at least as fast as `qemu-nbd`; two at least 1.2 x QEMU's mirror, and of what is written one
-/// after the other at least 0.8 x the slower of disk and link.
-pub(crate) fn verdicts(taken: &[Taken], cases: &[Case]) -> Vec<String> {
+/// A line for each target: one replica at least as fast as `qemu-nbd`; two at least 1.2 x QEMU's mirror, and for
+/// sequential writes at least 0.8 x the slower of disk and link.
+pub(crate) fn verdicts(results: &[Measurement], cases: &[FioCase]) -> Vec<String> {
     let mut lines = Vec::new();
     for case in cases {
         let metric = case.metrics()[0];
-        let of = |server| median(taken, server, *case, metric);
+        let of = |server| median(results, server, *case, metric);
         let slower = of(Server::RawDisk).zip(of(Server::RawLink)).filter(|_| !case.small).map(|(disk, link)| {
             if disk <= link {
                 (disk, "the disk, slower than the link")
@@ -68,12 +70,13 @@ pub(crate) fn verdicts(taken: &[Taken], cases: &[Case]) -> Vec<String> {
             (Server::Replicas2, of(Server::QemuMirror).map(|it| (it, Server::QemuMirror.name())), 1.2),
         ];
         for (ours, peer, least) in targets {
-            let Some((is, (peer, name))) = of(ours).zip(peer) else { continue };
-            let (ratio, what) = (is / peer, format!("{} {}", metric.name(), ours.name()));
+            let Some((value, (peer, name))) = of(ours).zip(peer) else { continue };
+            let (ratio, what) = (value / peer, format!("{} {}", metric.name(), ours.name()));
             let met = if ratio >= least { "met   " } else { "MISSED" };
             let case = case.name;
             lines.push(format!(
-                "{met}  {case:18} {what:21} {is:.0}, {ratio:.2} x the {peer:.0} of {name}; at least {least:.1} is aimed at"
+                "{met}  {case:18} {what:21} {value:.0}, {ratio:.2} x the {peer:.0} of {name}; the target is at least \
+                 {least:.1}"
             ));
         }
     }
@@ -85,19 +88,19 @@ mod tests {
     use super::*;
     use crate::case::CASES;
 
-    fn taken(server: Server, case: Case, figure: f64) -> Taken {
-        (server, case, Seen { iops: figure, mb_per_s: figure, p99_us: 100.0 })
+    fn measurement(server: Server, case: FioCase, figure: f64) -> Measurement {
+        (server, case, FioResult { iops: figure, mb_per_s: figure, p99_us: 100.0 })
     }
 
     #[test]
-    fn two_replicas_are_judged_by_the_slower_of_disk_and_link_and_by_the_mirror_of_qemu() {
+    fn two_replicas_are_compared_with_bottleneck_and_qemu() {
         let case = CASES[5];
         let all = |disk, link, mirror| {
             [
-                taken(Server::Replicas2, case, 800.0),
-                taken(Server::RawDisk, case, disk),
-                taken(Server::RawLink, case, link),
-                taken(Server::QemuMirror, case, mirror),
+                measurement(Server::Replicas2, case, 800.0),
+                measurement(Server::RawDisk, case, disk),
+                measurement(Server::RawLink, case, link),
+                measurement(Server::QemuMirror, case, mirror),
             ]
         };
         let verdicts = |disk, link, mirror| verdicts(&all(disk, link, mirror), &[case]);
@@ -110,9 +113,9 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_measured_is_not_judged_and_has_no_row() {
+    fn unmeasured_server_has_no_verdict_or_row() {
         let case = CASES[1];
-        let one = [taken(Server::Pollux, case, 10.0), taken(Server::Replicas1, case, 9.0)];
+        let one = [measurement(Server::Pollux, case, 10.0), measurement(Server::Replicas1, case, 9.0)];
         assert!(verdicts(&one, &[case]).is_empty());
         let rows = rows(&one, &[case], &[Server::Pollux, Server::Replicas1]);
         assert_eq!(rows.len(), 2, "{rows:?}");

@@ -3,44 +3,44 @@
 use arbitrary::{Result, Unstructured};
 use pollux_state::{
     Command, VolumeCommand,
-    command::Comparison,
+    command::DigestComparison,
     id::{Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     operation::CopyReport,
-    volume::Purpose,
+    volume::HoldPurpose,
 };
 
-use super::{Log, NODES, NOON, VMS, off_by, text};
+use super::{FuzzLog, NODES, START_TIME, VMS, off_by, text};
 
 const VOLUMES: u64 = 3;
 const MIB: u64 = 1 << 20;
 
-impl Log {
+impl FuzzLog {
     /// Each of three nodes has a pool, and two of them a replica of the first volume.
     pub(super) fn with_disks(mut self) -> Self {
         for node in 1..=3 {
-            self.propose(NodeId(node), NOON, Command::AddPool { name: "fast".into(), path: "/srv/fast".into() });
+            self.propose(NodeId(node), START_TIME, Command::AddPool { name: "fast".into(), path: "/srv/fast".into() });
         }
         let pools = vec![PoolId(1), PoolId(2)];
-        self.propose(NodeId(1), NOON, Command::CreateVolume { name: "volume-1".into(), size: MIB, pools });
+        self.propose(NodeId(1), START_TIME, Command::CreateVolume { name: "volume-1".into(), size: MIB, pools });
         for node in 1..=2 {
             let made = Command::Volume(VolumeCommand::ReplicaMade { volume: VolumeId(1), replica: ReplicaId(node) });
-            self.propose(NodeId(node), NOON, made);
+            self.propose(NodeId(node), START_TIME, made);
         }
         self
     }
 
-    pub(super) fn about_disks(&self, input: &mut Unstructured<'_>) -> Result<(NodeId, Command)> {
+    pub(super) fn storage_command(&self, input: &mut Unstructured<'_>) -> Result<(NodeId, Command)> {
         let volume = VolumeId(input.int_in_range(1..=VOLUMES)?);
         let known = self.state.volumes.get(&volume);
         let expect = Generation(off_by(input, known.map_or(0, |it| it.generation.0))?);
         let version = off_by(input, known.map_or(1, |it| it.version))?;
         let replicas: Vec<ReplicaId> = known.map(|it| it.replicas.keys().copied().collect()).unwrap_or_default();
         let replica = match known.and_then(|it| it.moving) {
-            Some(moving) if input.arbitrary()? => moving.to,
+            Some(migration) if input.arbitrary()? => migration.to,
             _ if replicas.is_empty() => ReplicaId(9),
             _ => *input.choose(&replicas)?,
         };
-        let op = known.and_then(|it| it.moving).map_or(OpId([9; 16]), |moving| moving.op);
+        let op = known.and_then(|it| it.moving).map_or(OpId([9; 16]), |migration| migration.op);
         let (node, pool) = (NodeId(input.int_in_range(1..=NODES)?), PoolId(input.int_in_range(1..=NODES + 1)?));
         let vm = VmId(input.int_in_range(1..=VMS)?);
         let what = input.int_in_range(0..=17_u8)?;
@@ -52,8 +52,8 @@ impl Log {
             _ => None,
         };
         let by = by.unwrap_or(node);
-        let life = self.state.nodes.get(&by).map_or(0, |node| node.incarnation.0);
-        let incarnation = Incarnation(off_by(input, life)?);
+        let current = self.state.nodes.get(&by).map_or(0, |node| node.incarnation.0);
+        let incarnation = Incarnation(off_by(input, current)?);
         let command = match what {
             0 => Command::AddPool { name: text(input)?, path: format!("/{}", text(input)?) },
             1 => Command::RemovePool { pool },
@@ -82,14 +82,22 @@ impl Log {
             12 => Command::Volume(VolumeCommand::AttachVolume { vm, volume, expect, boot: input.arbitrary()? }),
             13 => Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect }),
             14 => {
-                let purpose = *input.choose(&[Purpose::Import, Purpose::Export, Purpose::Copy, Purpose::Verify])?;
+                let purpose = *input.choose(&[
+                    HoldPurpose::Import,
+                    HoldPurpose::Export,
+                    HoldPurpose::Copy,
+                    HoldPurpose::Verify,
+                ])?;
                 Command::Volume(VolumeCommand::HoldVolume { volume, expect, incarnation, purpose })
             }
             15 => Command::Volume(VolumeCommand::DropVolume { volume, expect, done: input.arbitrary()? }),
             16 => {
                 let equal = input.ratio(3, 4)?;
-                let comparison =
-                    if equal { Comparison::Equal(CopyReport::default()) } else { Comparison::Different(text(input)?) };
+                let comparison = if equal {
+                    DigestComparison::Equal(CopyReport::default())
+                } else {
+                    DigestComparison::Different(text(input)?)
+                };
                 Command::Volume(VolumeCommand::Compared { volume, op, generation: expect, version, comparison })
             }
             _ => match input.int_in_range(0..=2_u8)? {

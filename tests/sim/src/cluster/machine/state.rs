@@ -1,4 +1,4 @@
-//! The state of a model machine, for a move or for a secondary in lockstep.
+//! State capture of a model machine, for migration and lockstep.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -6,32 +6,32 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_memory::PageSet;
 use pollux_replication::{
-    Compared, ConsoleLog, GuestError, GuestState, Heir, Memory, Remnant,
-    readers::{Reader, Traces},
+    ConsoleLog, GuestError, GuestState, NextPairRole, PagedMemory, RetainedMemoryInfo, VerifyProgress,
+    dirty_readers::{DirtyPageReader, PairTraces},
 };
 use pollux_state::id::{NodeId, OpId};
 
 use super::{
-    super::{Control, Milestone},
-    LAUNCH_MS, Machine, ORDER_MS,
+    super::{Milestone, NegativeControl},
+    COMMAND_MS, LAUNCH_MS, SimMachine,
 };
 
 /// Shortest and longest time in which devices are saved, in milliseconds.
 const SAVE_MS: (u64, u64) = (3, 10);
 /// The same for the halt of an epoch. A busy guest runs for five times as long before the next one.
 const HALT_MS: (u64, u64) = (5, 15);
-/// Words of a guest that wait at most; it stands still then (safety rule 11).
+/// Maximum number of held packets before the guest is paused (safety rule 11).
 const HELD_MAX: u64 = 60;
-/// Keys of epochs for the kernel's fence, apart from those of questions to the log.
-const EPOCHS: u64 = 1 << 31;
+/// Separates the fence keys of epochs from those of log requests.
+const EPOCH_KEY_BASE: u64 = 1 << 31;
 
-fn gone() -> GuestError {
+fn exited_error() -> GuestError {
     GuestError("its process is gone".into())
 }
 
 #[async_trait]
-impl GuestState for Machine {
-    fn memory(&self) -> Arc<dyn Memory> {
+impl GuestState for SimMachine {
+    fn memory(&self) -> Arc<dyn PagedMemory> {
         self.memory.clone()
     }
 
@@ -39,140 +39,140 @@ impl GuestState for Machine {
         Ok(self.memory.populated())
     }
 
-    async fn track(&self) -> Result<Reader, GuestError> {
-        self.takes(ORDER_MS).await;
-        self.share_written();
+    async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+        self.delay(COMMAND_MS).await;
+        self.distribute_dirty();
         self.program().track();
-        Ok(self.readers().begin())
+        Ok(self.readers().subscribe())
     }
 
-    async fn scan(&self, reader: &Reader, dirty: &mut PageSet) -> Result<(), GuestError> {
-        let is_tracked = self.share_written();
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestError> {
+        let is_tracked = self.distribute_dirty();
         reader.take(dirty);
         if is_tracked { Ok(()) } else { Err(GuestError("nobody tracks this guest".into())) }
     }
 
-    fn traces(&self) -> Traces {
-        self.own_traces().clone()
+    fn traces(&self) -> PairTraces {
+        self.lock_traces().clone()
     }
 
-    fn begins_epochs(&self, pair: OpId, reader: &Reader) {
-        self.own_traces().begin(pair, reader);
-        self.note_remnant(None);
+    fn begin_epochs(&self, pair: OpId, reader: &DirtyPageReader) {
+        self.lock_traces().begin(pair, reader);
+        self.retain_memory(None);
     }
 
-    fn remnant(&self) -> Option<Remnant> {
-        self.recorder.remnants.get(self.me.node, self.vm).map(|(_, remnant)| remnant)
+    fn retained_memory(&self) -> Option<RetainedMemoryInfo> {
+        self.recorder.retained.get(self.me.node, self.vm).map(|(_, retained)| retained)
     }
 
-    fn vouch(&self, pair: Option<OpId>) {
+    fn mark_synced(&self, pair: Option<OpId>) {
         if self.program().boot == 0 {
-            self.note_remnant(pair.map(|pair| (pair, PageSet::empty(self.memory.pages()))));
+            self.retain_memory(pair.map(|pair| (pair, PageSet::empty(self.memory.pages()))));
         }
     }
 
-    /// These guests are so small that all pages of a remnant are compared, and mended. Those of a large one would not be.
-    fn compared(&self, Compared { differed, .. }: Compared) {
+    /// These guests are so small that all retained pages are compared and repaired. In a large guest they would not be.
+    fn record_verify(&self, VerifyProgress { differed, .. }: VerifyProgress) {
         if differed > 0 {
             self.recorder
-                .violation(format!("{differed} pages of a remnant of {} differ that no trace has (rule 26)", self.vm));
+                .violation(format!("{differed} retained pages of {} differ but are in no trace (rule 26)", self.vm));
         }
     }
 
     async fn save(&self) -> Result<Bytes, GuestError> {
-        self.takes(SAVE_MS).await;
-        self.stands_still()?;
+        self.delay(SAVE_MS).await;
+        self.check_paused()?;
         Ok(self.program().save())
     }
 
-    fn next_number(&self) -> u64 {
+    fn next_secondary_number(&self) -> u64 {
         self.secondaries.fetch_add(1, Ordering::AcqRel) + 1
     }
 
     async fn hold_output(&self, number: u64, _: NodeId, _: u64) -> Result<(), GuestError> {
-        self.card().hold(number);
+        self.nic().hold(number);
         // The pair may have ended meanwhile, before there was anything to release.
-        if self.parted.load(Ordering::Acquire) >= number {
-            self.card().let_go(number);
-            return Err(GuestError("its second node is gone".into()));
+        if self.last_released.load(Ordering::Acquire) >= number {
+            self.nic().stop_holding(number);
+            return Err(GuestError("its secondary is gone".into()));
         }
         Ok(())
     }
 
-    async fn state_for(&self, _: Heir, _: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
-        self.takes(ORDER_MS).await;
-        self.stands_still()?;
-        if self.fails() { Err(GuestError("its replicas are not known to be equal".into())) } else { Ok(state) }
+    async fn state_for(&self, _: NextPairRole, _: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
+        self.delay(COMMAND_MS).await;
+        self.check_paused()?;
+        if self.should_fail() { Err(GuestError("its replicas are not known to be equal".into())) } else { Ok(state) }
     }
 
-    async fn halt(&self) -> Result<(), GuestError> {
-        self.going.halt().await;
-        self.takes(HALT_MS).await;
-        if self.over.is_cancelled() {
-            self.going.go_on();
-            return Err(gone());
+    async fn pause_briefly(&self) -> Result<(), GuestError> {
+        self.run_control.halt().await;
+        self.delay(HALT_MS).await;
+        if self.exited.is_cancelled() {
+            self.run_control.end_halt();
+            return Err(exited_error());
         }
         Ok(())
     }
 
     async fn checkpoint(&self, _: u64) -> Result<Bytes, GuestError> {
-        self.stands_still()?;
-        self.card().seal();
+        self.check_paused()?;
+        self.nic().seal();
         Ok(self.program().save())
     }
 
     async fn sample_state(&self) -> Result<Bytes, GuestError> {
-        self.stands_still()?;
+        self.check_paused()?;
         Ok(self.program().save())
     }
 
-    async fn is_well(&self) -> bool {
-        !self.over.is_cancelled()
+    async fn is_responsive(&self) -> bool {
+        !self.exited.is_cancelled()
     }
 
-    async fn go_on(&self) -> Result<(), GuestError> {
-        self.going.go_on();
-        if self.over.is_cancelled() { Err(gone()) } else { Ok(()) }
+    async fn unpause(&self) -> Result<(), GuestError> {
+        self.run_control.end_halt();
+        if self.exited.is_cancelled() { Err(exited_error()) } else { Ok(()) }
     }
 
     async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
-        let fits = self.program().fits(&state);
-        fits.map_err(|why| self.recorder.refuse(format!("at its trial {why}")))
+        let fits = self.program().check_state(&state);
+        fits.map_err(|reason| self.recorder.refuse(format!("at its trial {reason}")))
     }
 
     async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
         // The memory may change only if this node takes over meanwhile, and nobody asks for the result then.
-        self.takes(LAUNCH_MS).await;
-        let tried = self.program().fits(&state).map_err(GuestError);
+        self.delay(LAUNCH_MS).await;
+        let tried = self.program().check_state(&state).map_err(GuestError);
         self.recorder.reach(Milestone::TriedBesideEpochs);
         tried
     }
 
     fn note_epoch(&self, epoch: u64) {
-        self.card().fence.note(EPOCHS + epoch);
+        self.nic().fence.note_request(EPOCH_KEY_BASE + epoch);
     }
 
     async fn release(&self, epoch: u64) -> bool {
-        let mut card = self.card();
-        let in_time = card.fence.unlock(EPOCHS + epoch);
+        let mut nic = self.nic();
+        let in_time = nic.fence.unlock(EPOCH_KEY_BASE + epoch);
         if in_time {
-            card.let_out(epoch);
-            self.own_traces().keep_last();
+            nic.release(epoch);
+            self.lock_traces().keep_last();
         }
         in_time
     }
 
     fn output_is_full(&self) -> bool {
-        let full = *self.card().held().borrow() >= HELD_MAX;
+        let full = *self.nic().held().borrow() >= HELD_MAX;
         if full {
             self.recorder.reach(Milestone::OutputWasFull);
         }
         full
     }
 
-    async fn output_waits(&self) {
-        let mut held = self.card().held();
-        if held.wait_for(|words| *words > 0).await.is_err() {
+    async fn wait_for_output(&self) {
+        let mut held = self.nic().held();
+        if held.wait_for(|packets| *packets > 0).await.is_err() {
             std::future::pending().await
         }
     }
@@ -181,25 +181,25 @@ impl GuestState for Machine {
         ConsoleLog::default()
     }
 
-    fn remember(&self, _: &ConsoleLog) {}
+    fn prepend_console(&self, _: &ConsoleLog) {}
 }
 
-impl Machine {
+impl SimMachine {
     /// Gives every reader what was written since the last scan; `false`: nobody tracks.
-    pub(super) fn share_written(&self) -> bool {
+    pub(super) fn distribute_dirty(&self) -> bool {
         let (mut found, forgetful) =
-            (PageSet::empty(self.memory.pages()), self.recorder.control == Some(Control::ForgetOnePage));
+            (PageSet::empty(self.memory.pages()), self.recorder.control == Some(NegativeControl::ForgetOnePage));
         let is_tracked = self.program().scan(&mut found, forgetful);
-        self.readers().share(found);
+        self.readers().publish(found);
         is_tracked
     }
 
-    /// Whoever saves a guest has it stand still.
-    fn stands_still(&self) -> Result<(), GuestError> {
-        if self.over.is_cancelled() {
-            return Err(gone());
+    /// A guest must be paused while it is saved.
+    fn check_paused(&self) -> Result<(), GuestError> {
+        if self.exited.is_cancelled() {
+            return Err(exited_error());
         }
-        if self.going.goes() {
+        if self.run_control.is_running() {
             self.recorder.violation(format!("{} was saved while it ran", self.vm));
         }
         Ok(())

@@ -1,44 +1,44 @@
-//! The traces of a model machine, and the remnant that it leaves.
+//! A model machine's traces and retained memory.
 
 use std::sync::{MutexGuard, PoisonError};
 
 use pollux_memory::PageSet;
-use pollux_replication::{GuestState, Memory, Remnant, readers::Traces};
+use pollux_replication::{GuestState, PagedMemory, RetainedMemoryInfo, dirty_readers::PairTraces};
 use pollux_state::id::OpId;
 
-use super::{super::Control, Machine};
+use super::{super::NegativeControl, SimMachine};
 
-impl Machine {
-    pub(super) fn own_traces(&self) -> MutexGuard<'_, Traces> {
+impl SimMachine {
+    pub(super) fn lock_traces(&self) -> MutexGuard<'_, PairTraces> {
         self.traces.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its memory is to outlive it, unless it has ended.
-    pub(super) fn note_remnant(&self, of: Option<(OpId, PageSet)>) {
-        if !self.over.is_cancelled() {
-            self.recorder.remnants.put(self.me.node, self.vm, (self.memory.clone(), Remnant { of }));
+    /// Registers the memory for retention, unless the machine has exited.
+    pub(super) fn retain_memory(&self, trace: Option<(OpId, PageSet)>) {
+        if !self.exited.is_cancelled() {
+            self.recorder.retained.insert(self.me.node, self.vm, (self.memory.clone(), RetainedMemoryInfo { trace }));
         }
     }
 
     /// The guest may write the memory of this standby from here on.
     pub(super) async fn before_loading(&self) {
-        let Some(Remnant { of: Some((pair, written)) }) = self.remnant() else { return };
-        self.note_remnant(None);
+        let Some(RetainedMemoryInfo { trace: Some((pair, written)) }) = self.retained_memory() else { return };
+        self.retain_memory(None);
         if let Ok(reader) = self.track().await {
             reader.mark(written);
-            self.own_traces().begin(pair, &reader);
+            self.lock_traces().begin(pair, &reader);
         }
     }
 
     /// Notes the pages in which its memory may differ from that of the other node of its last pair.
-    pub(super) fn leave_trace(&self) {
+    pub(super) fn save_trace(&self) {
         let traces = self.traces();
         let Some((pair, reader)) = traces.iter().next_back() else { return };
         let mut written = PageSet::empty(self.memory.pages());
-        self.share_written();
-        if self.recorder.control != Some(Control::StaleRemnant) {
+        self.distribute_dirty();
+        if self.recorder.control != Some(NegativeControl::StaleRemnant) {
             reader.unconfirmed(&mut written);
         }
-        self.note_remnant(Some((pair, written)));
+        self.retain_memory(Some((pair, written)));
     }
 }

@@ -2,33 +2,33 @@
 
 use std::{collections::btree_map::Entry, hash::Hash, time::Duration};
 
-use pollux_raft::View;
+use pollux_raft::AppliedState;
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, VmId},
     level::SUCCESSORS_SINCE,
-    vm::{Desired, Phase, Protection, StopCause, Vm},
+    vm::{DesiredState, Phase, Protection, StopCause, Vm},
 };
 
 use super::{
-    super::{Milestone, troubles::Trouble},
-    Frame, Inner, STATES_KEPT,
+    super::{Milestone, disruptions::Disruption},
+    ObservedFrame, RecorderState, STATES_KEPT,
 };
 
-/// A host whose VMs are started elsewhere had a trouble at most so long ago. Some end before its daemon takes part again.
-const TROUBLED: Duration = Duration::from_secs(10);
-/// A trouble is alone if no other one lasted until so long ago, or longer: then its consequences are over.
-const ALONE: Duration = Duration::from_secs(15);
+/// An HA restart needs a disruption of the host within this window. Some end before its daemon has rejoined.
+const RESTART_CAUSE_WINDOW: Duration = Duration::from_secs(10);
+/// A disruption counts as single if all others ended at least this long before, so that their effects are over.
+const ISOLATION_WINDOW: Duration = Duration::from_secs(15);
 
-impl Inner {
-    pub(super) fn applied(&mut self, print: bool, host: &str, view: &View) -> Result<(), String> {
-        let View { applied, state } = view;
+impl RecorderState {
+    pub(super) fn applied(&mut self, print: bool, host: &str, view: &AppliedState) -> Result<(), String> {
+        let AppliedState { applied, state } = view;
         if self.applied.insert(host.to_owned(), *applied).is_some_and(|before| before > *applied) {
             return Err(format!("{host} went back to entry {applied}"));
         }
         match self.states.entry(*applied) {
             Entry::Occupied(known) if known.get() != state => {
-                return Err(format!("{host} has another state than others at entry {applied}"));
+                return Err(format!("{host} diverges from other nodes at entry {applied}"));
             }
             Entry::Occupied(_) => {}
             Entry::Vacant(new) => {
@@ -41,29 +41,29 @@ impl Inner {
         }
         if *applied > self.newest.applied {
             let before = std::mem::replace(&mut self.newest, view.clone());
-            self.step(print, &before, view)?;
+            self.check_transition(print, &before, view)?;
         }
         Ok(())
     }
 
     /// Checks the rules that must hold from one state to a later one, whatever lay between.
-    fn step(&mut self, print: bool, before: &View, view: &View) -> Result<(), String> {
-        let View { applied, state } = view;
+    fn check_transition(&mut self, print: bool, before: &AppliedState, view: &AppliedState) -> Result<(), String> {
+        let AppliedState { applied, state } = view;
         let before = &before.state;
         for (id, node) in &before.nodes {
             if state.nodes.get(id).is_some_and(|after| after.incarnation < node.incarnation) {
-                return Err(format!("entry {applied}: {id} went back to an earlier life"));
+                return Err(format!("entry {applied}: {id} went back to an earlier incarnation"));
             }
         }
-        if state.level > before.level && state.vms.values().any(Vm::has_heir) {
+        if state.level > before.level && state.vms.values().any(Vm::has_synced_secondary) {
             self.milestones.reach(Milestone::LevelRoseInLockstep);
         }
         for (id, volume) in
             state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.set != it.set))
         {
-            let places: Vec<String> =
-                volume.set.iter().map(|replica| state.place_of_replica(volume, *replica)).collect();
-            self.note(print, format!("entry {applied}: {id} is in sync in {}", places.join(", ")));
+            let pools: Vec<String> =
+                volume.set.iter().map(|replica| state.replica_location(volume, *replica)).collect();
+            self.note(print, format!("entry {applied}: {id} is in sync in {}", pools.join(", ")));
         }
         for (id, vm) in &state.vms {
             let old = before.vms.get(id);
@@ -78,96 +78,106 @@ impl Inner {
                 return Err(format!("entry {applied}: {id} has a second owner at {}", is.0));
             }
             if old.map(|old| (&old.phase, &old.pair)) != Some((&vm.phase, &vm.pair)) {
-                let beside = vm.pair.as_ref().map_or_else(String::new, |pair| {
+                let pair_text = vm.pair.as_ref().map_or_else(String::new, |pair| {
                     let what = if pair.protects { "protected by" } else { "copied to" };
                     format!(", {what} {}", pair.secondary)
                 });
-                let line = format!("{id} {} {}{beside}", vm.generation, vm.phase);
+                let line = format!("{id} {} {}{pair_text}", vm.generation, vm.phase);
                 line.hash(&mut self.trace);
                 self.note(print, format!("entry {applied}: {line}"));
             }
-            if old.is_some_and(|old| is_left_alone(before, old, state, vm))
-                && self.troubles.none_since(self.now().saturating_sub(TROUBLED))
+            if old.is_some_and(|old| lost_secondary_needlessly(before, old, state, vm))
+                && self.disruptions.none_since(self.now().saturating_sub(RESTART_CAUSE_WINDOW))
             {
                 return Err(format!("rule 25: {id} has lost its secondary at entry {applied}, and nothing is broken"));
             }
             if let Some(old) = old.filter(|old| old.phase != vm.phase) {
-                self.changes_hands(old, vm)?;
+                self.on_phase_change(old, vm)?;
             }
         }
         Ok(())
     }
 
-    fn changes_hands(&mut self, before: &Vm, after: &Vm) -> Result<(), String> {
+    fn on_phase_change(&mut self, before: &Vm, after: &Vm) -> Result<(), String> {
         let Some(owner) = before.phase.owner() else { return Ok(()) };
-        let heir = before.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
-        if heir.is_some() && after.phase.owner() == heir && !after.has_heir() {
-            self.takes_over(owner);
+        let secondary = before.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
+        if secondary.is_some() && after.phase.owner() == secondary && !after.has_synced_secondary() {
+            self.on_takeover(owner);
         }
-        // Since the guest was heard last: what silenced it may be long ago by now.
-        let heard = self.last.get(&before.id).map_or(Duration::ZERO, |(_, at)| *at);
-        let only = self.troubles.only(before.id, heard.saturating_sub(ALONE));
-        let in_order = only.is_some_and(|(it, nodes)| it == Trouble::Restarts && nodes.contains(&owner.node));
+        // Count from the guest's last frame: the cause of its outage may be long past.
+        let last_seen = self.last.get(&before.id).map_or(Duration::ZERO, |(_, at)| *at);
+        let only = self.disruptions.single(before.id, last_seen.saturating_sub(ISOLATION_WINDOW));
+        let graceful = only.is_some_and(|(it, nodes)| it == Disruption::Restart && nodes.contains(&owner.node));
         // Each change of an owner or of a pair that protects raises the generation by one: nothing else of that kind lay between.
-        let at_once = after.generation.0 == before.generation.0 + 1;
-        if at_once && only.is_some() && (heir.is_some() || in_order) {
-            self.must_go_on.insert(before.id);
+        let consecutive = after.generation.0 == before.generation.0 + 1;
+        if consecutive && only.is_some() && (secondary.is_some() || graceful) {
+            self.must_survive.insert(before.id);
         }
         match after.phase {
-            Phase::Stopped { cause: StopCause::HostLost(_) } => self.restarts(before.id, owner),
+            Phase::Stopped { cause: StopCause::HostLost(_) } => self.on_restart(before.id, owner),
             Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => Ok(()),
         }
     }
 
-    /// A second node takes a VM over from `owner`.
-    fn takes_over(&mut self, owner: Owner) {
-        self.seen.takeovers += 1;
-        match self.troubles.lasting(owner.node) {
-            Some(Trouble::Dies { led: true }) => self.milestones.reach(Milestone::TookOverInPlaceOfLeader),
-            Some(Trouble::IsCutOff) => self.milestones.reach(Milestone::TookOverBehindPartition),
-            Some(Trouble::Dies { led: false } | Trouble::Restarts | Trouble::Fails(_) | Trouble::SpoilsLog) | None => {}
+    /// A secondary takes a VM over from `owner`.
+    fn on_takeover(&mut self, owner: Owner) {
+        self.counters.takeovers += 1;
+        match self.disruptions.current(owner.node) {
+            Some(Disruption::Crash { was_leader: true }) => self.milestones.reach(Milestone::TookOverInPlaceOfLeader),
+            Some(Disruption::Partition) => self.milestones.reach(Milestone::TookOverBehindPartition),
+            Some(
+                Disruption::Crash { was_leader: false }
+                | Disruption::Restart
+                | Disruption::VmFailure(_)
+                | Disruption::LogFault,
+            )
+            | None => {}
         }
     }
 
-    /// A VM is started elsewhere, in place of its owner's silent host.
-    fn restarts(&mut self, vm: VmId, owner: Owner) -> Result<(), String> {
-        self.seen.restarts += 1;
-        match self.troubles.lasting(owner.node) {
-            Some(Trouble::Dies { led: true }) => self.milestones.reach(Milestone::RestartedInPlaceOfLeader),
-            Some(Trouble::IsCutOff) => self.milestones.reach(Milestone::RestartedBehindPartition),
-            Some(Trouble::Dies { led: false } | Trouble::Restarts | Trouble::Fails(_) | Trouble::SpoilsLog) | None => {}
+    /// A VM is restarted elsewhere because its host is unresponsive.
+    fn on_restart(&mut self, vm: VmId, owner: Owner) -> Result<(), String> {
+        self.counters.restarts += 1;
+        match self.disruptions.current(owner.node) {
+            Some(Disruption::Crash { was_leader: true }) => self.milestones.reach(Milestone::RestartedInPlaceOfLeader),
+            Some(Disruption::Partition) => self.milestones.reach(Milestone::RestartedBehindPartition),
+            Some(
+                Disruption::Crash { was_leader: false }
+                | Disruption::Restart
+                | Disruption::VmFailure(_)
+                | Disruption::LogFault,
+            )
+            | None => {}
         }
-        if !self.troubles.silenced(owner.node, self.now().saturating_sub(TROUBLED)) {
+        if !self.disruptions.was_unreachable(owner.node, self.now().saturating_sub(RESTART_CAUSE_WINDOW)) {
             return Err(format!("{vm} is started elsewhere, though nothing has happened to {}", owner.node));
         }
         Ok(())
     }
 
-    pub(super) fn judge(&mut self, frame: &Frame) -> Result<(), String> {
-        let Frame { vm, owner, generation, boot, counter } = *frame;
+    pub(super) fn check_frame(&mut self, frame: &ObservedFrame) -> Result<(), String> {
+        let ObservedFrame { vm, owner, generation, boot, counter } = *frame;
         let mut since = self.owners.range((vm, generation)..=(vm, Generation(u64::MAX)));
         if let Some(((_, at), other)) = since.find(|(_, other)| **other != owner) {
-            return Err(format!(
-                "rule 1: {owner} lets frames of {vm} out at {generation}, and it is {other}'s at {at}"
-            ));
+            return Err(format!("rule 1: {owner} sent frames of {vm} at {generation}, but {other} owns it at {at}"));
         }
         if let Some(known) = self.newest.state.vms.get(&vm)
             && known.generation > generation
             && known.phase.owner().is_none()
         {
             let (at, phase) = (known.generation, &known.phase);
-            return Err(format!("rule 1: {owner} lets frames of {vm} out at {generation}, and at {at} it is {phase}"));
+            return Err(format!("rule 1: {owner} sent frames of {vm} at {generation}, but at {at} it is {phase}"));
         }
-        let Some((last, heard)) = self.last.get(&vm) else { return Ok(()) };
+        let Some((last, last_seen)) = self.last.get(&vm) else { return Ok(()) };
         if generation < last.generation || (generation == last.generation && owner != last.owner) {
             return Err(format!(
-                "rule 1: {owner} lets frames of {vm} out at {generation} after {} did at {}",
+                "rule 1: {owner} sent frames of {vm} at {generation} after {} did at {}",
                 last.owner, last.generation
             ));
         }
-        if self.must_go_on.remove(&vm) {
+        if self.must_survive.remove(&vm) {
             if boot != last.boot {
-                return Err(format!("one trouble alone had {vm} boot anew, though its guest was to go on"));
+                return Err(format!("{vm} rebooted after a single disruption that its guest should survive"));
             }
             self.milestones.reach(Milestone::OutlivedOneTrouble);
         }
@@ -175,8 +185,10 @@ impl Inner {
             let owners = self.owners.range((vm, last.generation)..=(vm, generation));
             let nodes: Vec<NodeId> = owners.map(|(_, owner)| owner.node).collect();
             let protected = self.newest.state.vms.get(&vm).is_some_and(|vm| vm.protection != Protection::None);
-            if !self.troubles.ends_guest(vm, &nodes, protected, *heard) {
-                return Err(format!("{vm} boots anew, though nothing has happened to it since it was heard"));
+            if !self.disruptions.explains_reboot(vm, &nodes, protected, *last_seen) {
+                return Err(format!(
+                    "{vm} rebooted without cause, though nothing has happened to it since its last frame"
+                ));
             }
         }
         if boot < last.boot || (boot == last.boot && counter <= last.counter) {
@@ -190,12 +202,14 @@ impl Inner {
 }
 
 /// True if a VM that is to run in lockstep has lost its secondary, although the log had a way to keep one.
-fn is_left_alone(before: &ClusterState, old: &Vm, after: &ClusterState, new: &Vm) -> bool {
-    let is_wanted = |vm: &Vm| vm.protection == Protection::Lockstep && vm.wanted() == Desired::Running;
-    let Some(secondary) = old.rights().1.filter(|_| before.level >= SUCCESSORS_SINCE && !new.has_heir()) else {
+fn lost_secondary_needlessly(before: &ClusterState, old: &Vm, after: &ClusterState, new: &Vm) -> bool {
+    let is_wanted = |vm: &Vm| vm.protection == Protection::Lockstep && vm.effective_desired() == DesiredState::Running;
+    let Some(secondary) =
+        old.owner_and_secondary().1.filter(|_| before.level >= SUCCESSORS_SINCE && !new.has_synced_secondary())
+    else {
         return false;
     };
-    let has_to_go = before.unwanted_pair(old).is_some() || before.departs(old.id);
-    let is_unfit = after.lacks_in_sync_on(&new.spec, secondary.node).is_some();
+    let has_to_go = before.unwanted_pair(old).is_some() || before.awaits_unpairing(old.id);
+    let is_unfit = after.unsynced_volume_on(&new.spec, secondary.node).is_some();
     is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit
 }

@@ -1,0 +1,103 @@
+//! Pre-vote: decides when a node may start an election.
+//!
+//! openraft 0.9 has no pre-vote: a partitioned node keeps raising its term, and on its return deposes a healthy leader.
+//! So elections are enabled only while a majority of the voters (of both sets, during a membership change) confirms
+//! that it has no leader contact either, and that the candidate's log is not behind its own. A partitioned node gets no
+//! such majority. When the leader is dead, the others agree within one round trip instead of waiting for openraft's
+//! timeout of 1.5 leader leases: VMs in lockstep with the dead host are paused until there is a leader.
+//!
+//! This only avoids needless elections. Safety still rests on votes and the log.
+//!
+//! One task per node, from start to shutdown.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use pollux_state::id::NodeId;
+use tokio::time::Instant;
+
+use crate::{
+    consensus::Consensus,
+    election_state::{ElectionState, RaftCoreState},
+    message::{PreVote, PreVoteRequest},
+    peers::Peers,
+    store::log::LogStore,
+    timing::RaftTiming,
+    types::{Fatal, Raft},
+};
+
+/// Answers a [`PreVote`].
+pub(crate) async fn handle_pre_vote(
+    raft: &Raft,
+    log: &LogStore,
+    timing: &RaftTiming,
+    candidate: &PreVoteRequest,
+) -> Result<bool, Fatal> {
+    Ok(ElectionState::query(raft, log, timing.lease()).await?.grants_pre_vote(candidate))
+}
+
+/// Enables and disables elections until the consensus layer stops.
+pub(crate) async fn run(consensus: Consensus) {
+    let mut core = consensus.core();
+    let mut campaigned_at: Option<Instant> = None;
+    loop {
+        let state = core.borrow_and_update().clone();
+        let open = match &state {
+            RaftCoreState::Known(local) if !local.leading && !local.has_leader_contact => {
+                majority_agrees(consensus.node(), local, consensus.peers(), consensus.timing()).await
+            }
+            // A node that does not know its last log entry must not lead.
+            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => false,
+        };
+        // A node that has lost acknowledged entries must not lead.
+        let open = open && consensus.lost_entries().borrow().is_none();
+        consensus.raft().runtime_config().elect(open);
+        let timing = consensus.timing();
+        let turn = match &state {
+            RaftCoreState::Known(local) if open => {
+                local.campaign_time(consensus.node().0, &witnesses(&consensus), timing)
+            }
+            RaftCoreState::Known(_) | RaftCoreState::Unknown | RaftCoreState::Stopped => None,
+        };
+        // The core may not have reported this node's candidacy yet.
+        let again = campaigned_at.is_none_or(|at| at.elapsed() > timing.election_max);
+        if open && again && turn.is_some_and(|at| at <= Instant::now()) {
+            campaigned_at = Some(Instant::now());
+            tracing::info!("the leader is unresponsive: starting an election");
+            // A stopped core is detected elsewhere.
+            let _ = consensus.raft().trigger().elect().await;
+        }
+        tokio::select! {
+            () = consensus.stopping() => return,
+            changed = core.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+fn witnesses(consensus: &Consensus) -> BTreeSet<u64> {
+    let state = consensus.watch().borrow().state.clone();
+    state.nodes.values().filter(|node| node.witness).map(|node| node.id.0).collect()
+}
+
+async fn majority_agrees(me: NodeId, local: &ElectionState, peers: &Peers, timing: &RaftTiming) -> bool {
+    let others: BTreeSet<u64> = local.voters.iter().flatten().copied().filter(|id| *id != me.0).collect();
+    let request = PreVoteRequest { last_log: local.last_log };
+    let mut replies: FuturesUnordered<_> = others
+        .into_iter()
+        .map(|id| {
+            let reply = peers.call::<PreVote>(NodeId(id), None, &request, timing.election_min / 2);
+            async move { (id, reply.await) }
+        })
+        .collect();
+    let mut agreeing = BTreeSet::from([me.0]);
+    while !local.is_majority(&agreeing) {
+        match replies.next().await {
+            Some((id, Ok(true))) => {
+                agreeing.insert(id);
+            }
+            Some((_, Ok(false) | Err(_))) => {}
+            None => return false,
+        }
+    }
+    true
+}

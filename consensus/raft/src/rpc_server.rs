@@ -1,0 +1,131 @@
+//! Handles consensus RPCs from peers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::error::RaftError;
+use pollux_state::id::NodeId;
+
+use crate::{
+    consensus::Consensus,
+    encoding::{STORED, decode, encode},
+    message::{
+        Append, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc, ReadIndex,
+        ReportLostEntries, RequestVote, SnapshotChunk,
+    },
+    pre_vote,
+    types::{Raft, Vote},
+};
+
+/// Maximum time for which a peer can make this node wait for its proposal.
+const PROPOSE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The reason why a request was refused. It has changed nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RpcRefusal {
+    #[error("{0} is not a consensus method")]
+    NoSuchMethod(u16),
+    #[error("malformed request: {0}")]
+    Malformed(String),
+    #[error("{0}")]
+    NotAllowed(String),
+    #[error("this node's consensus layer has stopped: {0}")]
+    Stopped(String),
+}
+
+impl Consensus {
+    /// Handles a request from the peer `from`, as identified by its certificate.
+    pub(crate) async fn handle_rpc(&self, from: NodeId, method: u16, body: &[u8]) -> Result<Bytes, RpcRefusal> {
+        // Its statements about its log are not true, and its vote could help to lose acknowledged entries.
+        if method != ReportLostEntries::METHOD && self.lost_entries().borrow().is_some() {
+            return Err(RpcRefusal::Stopped("it lost entries that it had acknowledged".into()));
+        }
+        let raft = self.raft();
+        match method {
+            Append::METHOD => {
+                let request = decode_request::<Append>(body)?;
+                check_vote_sender(from, &request.vote)?;
+                reply::<Append>(&raft.append_entries(request).await.map_err(stopped)?)
+            }
+            RequestVote::METHOD => {
+                let request = decode_request::<RequestVote>(body)?;
+                check_vote_sender(from, &request.vote)?;
+                reply::<RequestVote>(&raft.vote(request).await.map_err(stopped)?)
+            }
+            SnapshotChunk::METHOD => {
+                let request = decode_request::<SnapshotChunk>(body)?;
+                check_vote_sender(from, &request.vote)?;
+                reply::<SnapshotChunk>(&install_chunk(&raft, request).await?)
+            }
+            ReportLostEntries::METHOD => {
+                let ack = decode_request::<ReportLostEntries>(body)?;
+                check_vote_sender(from, &ack.vote)?;
+                self.handle_lost_entries(&ack).await.map_err(|error| RpcRefusal::NotAllowed(error.to_string()))?;
+                reply::<ReportLostEntries>(&())
+            }
+            PreVote::METHOD => {
+                let request = decode_request::<PreVote>(body)?;
+                let response = pre_vote::handle_pre_vote(&raft, &self.log(), self.timing(), &request).await;
+                reply::<PreVote>(&response.map_err(stopped)?)
+            }
+            Propose::METHOD => {
+                let ProposeRequest { proposal, wait_ms, lost } = decode_request::<Propose>(body)?;
+                self.validate_proposal(from, &proposal).map_err(|error| RpcRefusal::NotAllowed(error.to_string()))?;
+                let wait = Duration::from_millis(wait_ms).min(PROPOSE_WAIT_MAX);
+                reply::<Propose>(&self.append_as_leader(proposal, lost, wait).await)
+            }
+            ReadIndex::METHOD => {
+                decode_request::<ReadIndex>(body)?;
+                reply::<ReadIndex>(&self.read_index_for(from, self.timing().election_max).await)
+            }
+            Heartbeat::METHOD => {
+                let HeartbeatRequest { incarnation, log } = decode_request::<Heartbeat>(body)?;
+                self.heartbeats().record(from, incarnation, log);
+                reply::<Heartbeat>(&())
+            }
+            Lease::METHOD => {
+                let request = decode_request::<Lease>(body)?;
+                reply::<Lease>(&self.grant_leases(from, &request, self.timing().election_max).await)
+            }
+            Liveness::METHOD => {
+                decode_request::<Liveness>(body)?;
+                reply::<Liveness>(&self.local_liveness(self.timing().election_max).await)
+            }
+            other => Err(RpcRefusal::NoSuchMethod(other)),
+        }
+    }
+}
+
+/// Installs a snapshot chunk, unless it exceeds the snapshot size limit.
+async fn install_chunk(
+    raft: &Raft,
+    chunk: <SnapshotChunk as RaftRpc>::Request,
+) -> Result<<SnapshotChunk as RaftRpc>::Reply, RpcRefusal> {
+    let end = usize::try_from(chunk.offset).ok().and_then(|start| start.checked_add(chunk.data.len()));
+    if end.is_none_or(|end| end > STORED.bytes()) {
+        return Err(RpcRefusal::NotAllowed(format!("the snapshot is larger than {} bytes", STORED.bytes())));
+    }
+    match raft.install_snapshot(chunk).await {
+        Ok(response) => Ok(Ok(response)),
+        Err(RaftError::APIError(error)) => Ok(Err(error)),
+        Err(RaftError::Fatal(fatal)) => Err(stopped(fatal)),
+    }
+}
+
+fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RpcRefusal> {
+    decode(body).map_err(|error| RpcRefusal::Malformed(error.to_string()))
+}
+
+fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RpcRefusal> {
+    encode(reply).map_err(|error| RpcRefusal::Stopped(error.to_string()))
+}
+
+fn stopped(error: impl std::fmt::Display) -> RpcRefusal {
+    RpcRefusal::Stopped(error.to_string())
+}
+
+/// Checks that a node leads, or asks for votes, only in its own name.
+fn check_vote_sender(from: NodeId, vote: &Vote) -> Result<(), RpcRefusal> {
+    let named = vote.leader_id().node_id;
+    if named == from.0 { Ok(()) } else { Err(RpcRefusal::NotAllowed(format!("{from} claims to be {}", NodeId(named)))) }
+}

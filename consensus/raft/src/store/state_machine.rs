@@ -1,0 +1,191 @@
+//! The state machine: applies entries and publishes a [`AppliedState`].
+//!
+//! It belongs to openraft's state machine task. Readers hold the state by `Arc`, so applying a batch of entries copies
+//! it once and publishes the copy; nobody sees a batch half applied.
+
+use std::{io::Cursor, sync::Arc};
+
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
+use pollux_state::{AppliedEntry, AppliedState, ApplyRules, ClusterState, EntryPosition, level::LEVEL};
+use tokio::sync::watch;
+
+use super::{
+    any,
+    database::{LogDatabase, StoreChange, StoreError, StoredSnapshot, codec_failed},
+    decode, encode,
+    writer::StoreWriter,
+};
+use crate::{
+    encoding::CodecError,
+    types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+};
+
+/// The state machine.
+pub(crate) struct StateMachine {
+    disk: Arc<LogDatabase>,
+    writer: StoreWriter,
+    rules: ApplyRules,
+    state: Arc<ClusterState>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
+    view: Arc<watch::Sender<AppliedState>>,
+}
+
+impl StateMachine {
+    /// Begins with the state of the last snapshot, or an empty one.
+    pub(super) fn load(
+        disk: Arc<LogDatabase>,
+        writer: StoreWriter,
+        rules: ApplyRules,
+        view: Arc<watch::Sender<AppliedState>>,
+    ) -> Result<Self, StoreError> {
+        let broken = |error| codec_failed("decoding the snapshot", error);
+        let mut machine = Self {
+            writer,
+            rules,
+            state: Arc::default(),
+            applied: None,
+            membership: StoredMembership::default(),
+            view,
+            disk: Arc::clone(&disk),
+        };
+        if let Some(StoredSnapshot { meta, data }) = disk.snapshot()? {
+            let meta: SnapshotMeta = decode(&meta).map_err(broken)?;
+            let state: ClusterState = decode(&data).map_err(broken)?;
+            check_level(&state).map_err(broken)?;
+            machine.replace(&meta, state);
+        }
+        Ok(machine)
+    }
+
+    fn replace(&mut self, meta: &SnapshotMeta, state: ClusterState) {
+        self.state = Arc::new(state);
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.publish();
+    }
+
+    /// Publishes the state unless a newer one was published: a node that reopens its store replays entries, and
+    /// observers must not see those as changes.
+    fn publish(&self) {
+        let applied = index(self.applied);
+        self.view.send_if_modified(|view| {
+            let newer = applied >= view.applied;
+            if newer {
+                *view = AppliedState { applied, state: Arc::clone(&self.state) };
+            }
+            newer
+        });
+    }
+}
+
+/// Refuses a cluster at a level that this build does not know: entries would have a different effect here (ADR 0022).
+fn check_level(state: &ClusterState) -> Result<(), CodecError> {
+    if state.level <= LEVEL {
+        return Ok(());
+    }
+    Err(CodecError::Level { found: state.level, known: LEVEL })
+}
+
+fn position(id: LogId) -> EntryPosition {
+    EntryPosition { index: id.index, term: id.leader_id.term }
+}
+
+fn index(id: Option<LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = StateSnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Option<AppliedEntry>>, StorageError>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let mut outcomes = Vec::new();
+        for Entry { log_id, payload } in entries {
+            self.applied = Some(log_id);
+            outcomes.push(match payload {
+                EntryPayload::Blank => None,
+                EntryPayload::Normal(proposal) => {
+                    Some(Arc::make_mut(&mut self.state).apply_with(&self.rules, position(log_id), &proposal))
+                }
+                EntryPayload::Membership(membership) => {
+                    self.membership = StoredMembership::new(Some(log_id), membership);
+                    None
+                }
+            });
+        }
+        check_level(&self.state).map_err(|why| StorageIOError::apply(self.applied.unwrap_or_default(), any(why)))?;
+        self.publish();
+        Ok(outcomes)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        StateSnapshotBuilder {
+            writer: self.writer.clone(),
+            state: Arc::clone(&self.state),
+            applied: self.applied,
+            membership: self.membership.clone(),
+        }
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
+        Ok(Box::default())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Box<Cursor<Vec<u8>>>,
+    ) -> Result<(), StorageError> {
+        let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), any(error));
+        let data = snapshot.into_inner();
+        let state: ClusterState = decode(&data).map_err(failed)?;
+        check_level(&state).map_err(failed)?;
+        let encoded = encode(meta).map_err(failed)?;
+        self.writer
+            .commit(StoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data })
+            .await
+            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
+        self.replace(meta, state);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+        let read = self.writer.read(&self.disk, LogDatabase::snapshot).await;
+        let stored = read.map_err(|error| StorageIOError::read_snapshot(None, any(error)))?;
+        let Some(StoredSnapshot { meta, data }) = stored else { return Ok(None) };
+        let meta = decode(&meta).map_err(|error| StorageIOError::read_snapshot(None, any(error)))?;
+        Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
+    }
+}
+
+/// The state at one moment, which is written as a snapshot while the machine continues.
+pub(crate) struct StateSnapshotBuilder {
+    writer: StoreWriter,
+    state: Arc<ClusterState>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+        // The same entries give the same bytes, so their position is enough to identify a snapshot.
+        let snapshot_id = self.applied.map_or_else(|| "empty".to_owned(), |id| id.to_string());
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone(), snapshot_id };
+        let failed = |error| StorageIOError::write_snapshot(Some(meta.signature()), any(error));
+        let data = encode(&*self.state).map_err(failed)?;
+        let encoded = encode(&meta).map_err(failed)?;
+        self.writer
+            .commit(StoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data: data.clone() })
+            .await
+            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
+        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
+    }
+}

@@ -1,0 +1,154 @@
+//! An in-memory network with fault injection.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use pollux_state::id::NodeId;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    Consensus,
+    message::{CallError, Network},
+};
+
+#[derive(Default)]
+pub(super) struct FakeNetwork(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    attached: BTreeMap<NodeId, Consensus>,
+    cut: BTreeSet<(NodeId, NodeId)>,
+    /// A node whose messages take longer, and that time.
+    slow: Option<(NodeId, Duration)>,
+    /// The number of replies to drop, by method.
+    lost_replies: BTreeMap<u16, usize>,
+}
+
+impl FakeNetwork {
+    pub(super) fn endpoint(self: &Arc<Self>, from: NodeId) -> Arc<dyn Network> {
+        Arc::new(FakeEndpoint { from, network: Arc::clone(self), late: TaskTracker::new() })
+    }
+
+    pub(super) fn attach(&self, consensus: Consensus) {
+        self.0.lock().unwrap().attached.insert(consensus.node(), consensus);
+    }
+
+    pub(super) fn detach(&self, node: NodeId) -> Consensus {
+        self.0.lock().unwrap().attached.remove(&node).unwrap()
+    }
+
+    pub(super) fn attached(&self, node: NodeId) -> Option<Consensus> {
+        self.0.lock().unwrap().attached.get(&node).cloned()
+    }
+
+    /// Cuts the links between `node` and all other nodes up to 9.
+    pub(super) fn isolate(&self, node: NodeId) {
+        let mut inner = self.0.lock().unwrap();
+        for other in (1..=9).map(NodeId) {
+            inner.cut.insert((node, other));
+            inner.cut.insert((other, node));
+        }
+    }
+
+    /// Cuts one link in both directions.
+    pub(super) fn cut(&self, one: NodeId, other: NodeId) {
+        let mut inner = self.0.lock().unwrap();
+        inner.cut.insert((one, other));
+        inner.cut.insert((other, one));
+    }
+
+    /// Delays the requests and replies that `node` sends.
+    pub(super) fn slow_down(&self, node: NodeId, by: Duration) {
+        self.0.lock().unwrap().slow = Some((node, by));
+    }
+
+    fn delay(&self, from: NodeId) -> Duration {
+        self.0.lock().unwrap().slow.filter(|(node, _)| *node == from).map_or(Duration::ZERO, |(_, by)| by)
+    }
+
+    pub(super) fn heal(&self) {
+        self.0.lock().unwrap().cut.clear();
+    }
+
+    pub(super) fn drop_replies(&self, method: u16, times: usize) {
+        self.0.lock().unwrap().lost_replies.insert(method, times);
+    }
+
+    fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
+        self.0.lock().unwrap().cut.contains(&(from, to))
+    }
+
+    fn should_drop_reply(&self, method: u16) -> bool {
+        let mut inner = self.0.lock().unwrap();
+        match inner.lost_replies.get_mut(&method) {
+            Some(left) if *left > 0 => {
+                *left -= 1;
+                true
+            }
+            Some(_) | None => false,
+        }
+    }
+}
+
+struct FakeEndpoint {
+    from: NodeId,
+    network: Arc<FakeNetwork>,
+    /// In-flight requests whose callers have timed out.
+    late: TaskTracker,
+}
+
+#[async_trait]
+impl Network for FakeEndpoint {
+    async fn call(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        method: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, CallError> {
+        assert_eq!(address, super::address(node.0), "{node} was called at the wrong address");
+        let (there, back) = (self.network.delay(self.from), self.network.delay(node));
+        if there + back > deadline {
+            // It arrives, although nobody waits for the answer any more.
+            let (peer, from) = (self.network.attached(node), self.from);
+            self.late.spawn(async move {
+                sleep(there).await;
+                peer?.handle_rpc(from, method, &body).await.ok()
+            });
+            sleep(deadline).await;
+            return Err(CallError::Unknown("no answer in time".to_owned()));
+        }
+        sleep(Duration::from_millis(1) + there + back).await;
+        if self.network.is_cut(self.from, node) {
+            sleep(deadline).await;
+            return Err(CallError::Unknown("no answer in time".to_owned()));
+        }
+        let Some(peer) = self.network.attached(node) else {
+            return Err(CallError::NotSent("nobody listens there".to_owned()));
+        };
+        if !peer.admits(self.from) {
+            return Err(CallError::NotAdmitted(format!("{node} does not know {} any more", self.from)));
+        }
+        if method == pollux_wire::method::APPEND {
+            peer.set_calling_leader(self.from, super::address(self.from.0));
+        }
+        let reply = timeout(deadline, peer.handle_rpc(self.from, method, &body)).await;
+        if self.network.should_drop_reply(method) || self.network.is_cut(self.from, node) {
+            sleep(deadline).await;
+            return Err(CallError::Unknown("the answer got lost".to_owned()));
+        }
+        match reply {
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(refusal)) => Err(CallError::Fault(refusal.to_string())),
+            Err(_) => Err(CallError::Unknown("no answer in time".to_owned())),
+        }
+    }
+}

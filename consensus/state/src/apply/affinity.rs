@@ -1,0 +1,107 @@
+//! Affinity rules, node labels and HA settings. They change nothing by themselves; the leader and users act on them.
+
+use alloc::{collections::BTreeSet, format, string::String};
+
+use super::{Applier, EventSubject};
+use crate::{
+    command::{Outcome, Refusal},
+    ha::HaSettings,
+    id::{NodeId, VmId},
+    limits::{AFFINITY_ENTRIES_MAX, HA_OVERRIDE_MS_MAX, NAME_MAX},
+    text::sanitize,
+    vm::AffinityRules,
+};
+
+impl Applier<'_> {
+    pub(super) fn set_affinity(&mut self, id: VmId, placement: &AffinityRules) -> Result<Outcome, Refusal> {
+        self.check_affinity_rules(id, placement)?;
+        self.vm_mut(id)?.placement = placement.clone();
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn check_affinity_rules(&self, id: VmId, placement: &AffinityRules) -> Result<(), Refusal> {
+        let name = self.vm(id)?.spec.name.clone();
+        placement.check()?;
+        let AffinityRules { nodes, apart_from, together_with, .. } = placement;
+        nodes.iter().try_for_each(|node| self.host(*node).map(drop))?;
+        for other in apart_from.union(together_with) {
+            if *other == id {
+                return Err(Refusal::invalid("placement", format!("VM {name} cannot be placed relative to itself")));
+            }
+            self.vm(*other)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn label_node(&mut self, id: NodeId, labels: &BTreeSet<String>) -> Result<Outcome, Refusal> {
+        self.node(id)?;
+        check_labels(labels)?;
+        if let Some(node) = self.state.nodes.get_mut(&id) {
+            node.labels.clone_from(labels);
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn set_ha_settings(&mut self, healing: HaSettings) -> Result<Outcome, Refusal> {
+        let at = self.proposal.at;
+        let last = healing.paused_until.max(healing.despite_storm_until);
+        if last > at.saturating_add(HA_OVERRIDE_MS_MAX) {
+            let reason =
+                format!("it can last at most {} hours, and expires automatically", HA_OVERRIDE_MS_MAX / 3_600_000);
+            return Err(Refusal::invalid("healing", reason));
+        }
+        self.state.healing = healing;
+        let minutes = |until: u64| until.saturating_sub(at).div_ceil(60_000);
+        let text = if healing.paused_until > at {
+            format!("automatic restarts on other nodes are paused for {} min", minutes(healing.paused_until))
+        } else if healing.despite_storm_until > at {
+            let time = minutes(healing.despite_storm_until);
+            format!("for {time} min, VMs are restarted elsewhere no matter how many nodes are unresponsive")
+        } else {
+            "VMs of failed hosts are restarted elsewhere automatically".into()
+        };
+        self.event(EventSubject::default(), text);
+        Ok(Outcome::Done)
+    }
+}
+
+impl AffinityRules {
+    /// Checks everything that does not depend on the state.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub fn check(&self) -> Result<(), Refusal> {
+        let Self { nodes, labels, apart_from, together_with } = self;
+        let most = [nodes.len(), labels.len(), apart_from.len(), together_with.len()].into_iter().max();
+        if most > Some(AFFINITY_ENTRIES_MAX) {
+            return Err(Refusal::invalid(
+                "placement",
+                format!("it has more than {AFFINITY_ENTRIES_MAX} entries of one kind"),
+            ));
+        }
+        check_labels(labels)?;
+        if !apart_from.is_disjoint(together_with) {
+            return Err(Refusal::invalid("placement", "a VM cannot be both together with another and apart from it"));
+        }
+        Ok(())
+    }
+}
+
+/// Labels must be usable as plain command-line arguments.
+fn check_labels(labels: &BTreeSet<String>) -> Result<(), Refusal> {
+    if labels.len() > AFFINITY_ENTRIES_MAX {
+        return Err(Refusal::invalid("label", format!("there are more than {AFFINITY_ENTRIES_MAX}")));
+    }
+    let fits = |label: &str| {
+        let allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/".contains(letter);
+        (1..=NAME_MAX).contains(&label.len()) && label.chars().all(allowed)
+    };
+    match labels.iter().find(|label| !fits(label)) {
+        Some(bad) => {
+            let reason =
+                format!("{:?} is not valid: use 1 to {NAME_MAX} letters, digits and any of - _ . : /", sanitize(bad));
+            Err(Refusal::invalid("label", reason))
+        }
+        None => Ok(()),
+    }
+}

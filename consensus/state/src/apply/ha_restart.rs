@@ -1,0 +1,182 @@
+//! HA restart: starts VMs on another node when their host fails (safety rules 6 and 7).
+//!
+//! ```text
+//!   owner:   Leased               runs the VM only while the leader renews its lease
+//!   leader:  (no heartbeats, and one lease period since its last reply to that node)
+//!   leader:  Restart, + 1         no owner, home on another node
+//!   home:    Claim, + 1
+//! ```
+//! The same entry removes the failed node's replicas from the in-sync sets; otherwise the new owner would wait for them
+//! first.
+//!
+//! `Leased` also binds later owners: each change of owner names the generation created by the previous one, so the new
+//! owner has read the log at least that far and knows that the VM needs a lease. `Paired` is the exception: from then
+//! on the owner needs no lease, and it must commit `Leased` again after the pair. `TakeOver` commits the secondary to
+//! one.
+
+use alloc::{format, string::String, vec::Vec};
+
+use super::{Applier, EventSubject};
+use crate::{
+    ClusterState,
+    command::{Outcome, Refusal},
+    failover::{FailoverKind, PendingFailover, RestartTiming},
+    frozen::LEFT_SET,
+    id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VmId},
+    level::MIGRATION_LEASES_SINCE,
+    operation::OperationResult,
+    text::sanitize,
+    vm::{DesiredState, Phase, Protection, StopCause, VmSpec},
+    volume::Volume,
+};
+
+impl ClusterState {
+    /// Checks that such a VM could be restarted whichever node is lost.
+    ///
+    /// # Errors
+    /// The reason why it could not.
+    pub fn check_restartable(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        self.check_failover_possible("a restart on another node")?;
+        let unmirrored: Vec<String> = self.single_node_volumes(spec).map(|volume| volume.name.clone()).collect();
+        if unmirrored.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "restart protection needs a replica of each volume on two nodes, but only one node has {}; `pollux volume \
+             replica add VOLUME NODE:POOL` adds another",
+            unmirrored.join(", ")
+        );
+        Err(Refusal::invalid("protection", why))
+    }
+
+    /// The volumes of such a VM that would be lost with a single node.
+    pub fn single_node_volumes<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Volume> {
+        let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        volumes.filter(|volume| {
+            let mut nodes: Vec<NodeId> =
+                volume.replicas.keys().filter_map(|id| self.node_of_replica(volume, *id)).collect();
+            nodes.sort_unstable();
+            nodes.dedup();
+            nodes.len() < 2
+        })
+    }
+}
+
+impl Applier<'_> {
+    /// The owner commits to running the VM under a lease. The guest runs, so a takeover is over then, too.
+    pub(super) fn commit_to_lease(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        if !vm.needs_lease() && vm.taken.is_none() {
+            return Err(Refusal::wrong_phase(vm, "it needs no lease"));
+        }
+        let owner = match vm.phase {
+            Phase::Running { owner } => owner,
+            // A VM that was in lockstep starts migrating without a lease, and its host may die meanwhile.
+            Phase::Moving { from, .. } if self.state.level >= MIGRATION_LEASES_SINCE => from,
+            Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+                return Err(Refusal::wrong_phase(vm, "only the owner of a running VM can commit to a lease"));
+            }
+        };
+        if owner.node != by {
+            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+        }
+        if owner.incarnation != incarnation {
+            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
+        }
+        self.check_incarnation(vm, owner)?;
+        if vm.taken.is_some_and(|taken| taken.in_vain && taken.from.node != by) {
+            return Err(Refusal::wrong_phase(vm, "its takeover failed, and it is not running here"));
+        }
+        let vm = self.vm_mut(id)?;
+        vm.leased = vm.needs_lease();
+        vm.taken = None;
+        Ok(Outcome::Owned(vm.generation))
+    }
+
+    /// The old host no longer runs the VM and never will: another node becomes its home and starts it.
+    pub(super) fn restart(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        to: NodeId,
+        term: u64,
+        silence: RestartTiming,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.vm_at(id, expect)?;
+        if vm.protection == Protection::None || vm.desired != DesiredState::Running {
+            return Err(Refusal::wrong_phase(vm, "it is not set to restart elsewhere automatically"));
+        }
+        if vm.has_synced_secondary() {
+            return Err(Refusal::wrong_phase(vm, "its secondary has a complete copy and will take over"));
+        }
+        let lost = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        let target = self.host(to)?;
+        if to == lost || target.incarnation == Incarnation::default() {
+            return Err(Refusal::invalid(
+                "to",
+                format!("{} is the failed node or has never started, and cannot restart it", target.name),
+            ));
+        }
+        if vm.phase.owner().is_some() {
+            if self.rules.await_lease && !vm.leased {
+                return Err(Refusal::wrong_phase(vm, "its owner has not committed to a lease"));
+            }
+            if term != self.position.term {
+                let why = format!(
+                    "the wait for its lease was in term {term}, but the current term is {}",
+                    self.position.term
+                );
+                return Err(Refusal::wrong_phase(vm, why));
+            }
+        }
+        let (failed_migration, name) = (vm.phase.migration().map(|(op, ..)| op), vm.spec.name.clone());
+        let (host, location) = (self.node_name(lost), target.name.clone());
+        let new_owner = Owner { node: to, incarnation: target.incarnation };
+        let owned = vm.phase.owner().is_some();
+
+        let vm = self.vm_mut(id)?;
+        vm.home = to;
+        let mut generation = vm.generation;
+        if owned {
+            let why = format!("{host} stopped responding");
+            vm.failed_starts = 0;
+            generation = self.enter_phase(id, Phase::Stopped { cause: StopCause::HostLost(why.clone()) })?;
+            if let Some(op) = failed_migration {
+                self.end_operation(op, OperationResult::Failed { reason: sanitize(&why) });
+            }
+            self.keep_vm_replicas(id);
+            self.evict_replicas_on(id, lost);
+            self.begin_outage(id, PendingFailover { kind: FailoverKind::Restart, from: lost, to: new_owner, silence });
+        }
+        let what = if owned { format!("{host} stopped responding") } else { format!("{host} did not start it") };
+        let about = EventSubject { node: Some(to), vm: Some(id), op: failed_migration, ..EventSubject::default() };
+        self.event(about, format!("{what}: VM {name} is started on {location}"));
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Takes the replicas on `node` out of the in-sync sets of a VM's volumes, where others remain.
+    fn evict_replicas_on(&mut self, vm: VmId, node: NodeId) {
+        for id in self.disks_of(vm) {
+            let Some(volume) = self.state.volumes.get(&id) else { continue };
+            let there = |replica: &&ReplicaId| self.state.node_of_replica(volume, **replica) == Some(node);
+            let gone: Vec<ReplicaId> = volume.set.iter().filter(there).copied().collect();
+            if gone.is_empty() || !volume.can_spare(|replica| gone.contains(&replica)) {
+                continue;
+            }
+            for replica in &gone {
+                self.replica_event(id, *replica, |location, volume| {
+                    format!("the replica of volume {volume} in {location} {LEFT_SET}: its host stopped responding")
+                });
+            }
+            if let Some(volume) = self.state.volumes.get_mut(&id) {
+                volume.change_set(|set| set.retain(|replica| !gone.contains(replica)));
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Device hotplug. The log lists a device whenever the guest may have it: a new one is committed before the owner plugs
+//! it in, and a removal after the guest has released it. A guest that lacks a committed device gets it at its next
+//! start. In lockstep the owner applies the change to the secondary's standby (safety rule 27); an initial copy starts
+//! over.
+
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
+
+use super::{Applier, EventSubject};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, Incarnation, Owner, VmId, VolumeId},
+    level::LOCKSTEP_HOTPLUG_SINCE,
+    vm::{Device, Disk, DiskRole, Phase, Protection, Vm, VmSpec},
+};
+
+impl Applier<'_> {
+    pub(super) fn plug(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+        device: &Device,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
+        let name = &vm.spec.name;
+        match device {
+            Device::Disc(..) if !vm.spec.screen => {
+                let reason = format!(
+                    "it has no CD-ROM drive, which requires a screen; run `pollux vm set {name} --screen yes`, and \
+                     restart it if it is running"
+                );
+                return Err(Refusal::wrong_phase(vm, reason));
+            }
+            Device::Disk(volume) | Device::Disc(volume, _) => {
+                self.check_attachable_to(id, self.volume(*volume)?)?;
+                if let Some(reason) = self.state.not_ready_reason(*volume) {
+                    return Err(Refusal::wrong_phase(vm, reason));
+                }
+            }
+            Device::Nic(nic) => {
+                if has_nic(&vm.spec, device) || vm.next.as_ref().is_some_and(|next| has_nic(next, device)) {
+                    return Err(Refusal::invalid("nics", format!("VM {name} already has NIC {}", nic.mac)));
+                }
+            }
+        }
+        let with = with_device(&vm.spec, device);
+        with.validate()?;
+        if let Some(secondary) = vm.owner_and_secondary().1
+            && let Some(volume) = self.state.unsynced_volume_on(&with, secondary.node)
+        {
+            let (volume, there) = (&volume.name, self.node_name(secondary.node));
+            let reason = format!(
+                "its secondary {there} has no in-sync replica of volume {volume}; `pollux volume replica add {volume} \
+                 {there}:POOL` adds one"
+            );
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        match vm.protection {
+            Protection::None => {}
+            Protection::Lockstep => self.state.check_lockstep(&with)?,
+            Protection::Restart => self.state.check_restartable(&with)?,
+        }
+        let next = vm.next.as_deref().map(|next| next_with_device(next, device, &with));
+        next.as_ref().map_or(Ok(()), VmSpec::validate)?;
+        self.check_unique(&with, Some(id))?;
+        self.check_serials_unique(&with)?;
+        let text = format!("VM {name} now has {}", self.describe_device(device));
+        self.commit_devices(id, device, with, next, text)
+    }
+
+    pub(super) fn unplug(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+        device: &Device,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
+        match device {
+            Device::Disk(volume) => {
+                let volume = self.volume(*volume)?;
+                self.check_detachable(vm, volume)?;
+                let name = &vm.spec.name;
+                if vm.spec.kernel.is_empty() && vm.spec.data_disks().next().is_some_and(|disk| disk.volume == volume.id)
+                {
+                    return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
+                }
+            }
+            Device::Disc(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
+            Device::Nic(nic) if !has_nic(&vm.spec, device) => {
+                return Err(Refusal::invalid("nics", format!("VM {} has no NIC {}", vm.spec.name, nic.mac)));
+            }
+            Device::Nic(_) => {}
+        }
+        // The guest has released only the exact device that this entry names.
+        if let Some(volume) = device.volume()
+            && vm.spec.device_of(volume).as_ref() != Some(device)
+        {
+            return Err(Refusal::volume(
+                self.volume(volume)?,
+                format!("it is attached to VM {} as a different device", vm.spec.name),
+            ));
+        }
+        let without = vm.spec.without_device(device);
+        without.validate()?;
+        let next = vm.next.as_deref().map(|next| next.without_device(device));
+        let text = format!("VM {} no longer has {}", vm.spec.name, self.describe_device(device));
+        self.commit_devices(id, device, without, next, text)
+    }
+
+    /// The VM, if it is stopped, or if the proposer runs it and hotplug is possible.
+    fn hotpluggable_vm(
+        &self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+        device: &Device,
+    ) -> Result<&Vm, Refusal> {
+        let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
+        let claimed = Owner { node: by, incarnation };
+        let name = &vm.spec.name;
+        match vm.display_phase() {
+            Phase::Running { owner } if owner.node != by => {
+                return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+            }
+            Phase::Running { owner } if owner != claimed => return Err(Refusal::stale(vm, claimed, owner.incarnation)),
+            Phase::Running { .. } => self.check_incarnation(vm, claimed)?,
+            Phase::Stopped { .. } => return self.stopped_vm(id),
+            Phase::Moving { .. } | Phase::Arriving { .. } => {
+                return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish"));
+            }
+        }
+        if vm.pair.is_some() && self.state.level < LOCKSTEP_HOTPLUG_SINCE {
+            let reason = format!(
+                "it is in lockstep, and the copy on its secondary would have different devices; run `pollux vm \
+                 protect {name} none`, try again, and protect it again"
+            );
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        if vm.taken.is_some() {
+            let reason = "its secondary has just taken over and not yet confirmed that it runs; try again in a moment";
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        if vm.spec.ports.is_none() && !matches!(device, Device::Disc(..)) {
+            let reason = format!(
+                "it has no hotplug ports; stop it first, or run `pollux vm set {name} --hotplug yes` and restart it"
+            );
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        Ok(vm)
+    }
+
+    fn commit_devices(
+        &mut self,
+        id: VmId,
+        device: &Device,
+        spec: VmSpec,
+        next: Option<VmSpec>,
+        text: String,
+    ) -> Result<Outcome, Refusal> {
+        self.abort_initial_copies(id)?;
+        self.reassign_disks(id, &spec.disks);
+        let vm = self.vm_mut(id)?;
+        vm.next = next.filter(|next| *next != spec).map(Box::new);
+        vm.spec = spec;
+        let volume = device.volume();
+        let outcome = match volume {
+            Some(volume) => Outcome::Owned(self.volume(volume)?.generation),
+            None => Outcome::Done,
+        };
+        self.event(EventSubject { vm: Some(id), volume, ..EventSubject::default() }, text);
+        Ok(outcome)
+    }
+
+    /// Aborts copies that do not protect the VM yet, since their standbys have the old devices.
+    fn abort_initial_copies(&mut self, id: VmId) -> Result<(), Refusal> {
+        let vm = self.vm(id)?;
+        let reason = "its devices have changed";
+        if let Some(successor) = vm.pending_successor() {
+            self.end_succession(id, successor, reason);
+        } else if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
+            let text = format!("VM {} will be copied again for lockstep: {reason}", vm.spec.name);
+            self.drop_pair(id, &pair, text)?;
+        }
+        Ok(())
+    }
+
+    fn describe_device(&self, device: &Device) -> String {
+        let name = |volume| self.state.volumes.get(volume).map_or("", |volume| volume.name.as_str());
+        match device {
+            Device::Disk(volume) => format!("volume {}", name(volume)),
+            Device::Disc(volume, _) => format!("ISO {}", name(volume)),
+            Device::Nic(nic) => format!("NIC {} on {}", nic.mac, nic.bridge),
+        }
+    }
+}
+
+fn has_nic(spec: &VmSpec, device: &Device) -> bool {
+    matches!(device, Device::Nic(nic) if spec.nics.iter().any(|its| its.mac == nic.mac))
+}
+
+fn with_device(spec: &VmSpec, device: &Device) -> VmSpec {
+    let mut spec = spec.clone();
+    match device {
+        Device::Disk(volume) => spec.disks.push(Disk::data(*volume)),
+        Device::Disc(volume, drive) => spec.disks.push(Disk::iso(*volume, *drive)),
+        Device::Nic(nic) => spec.nics.push(nic.clone()),
+    }
+    spec.assign_ports()
+}
+
+/// The specification for the next start. There the device has the port that it has `now`, if that is free.
+fn next_with_device(next: &VmSpec, device: &Device, now: &VmSpec) -> VmSpec {
+    let mut next = next.clone();
+    if let (Some(ports), Some(now)) = (&mut next.ports, &now.ports) {
+        match device {
+            Device::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
+            Device::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
+            Device::Disc(..) => {}
+        }
+    }
+    with_device(&next, device)
+}
+
+fn keep_port<D: Ord + Copy>(next: &mut BTreeMap<D, u8>, now: &BTreeMap<D, u8>, device: D) {
+    if let Some(port) = now.get(&device).filter(|port| !next.values().any(|taken| taken == *port)) {
+        next.insert(device, *port);
+    }
+}
+
+impl VmSpec {
+    /// The disk or CD-ROM that a volume of this VM backs.
+    #[must_use]
+    pub fn device_of(&self, volume: VolumeId) -> Option<Device> {
+        match self.disks.iter().find(|disk| disk.volume == volume)?.role {
+            DiskRole::Data => Some(Device::Disk(volume)),
+            DiskRole::Disc(drive) => Some(Device::Disc(volume, drive)),
+            DiskRole::Firmware | DiskRole::Tpm => None,
+        }
+    }
+
+    /// This specification without `device`. The others keep their ports.
+    #[must_use]
+    pub fn without_device(&self, device: &Device) -> Self {
+        let mut spec = self.clone();
+        match device {
+            Device::Disk(volume) | Device::Disc(volume, _) => spec.disks.retain(|disk| disk.volume != *volume),
+            Device::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
+        }
+        spec.assign_ports()
+    }
+}

@@ -1,0 +1,221 @@
+//! The migration queue. Migrations start in the order accepted, with at most [`MIGRATIONS_PER_NODE_MAX`] at a time from
+//! or to each node. The oldest reserves slots on its nodes, so that none starves; others may overtake each other, so
+//! that one busy node does not block unrelated migrations.
+//!
+//! A migration with volumes takes no slot until they are on the target. A cold migration needs no slot: once the
+//! volumes are on the target, the VM's home changes.
+//!
+//! The target of a lockstep VM becomes its owner's [successor](super::successors). If the VM cannot stay protected, it
+//! migrates once its owner has ended the pair, which the owner does when everything else is ready
+//! ([`ClusterState::awaits_unpairing`]). A takeover in progress has to complete first.
+//!
+//! The queue is checked after every entry. A queued migration fails if its VM stops or changes owner: the generation
+//! must be the one at acceptance, or follow from it through changes of the VM's pair.
+
+use alloc::{
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+use super::{Applier, EventSubject};
+use crate::{
+    ClusterState,
+    id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
+    limits::MIGRATIONS_PER_NODE_MAX,
+    operation::{Operation, OperationKind, OperationResult},
+    vm::{DesiredState, PairRole, Phase, Successor, Vm},
+    volume::StorageMigrationStage,
+};
+
+/// A migration that has not started yet.
+#[derive(Clone, Copy)]
+struct QueuedMigration {
+    op: OpId,
+    vm: VmId,
+    from: NodeId,
+    to: NodeId,
+    generation: Generation,
+    cold: bool,
+}
+
+/// How a queued migration can proceed.
+enum MigrationMode {
+    /// A running guest, from and to these incarnations.
+    Live(Owner, Owner),
+    /// A stopped VM: only its home changes.
+    Cold,
+}
+
+/// The reason why a queued migration fails. The texts are part of the replicated state, so they must not change.
+#[derive(Debug, thiserror::Error)]
+enum ObsoleteMigration {
+    #[error("the VM was deleted before the move began")]
+    Deleted,
+    #[error("the target, {0}, has left the cluster")]
+    TargetRemoved(String),
+    #[error("the VM is to be started")]
+    Starting,
+    #[error("the VM is to be stopped")]
+    Stopping,
+    #[error("{0} took the VM over before the move began")]
+    TakenOver(String),
+    #[error("the VM was {0} before the move began")]
+    PhaseChanged(Phase),
+    #[error("the daemon of {0}, the source, was started again")]
+    SourceRestarted(String),
+}
+
+impl ClusterState {
+    /// True if the VM is ready to migrate and only its lockstep pair still has to end.
+    #[must_use]
+    pub fn awaits_unpairing(&self, vm: VmId) -> bool {
+        let Some(vm) = self.vms.get(&vm).filter(|vm| vm.successor.is_none()) else { return false };
+        self.due_migrations().iter().any(|due| due.vm == vm.id && !self.stays_protected(vm, due.to))
+    }
+
+    /// The queued live migrations, in order, whose nodes have free slots. A VM with a secondary keeps its slot until
+    /// its owner has ended the pair.
+    fn due_migrations(&self) -> Vec<QueuedMigration> {
+        let (mut due, mut taken, mut reserved) = (Vec::new(), Vec::new(), None::<[NodeId; 2]>);
+        for queued in self.queued_migrations() {
+            if queued.cold || !self.volumes_arrived(queued.op) {
+                continue;
+            }
+            let ends = [queued.from, queued.to];
+            let kept = |end: &NodeId| reserved.is_some_and(|first| first.contains(end));
+            let moves = |end: &NodeId| self.migrations_at(*end) + taken.iter().filter(|node| *node == end).count();
+            if ends.iter().any(|end| kept(end) || moves(end) >= MIGRATIONS_PER_NODE_MAX) {
+                reserved.get_or_insert(ends);
+                continue;
+            }
+            taken.extend(ends);
+            due.push(queued);
+        }
+        due
+    }
+
+    /// Queued migrations, in the order in which they were accepted.
+    fn queued_migrations(&self) -> Vec<QueuedMigration> {
+        let waits = self.operations.values().filter(|operation| operation.is_queued());
+        let mut queued: Vec<QueuedMigration> = waits
+            .filter_map(|operation| {
+                let OperationKind::Migrate { vm, from, to, generation, cold, .. } = operation.kind else { return None };
+                Some(QueuedMigration { op: operation.id, vm, from, to, generation, cold })
+            })
+            .collect();
+        queued.sort_by_key(|queued| (self.operations.get(&queued.op).map(|it| it.index), queued.op));
+        queued
+    }
+
+    /// The number of migrations currently copying from or to `node`.
+    fn migrations_at(&self, node: NodeId) -> usize {
+        let copies = |vm: &&Vm| match vm.display_phase() {
+            Phase::Moving { from, to, .. } => from.node == node || to.node == node,
+            // The copying is over.
+            Phase::Arriving { .. } | Phase::Stopped { .. } | Phase::Running { .. } => false,
+        };
+        self.vms.values().filter(copies).count()
+    }
+
+    /// True if all volumes that migrate with `op` are complete on its target.
+    fn volumes_arrived(&self, op: OpId) -> bool {
+        self.migrating_volumes(op)
+            .all(|it| matches!(it.migration_stage(), Some(StorageMigrationStage::VerifiedCopy { .. })))
+    }
+}
+
+impl Applier<'_> {
+    /// Starts every due migration, and fails the obsolete ones.
+    pub(super) fn advance_queue(&mut self) {
+        for queued in self.state.queued_migrations() {
+            match self.migration_mode(queued) {
+                Ok(MigrationMode::Cold) if self.state.volumes_arrived(queued.op) => self.relocate(queued),
+                Ok(MigrationMode::Cold | MigrationMode::Live(..)) => {}
+                Err(reason) => self.fail_queued(queued, reason.to_string()),
+            }
+        }
+        for due in self.state.due_migrations() {
+            // Only the owner ends a pair: if the owner is dead, the secondary has the only copy of the guest. After a
+            // takeover, the previous owner may have that.
+            let is_paired = |vm: &Vm| vm.pair.is_some() && !self.state.stays_protected(vm, due.to);
+            let waits = |vm: &Vm| is_paired(vm) || vm.taken.is_some() || vm.successor.is_some();
+            let stays = self.state.vms.get(&due.vm).is_some_and(waits);
+            if !stays && let Ok(MigrationMode::Live(from, to)) = self.migration_mode(due) {
+                self.start_queued(due, from, to);
+            }
+        }
+    }
+
+    /// How the migration can proceed, or why it is obsolete.
+    fn migration_mode(
+        &self,
+        QueuedMigration { vm, from, to, generation, cold, .. }: QueuedMigration,
+    ) -> Result<MigrationMode, ObsoleteMigration> {
+        let Some(vm) = self.state.vms.get(&vm) else { return Err(ObsoleteMigration::Deleted) };
+        let incarnation_of =
+            |node: NodeId| self.state.nodes.get(&node).map_or(Incarnation::default(), |node| node.incarnation);
+        if incarnation_of(to) == Incarnation::default() {
+            return Err(ObsoleteMigration::TargetRemoved(self.node_name(to)));
+        }
+        let same = vm.generation == generation;
+        let owner = match vm.phase {
+            Phase::Running { owner } if !cold && same && owner.node == from => owner,
+            Phase::Stopped { .. } if cold && same && vm.home == from => {
+                let stays = vm.desired != DesiredState::Running;
+                return if stays { Ok(MigrationMode::Cold) } else { Err(ObsoleteMigration::Starting) };
+            }
+            Phase::Running { owner } if owner.node != from => {
+                return Err(ObsoleteMigration::TakenOver(self.node_name(owner.node)));
+            }
+            Phase::Running { .. } | Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+                return Err(ObsoleteMigration::PhaseChanged(vm.phase.clone()));
+            }
+        };
+        if vm.effective_desired() != DesiredState::Running {
+            return Err(ObsoleteMigration::Stopping);
+        }
+        if !self.state.is_current(owner) {
+            return Err(ObsoleteMigration::SourceRestarted(self.node_name(from)));
+        }
+        Ok(MigrationMode::Live(owner, Owner { node: to, incarnation: incarnation_of(to) }))
+    }
+
+    fn start_queued(&mut self, QueuedMigration { op, vm: id, .. }: QueuedMigration, from: Owner, to: Owner) {
+        let at = self.proposal.at;
+        let Some(vm) = self.state.vms.get(&id) else { return };
+        let name = vm.spec.name.clone();
+        if let Some(operation) = self.state.operations.get_mut(&op) {
+            operation.begun = Some(at);
+        }
+        // Neither can fail for a VM that exists.
+        if vm.pair.is_some() {
+            let _ = self.begin_succession(id, Successor { op, of: PairRole::Owner, from, to });
+            return;
+        }
+        let _ = self.enter_phase(id, Phase::Moving { op, from, to });
+        let (source, target) = (self.node_name(from.node), self.node_name(to.node));
+        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
+        self.event(about, format!("VM {name} is migrating from {source} to {target}"));
+    }
+
+    /// Gives a stopped VM its new home, where its volumes are.
+    fn relocate(&mut self, QueuedMigration { op, vm, from, to, .. }: QueuedMigration) {
+        let (at, source, target) = (self.proposal.at, self.node_name(from), self.node_name(to));
+        let Some(vm) = self.state.vms.get_mut(&vm) else { return };
+        vm.home = to;
+        let (id, text) = (vm.id, format!("the home of VM {} changed from {source} to {target}", vm.spec.name));
+        if let Some(operation) = self.state.operations.get_mut(&op) {
+            operation.begun = Some(at);
+        }
+        self.end_operation(op, OperationResult::Relocated);
+        self.event(EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+    }
+
+    fn fail_queued(&mut self, QueuedMigration { op, vm, to, .. }: QueuedMigration, reason: String) {
+        let name = self.state.operations.get(&op).map_or("", Operation::subject).to_string();
+        let text = format!("the migration of VM {name} to {} failed: {reason}", self.node_name(to));
+        self.end_operation(op, OperationResult::Failed { reason });
+        self.event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
+    }
+}

@@ -1,0 +1,312 @@
+//! Live migration: it either completes or leaves the VM where it was (safety rule 17).
+//!
+//! Each step names the operation *and* compares the generation. Until the switchover is committed the source owns the
+//! VM, and either side may abort. From then on the target owns it, and only the target can hand it back, unless an
+//! operator declares it dead. If a switchover races with an abort (or a cancellation), the first to commit wins.
+
+use alloc::{format, string::String};
+
+use super::{Applier, EventSubject, require_operator};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
+    limits::{BANDWIDTH, BLACKOUT_MS},
+    operation::{AccompanyingVolume, MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult},
+    text::sanitize,
+    vm::{DesiredState, Phase, Vm},
+};
+
+/// A migration as recorded in the VM's phase.
+#[derive(Clone, Copy)]
+struct ActiveMigration {
+    op: OpId,
+    from: Owner,
+    to: Owner,
+}
+
+impl Applier<'_> {
+    pub(super) fn begin_migration(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        to: NodeId,
+        wishes: MigrationOptions,
+        along: &[AccompanyingVolume],
+    ) -> Result<Outcome, Refusal> {
+        let (op, at) = (self.proposal.id, self.proposal.at);
+        if self.state.operations.contains_key(&op) {
+            // The same proposal, repeated after its outcome was forgotten. The operation's id identifies it just as
+            // well.
+            return Ok(Outcome::Accepted(op));
+        }
+        let vm = self.vm_at(id, expect)?;
+        let (from, cold) = match (vm.display_phase(), vm.effective_desired()) {
+            (Phase::Running { owner }, DesiredState::Running) => (owner.node, false),
+            (Phase::Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
+            (Phase::Running { .. }, DesiredState::Stopped { .. }) => {
+                return Err(Refusal::wrong_phase(
+                    vm,
+                    "it is being stopped; wait until it has stopped, or start it again",
+                ));
+            }
+            (Phase::Stopped { .. }, DesiredState::Running) => {
+                return Err(Refusal::wrong_phase(vm, "it is being started; wait until it runs, or stop it first"));
+            }
+            (Phase::Moving { .. } | Phase::Arriving { .. }, _) => {
+                return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish, or cancel it"));
+            }
+        };
+        if let Some(waiting) = self.state.queued_migration(id) {
+            let why = format!("operation {waiting} is about to migrate it; cancel that first, or wait for it");
+            return Err(Refusal::wrong_phase(vm, why));
+        }
+        let target = self.host(to)?;
+        if to == from {
+            let has = if cold { "is its home" } else { "runs it" };
+            return Err(Refusal::invalid("to", format!("{} {has} already; choose another node", target.name)));
+        }
+        if target.incarnation == Incarnation::default() {
+            return Err(Refusal::invalid("to", format!("the daemon of {} never started; start it", target.name)));
+        }
+        if let Some(owner) = vm.phase.owner() {
+            self.check_incarnation(vm, owner)?;
+        }
+        if !BLACKOUT_MS.contains(&wishes.blackout_ms_max) {
+            let (min, max, requested) = (BLACKOUT_MS.start(), BLACKOUT_MS.end(), wishes.blackout_ms_max);
+            return Err(Refusal::invalid("max-blackout", format!("{requested} ms; give {min} to {max} ms")));
+        }
+        check_bandwidth(wishes.bandwidth)?;
+        self.check_migration_volumes(id, to, along)?;
+        let vm_name = vm.spec.name.clone();
+        self.reserve_operation_slot()?;
+
+        let kind =
+            OperationKind::Migrate { vm: id, vm_name: vm_name.clone(), from, to, generation: expect, wishes, cold };
+        let operation = Operation {
+            id: op,
+            kind,
+            cancel: false,
+            index: self.position.index,
+            started: at,
+            begun: None,
+            ended: None,
+        };
+        self.state.operations.insert(op, operation);
+        self.begin_migration_volumes(op, along)?;
+        self.advance_queue();
+        if self.state.operations.get(&op).is_some_and(Operation::is_queued) {
+            let (source, target) = (self.node_name(from), self.node_name(to));
+            let about = EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() };
+            let taken = self.state.vms.get(&id).is_some_and(|vm| vm.taken.is_some());
+            let replaces = self.state.vms.get(&id).is_some_and(|vm| vm.successor.is_some());
+            let what = match along {
+                [] if replaces => "its new secondary",
+                [] if taken => "its takeover to finish",
+                [] => "others to finish",
+                [..] => "its volumes to be copied",
+            };
+            self.event(about, format!("the migration of VM {vm_name} from {source} to {target} is waiting for {what}"));
+        }
+        Ok(Outcome::Accepted(op))
+    }
+
+    /// Records the time until the guest's first frame at the target. The hypervisor cannot know it any earlier.
+    /// Recorded once.
+    pub(super) fn record_downtime(&mut self, op: OpId, silence_ms: u32) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let Some(operation) = self.state.operations.get_mut(&op) else { return Err(Refusal::NoSuchOperation(op)) };
+        let OperationKind::Migrate { to, .. } = operation.kind else {
+            return Err(Refusal::invalid("op", "only a VM migration has a downtime"));
+        };
+        let Some((_, OperationResult::Succeeded(report))) = &mut operation.ended else {
+            return Err(Refusal::invalid("op", "downtime can only be reported for a successful migration"));
+        };
+        if by != to {
+            return Err(Refusal::invalid("op", "only the migration target can report the downtime"));
+        }
+        if report.silence_ms.is_some() {
+            return Err(Refusal::Ended(op));
+        }
+        report.silence_ms = Some(silence_ms);
+        Ok(Outcome::Done)
+    }
+
+    /// The target has every byte. A cancelled operation does not prevent this; the source's abort does, if it is
+    /// committed first.
+    pub(super) fn switchover(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        incarnation: Incarnation,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        let ActiveMigration { from, to, .. } = before_switchover(vm, op)?;
+        if by != to.node {
+            return Err(Refusal::not_owner(vm, by, format!("it is migrating to {}", self.node_name(to.node))));
+        }
+        if incarnation != to.incarnation {
+            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, to.incarnation));
+        }
+        self.check_incarnation(vm, to)?;
+
+        let name = vm.spec.name.clone();
+        let generation = self.enter_phase(id, Phase::Arriving { op, from, to })?;
+        let (source, target) = (self.node_name(from.node), self.node_name(to.node));
+        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
+        self.event(about, format!("VM {name} switches over from {source} to {target}"));
+        Ok(Outcome::Owned(generation))
+    }
+
+    pub(super) fn complete_migration(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        report: &MigrationReport,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        if vm.successor.is_some() {
+            return self.complete_succession(id, op, report);
+        }
+        let ActiveMigration { to, .. } = after_switchover(vm, op)?;
+        if by != to.node {
+            return Err(Refusal::not_owner(vm, by, format!("{} owns it", self.node_name(to.node))));
+        }
+        self.check_incarnation(vm, to)?;
+
+        let generation = self.enter_phase(id, Phase::Running { owner: to })?;
+        let vm = self.vm_mut(id)?;
+        vm.home = to.node;
+        vm.failed_starts = 0;
+        let name = vm.spec.name.clone();
+        self.end_operation(op, OperationResult::Succeeded(report.clone()));
+        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
+        let text = format!("VM {name} runs on {} after a pause of {} ms", self.node_name(to.node), report.pause_ms);
+        self.event(about, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// The target cannot run the VM. Any incarnation of the target may report this: a later one knows that the copy
+    /// died with the earlier one. Also used by a secondary after a takeover.
+    pub(super) fn hand_back(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        if let Some(taken) = vm.taken.filter(|taken| taken.op == op && !taken.in_vain) {
+            return self.fail_takeover(id, taken, reason);
+        }
+        let running = after_switchover(vm, op)?;
+        if by != running.to.node {
+            let why = format!("{} owns it, and only that node can hand it back", self.node_name(running.to.node));
+            return Err(Refusal::not_owner(vm, by, why));
+        }
+        let vm_name = vm.spec.name.clone();
+        let (source, target) = (self.node_name(running.from.node), self.node_name(by));
+        let text = format!("{target} could not run VM {vm_name} and handed it back to {source}: {reason}");
+        self.return_to_source(id, running, OperationResult::Failed { reason: sanitize(reason) }, &text)
+    }
+
+    pub(super) fn abort_migration(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        let running = before_switchover(vm, op)?;
+        if by != running.from.node && by != running.to.node {
+            return Err(Refusal::not_owner(vm, by, "only the source or the target can abort a migration"));
+        }
+        let cancelled = self.state.operations.get(&op).is_some_and(|operation| operation.cancel);
+        let (source, target) = (self.node_name(running.from.node), self.node_name(running.to.node));
+        let vm_name = &vm.spec.name;
+        let (result, text) = if cancelled {
+            let text = format!("the migration of VM {vm_name} to {target} was cancelled; it stays on {source}");
+            (OperationResult::Cancelled, text)
+        } else {
+            let text = format!("the migration of VM {vm_name} to {target} failed, it stays on {source}: {reason}");
+            (OperationResult::Failed { reason: sanitize(reason) }, text)
+        };
+        self.return_to_source(id, running, result, &text)
+    }
+
+    /// An operator declares the target dead. The responsibility is the operator's, so the log keeps the name.
+    pub(super) fn take_back(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
+        let vm = self.vm_at(id, expect)?;
+        let Phase::Arriving { op, from, to } = vm.phase else {
+            return Err(Refusal::wrong_phase(
+                vm,
+                "only a VM whose target stopped responding after the switchover can be taken back",
+            ));
+        };
+        let operator = require_operator(operator, "specify who declares the target dead")?;
+        let (source, target) = (self.node_name(from.node), self.node_name(to.node));
+        let reason = format!("{operator} declared {target}, the target, dead");
+        let text = format!("{operator} declared {target} dead and took VM {} back to {source}", vm.spec.name);
+        let back =
+            self.return_to_source(id, ActiveMigration { op, from, to }, OperationResult::Failed { reason }, &text);
+        self.keep_vm_replicas(id);
+        back
+    }
+
+    /// Common end of all unsuccessful migrations: the source keeps or regains ownership.
+    fn return_to_source(
+        &mut self,
+        id: VmId,
+        ActiveMigration { op, from, .. }: ActiveMigration,
+        result: OperationResult,
+        text: &str,
+    ) -> Result<Outcome, Refusal> {
+        let generation = self.enter_phase(id, Phase::Running { owner: from })?;
+        self.end_operation(op, result);
+        self.event(EventSubject { node: Some(from.node), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+}
+
+/// The migration `op` of this VM, if it has not switched over.
+fn before_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
+    match vm.phase {
+        Phase::Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        Phase::Arriving { op: running, .. } if running == op => {
+            Err(Refusal::wrong_phase(vm, "its switchover was committed first"))
+        }
+        Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
+        }
+    }
+}
+
+/// The migration `op` of this VM, if it has switched over and not ended.
+fn after_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
+    match vm.phase {
+        Phase::Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        Phase::Moving { op: running, .. } if running == op => {
+            Err(Refusal::wrong_phase(vm, "its migration has not switched over yet"))
+        }
+        Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
+        }
+    }
+}
+
+fn no_such_migration(op: OpId) -> String {
+    format!("operation {op} has ended, or is not a migration of this VM")
+}
+
+/// Checks a limit on the copying rate, if one was given.
+pub(super) fn check_bandwidth(bandwidth: Option<u64>) -> Result<(), Refusal> {
+    let Some(requested) = bandwidth.filter(|requested| !BANDWIDTH.contains(requested)) else { return Ok(()) };
+    let (min, max) = (BANDWIDTH.start(), BANDWIDTH.end());
+    Err(Refusal::invalid("bandwidth", format!("{requested} bytes/s; give {min} to {max} bytes/s")))
+}

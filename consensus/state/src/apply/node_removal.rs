@@ -1,0 +1,141 @@
+//! Removes nodes permanently, and releases the VMs of dead ones (safety rules 1, 17 and 19; docs/adr/0011).
+//!
+//! The log cannot know that a node is dead. A named operator declares it, the leader accepts that only while the node
+//! is unreachable, and the log compares each VM's generation and the node's incarnation.
+
+use alloc::{format, string::String, vec::Vec};
+
+use super::{Applier, EventSubject, require_operator};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, Incarnation, NodeId, VmId},
+    limits::REMOVED_MAX,
+    node::RemovedNode,
+    operation::OperationResult,
+    text::sanitize,
+    vm::{DesiredState, Phase, StopCause, Vm},
+};
+
+impl Applier<'_> {
+    /// An operator declares the owner's host off. The responsibility is the operator's, so the log keeps the name.
+    pub(super) fn release_lost(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
+        let vm = self.vm_at(id, expect)?;
+        let Some(owner) = vm.phase.owner() else {
+            return Err(Refusal::wrong_phase(vm, "it has no owner: there is nothing to release"));
+        };
+        let operator = require_operator(operator, "specify who declares the host lost")?;
+        let (failed_migration, vm_name) = (vm.phase.migration().map(|(op, ..)| op), vm.spec.name.clone());
+        let host = self.node_name(owner.node);
+        let declaration = format!("{operator} declared {host} lost");
+
+        let vm = self.vm_mut(id)?;
+        // A person decides where to start it next, since only they can know what the guest left behind.
+        vm.desired = DesiredState::Stopped { force: false };
+        vm.failed_starts = 0;
+        let generation = self.enter_phase(id, Phase::Stopped { cause: StopCause::HostLost(sanitize(&declaration)) })?;
+        if let Some(op) = failed_migration {
+            self.end_operation(
+                op,
+                OperationResult::Failed { reason: sanitize(&format!("the VM was released: {declaration}")) },
+            );
+        }
+        self.keep_vm_replicas(id);
+        let about =
+            EventSubject { node: Some(owner.node), vm: Some(id), op: failed_migration, ..EventSubject::default() };
+        self.event(about, format!("{declaration}: VM {vm_name} no longer has an owner and can be started elsewhere"));
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Removes a node. If it comes back, its ID, keys and certificates are no longer accepted.
+    pub(super) fn remove_node(
+        &mut self,
+        id: NodeId,
+        after: Incarnation,
+        new_home: NodeId,
+        lost: bool,
+    ) -> Result<Outcome, Refusal> {
+        let node = self.node(id)?;
+        let (name, key, current) = (node.name.clone(), node.key, node.incarnation);
+        if current != after {
+            return Err(Refusal::AnotherLife { node: name, after, current });
+        }
+        if self.state.nodes.len() == 1 {
+            return Err(Refusal::in_use(
+                &name,
+                "it is the last node; to delete the cluster, stop its daemon and delete its directory",
+            ));
+        }
+        if new_home == id {
+            return Err(Refusal::invalid(
+                "heir",
+                format!("{name} is being removed; its VMs need a home on another node"),
+            ));
+        }
+        let new_home_name = self.host(new_home)?.name.clone();
+        if let Some(why) = self.state.vms.values().find_map(|vm| self.vm_removal_blocker(vm, id, lost)) {
+            return Err(Refusal::in_use(&name, why));
+        }
+        if let Some(why) = self.storage_removal_blocker(id, lost) {
+            return Err(Refusal::in_use(&name, why));
+        }
+        let rehomed: Vec<VmId> = self.state.vms.values().filter(|vm| vm.home == id).map(|vm| vm.id).collect();
+
+        for vm in &rehomed {
+            let vm = self.vm_mut(*vm)?;
+            vm.home = new_home;
+            if vm.desired == DesiredState::Running {
+                vm.desired = DesiredState::Stopped { force: false };
+                vm.failed_starts = 0;
+            }
+        }
+        let degraded = self.remove_node_storage(id);
+        self.state.nodes.remove(&id);
+        let oldest = self.state.removed.iter().min_by_key(|(_, removed)| removed.index).map(|(id, _)| *id);
+        if let Some(oldest) = oldest.filter(|_| self.state.removed.len() >= REMOVED_MAX) {
+            self.state.removed.remove(&oldest);
+        }
+        let removed = RemovedNode { name: name.clone(), key, at: self.proposal.at, index: self.position.index };
+        self.state.removed.insert(id, removed);
+        let moved = match rehomed.len() {
+            0 => String::new(),
+            1 => format!("; one stopped VM now has its home on {new_home_name}"),
+            many => format!("; {many} stopped VMs now have their home on {new_home_name}"),
+        };
+        let degraded = match degraded {
+            0 => String::new(),
+            1 => "; one volume lost a replica with it".into(),
+            many => format!("; {many} volumes lost a replica with it"),
+        };
+        let text = format!("{name} was removed from the cluster{moved}{degraded}");
+        self.event(EventSubject { node: Some(id), ..EventSubject::default() }, text);
+        self.raise_level();
+        Ok(Outcome::Done)
+    }
+
+    /// The reason why `vm` blocks the removal of `node`, if it does.
+    fn vm_removal_blocker(&self, vm: &Vm, node: NodeId, lost: bool) -> Option<String> {
+        let name = &vm.spec.name;
+        if vm.display_phase().migration().is_some_and(|(_, from, to)| from.node == node || to.node == node) {
+            return Some(format!("VM {name} is migrating from or to it; wait for that to finish, or cancel it"));
+        }
+        if vm.phase.owner().is_some_and(|owner| owner.node == node) {
+            return Some(format!(
+                "it owns VM {name}; migrate or stop the VM first. If the host is permanently lost, an operator can \
+                 declare that: --lost --operator WHO"
+            ));
+        }
+        if vm.has_copy_on(node) {
+            return Some(format!(
+                "it is the secondary of VM {name}; run `pollux vm protect {name} none`, or wait until it is replaced"
+            ));
+        }
+        if !lost && vm.taken.is_some_and(|taken| taken.from.node == node) {
+            return Some(format!(
+                "VM {name} was just taken over from it, and is not running on its secondary yet; try again in a \
+                 moment"
+            ));
+        }
+        let wanted = !lost && vm.home == node && vm.desired == DesiredState::Running;
+        wanted.then(|| format!("VM {name} is about to start there; start it elsewhere (--node) or stop it first"))
+    }
+}

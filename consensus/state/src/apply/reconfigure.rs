@@ -1,0 +1,205 @@
+//! Reconfigures and reboots VMs, and renames volumes.
+
+use alloc::{boxed::Box, format, vec::Vec};
+
+use super::{Applier, EventSubject, snapshots::check_writable};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, Incarnation, MacAddr, Owner, VmId, VolumeId},
+    text::list,
+    validation::check_name,
+    vm::{DesiredState, Disk, LockstepPolicy, PendingReboot, Protection, Vm, VmSettings, VmSpec, VmSpecChange},
+};
+
+impl Applier<'_> {
+    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart` and `priority` change now,
+    /// and the rest at the next start.
+    pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> Result<Outcome, Refusal> {
+        let vm = self.vm(id)?;
+        if change.expect.as_ref().is_some_and(|expected| **expected != VmSettings::from(vm)) {
+            return Err(Refusal::VmModified(vm.spec.name.clone()));
+        }
+        let immediate = VmSpecChange {
+            name: change.name.clone(),
+            autostart: change.autostart,
+            priority: change.priority,
+            ..VmSpecChange::default()
+        };
+        let now = vm.spec.with_change(immediate);
+        let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
+        next.validate()?;
+        let protection = change.protection.filter(|protection| *protection != vm.protection);
+        if let Some(protection) = protection {
+            self.state.check_protection(&next, protection)?;
+        } else if vm.protection == Protection::Lockstep && next.tpm().is_some() {
+            let name = &vm.spec.name;
+            let reason =
+                format!("lockstep cannot protect a VM with a TPM; run `pollux vm protect {name} restart` first");
+            return Err(Refusal::invalid("tpm", reason));
+        }
+        if let Some(placement) = &change.placement {
+            self.check_affinity_rules(id, placement)?;
+        }
+        self.check_unique(&next, Some(id))?;
+        self.check_serials_unique(&next)?;
+        if let Some(disks) = change.disks.as_ref().filter(|disks| **disks != vm.spec.disks) {
+            self.check_disk_change(id, disks)?;
+        }
+        let (old, runs) = (vm.spec.clone(), vm.phase.owner().is_some());
+
+        if let Some(disks) = &change.disks {
+            self.reassign_disks(id, disks);
+        }
+        let what = list(changed_settings(&old, &next));
+        let vm = self.vm_mut(id)?;
+        if let Some(placement) = &change.placement {
+            vm.placement.clone_from(placement);
+        }
+        if runs {
+            vm.next = (next != now).then(|| Box::new(next));
+            vm.spec = now;
+        } else {
+            vm.spec = next;
+        }
+        let later = if vm.next.is_some() { ", partly effective at its next start" } else { "" };
+        if !what.is_empty() {
+            let text = format!("VM {} was changed{later}: {what}", old.name);
+            self.event(EventSubject { vm: Some(id), ..EventSubject::default() }, text);
+        }
+        protection
+            .map_or(Ok(Outcome::Done), |protection| self.store_protection(id, protection, LockstepPolicy::default()))
+    }
+
+    /// The owner stops the VM; since its desired state is still running, its home then starts it again.
+    pub(super) fn reboot(&mut self, id: VmId, force: bool) -> Result<Outcome, Refusal> {
+        let vm = self.vm(id)?;
+        if vm.phase.owner().is_none() || vm.desired != DesiredState::Running {
+            let reason =
+                format!("it is not running, or is being stopped; `pollux vm start {}` starts it", vm.spec.name);
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        let text = format!("VM {} will restart{}", vm.spec.name, if force { " immediately" } else { "" });
+        self.vm_mut(id)?.reboot = Some(PendingReboot { force });
+        self.event(EventSubject { vm: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Done)
+    }
+
+    /// The owner reports a hung guest. It cannot shut down gracefully, so it is stopped by force, whatever kind of stop
+    /// a user requested.
+    pub(super) fn report_hang(
+        &mut self,
+        id: VmId,
+        expect: Generation,
+        incarnation: Incarnation,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        let Some(owner) = vm.phase.owner() else { return Err(Refusal::wrong_phase(vm, "it is not running")) };
+        if owner.node != by {
+            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+        }
+        if owner.incarnation != incarnation {
+            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
+        }
+        self.check_incarnation(vm, owner)?;
+        let then = if vm.desired == DesiredState::Running { "restarting it" } else { "stopping it immediately" };
+        let text = format!("VM {} is hung on {}: its watchdog has expired; {then}", vm.spec.name, self.node_name(by));
+        let vm = self.vm_mut(id)?;
+        vm.reboot = Some(PendingReboot { force: true });
+        let generation = vm.generation;
+        self.event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> Result<Outcome, Refusal> {
+        let old = self.volume(id)?.name.clone();
+        check_name("name", name)?;
+        if self.state.volumes.values().any(|volume| volume.name == name && volume.id != id) {
+            return Err(Refusal::NameTaken(name.into()));
+        }
+        check_writable(self.volume(id)?)?;
+        self.volume_mut(id)?.name = name.into();
+        for volume in self.state.volumes.values_mut() {
+            if let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| snapshot.of == id) {
+                volume.name = format!("{name}@{}", snapshot.label);
+            }
+        }
+        self.event(
+            EventSubject { volume: Some(id), ..EventSubject::default() },
+            format!("volume {old} was renamed to {name}"),
+        );
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that no VM but `itself` has, or will have, the same name or MAC addresses.
+    pub(super) fn check_unique(&self, spec: &VmSpec, itself: Option<VmId>) -> Result<(), Refusal> {
+        let others = || self.state.vms.values().filter(|vm| Some(vm.id) != itself);
+        if others().any(|vm| vm.spec.name == spec.name) {
+            return Err(Refusal::NameTaken(spec.name.clone()));
+        }
+        let has = |vm: &Vm, mac: MacAddr| {
+            let nics = vm.spec.nics.iter().chain(vm.next.iter().flat_map(|next| &next.nics));
+            nics.map(|nic| nic.mac).any(|its| its == mac)
+        };
+        let taken = spec.nics.iter().find_map(|nic| Some((nic.mac, others().find(|vm| has(vm, nic.mac))?)));
+        match taken {
+            Some((mac, vm)) => {
+                Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a VM can have these volumes in place of its own.
+    fn check_disk_change(&self, id: VmId, disks: &[Disk]) -> Result<(), Refusal> {
+        let old = &self.stopped_vm(id)?.spec.disks;
+        for disk in disks.iter().filter(|disk| !has_volume(old, disk.volume)) {
+            self.check_attachable_to(id, self.volume(disk.volume)?)?;
+        }
+        old.iter()
+            .filter(|disk| !has_volume(disks, disk.volume))
+            .try_for_each(|disk| self.check_not_migrating_with(id, disk.volume))
+    }
+
+    /// Gives the VM the volumes of `disks` in place of its own. The caller changes its specification afterwards.
+    pub(super) fn reassign_disks(&mut self, id: VmId, disks: &[Disk]) {
+        let (old, new) = (self.disks_of(id), disks.iter().map(|disk| disk.volume));
+        for (volume, had, has) in
+            old.iter().copied().chain(new).map(|it| (it, old.contains(&it), has_volume(disks, it)))
+        {
+            if let Some(volume) = self.state.volumes.get_mut(&volume).filter(|_| had != has) {
+                volume.user = has.then_some(id);
+                volume.bump_generation();
+            }
+        }
+    }
+}
+
+fn has_volume(disks: &[Disk], volume: VolumeId) -> bool {
+    disks.iter().any(|disk| disk.volume == volume)
+}
+
+/// The changed settings, by their names on the command line.
+fn changed_settings(old: &VmSpec, new: &VmSpec) -> Vec<&'static str> {
+    let all: [(&str, bool); 18] = [
+        ("name", old.name != new.name),
+        ("autostart", old.autostart != new.autostart),
+        ("volumes", old.disks != new.disks),
+        ("memory", old.memory_mib != new.memory_mib),
+        ("vcpus", old.vcpus != new.vcpus),
+        ("kernel", old.kernel != new.kernel),
+        ("initrd", old.initrd != new.initrd),
+        ("append", old.append != new.append),
+        ("nics", old.nics != new.nics),
+        ("machine", old.machine != new.machine),
+        ("cpu", old.cpu != new.cpu),
+        ("hotplug", old.ports.is_some() != new.ports.is_some()),
+        ("watchdog", old.watchdog != new.watchdog),
+        ("priority", old.priority != new.priority),
+        ("screen", old.screen != new.screen),
+        ("tpm", old.tpm() != new.tpm()),
+        ("secure-boot", old.secure_boot != new.secure_boot),
+        ("windows", old.windows != new.windows),
+    ];
+    all.into_iter().filter(|(_, differs)| *differs).map(|(what, _)| what).collect()
+}

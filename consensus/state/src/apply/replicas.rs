@@ -1,0 +1,278 @@
+//! Replicas and the in-sync set (safety rules 12, 14 and 15).
+//!
+//! The set never becomes empty. Only the volume's writer, in the current incarnation of its node, reports replicas that
+//! fall behind or have caught up; its generation and the version of the set that it knows are compared. Users add
+//! replicas, which start outside the set, and remove them.
+
+use alloc::{format, string::String};
+
+use super::{Applier, EventSubject, require_operator};
+use crate::{
+    command::{Outcome, Refusal},
+    frozen::LEFT_SET,
+    id::{Generation, PoolId, ReplicaId, VolumeId},
+    limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
+    text::clip,
+    volume::{Replica, Volume},
+};
+
+impl Applier<'_> {
+    pub(super) fn mark_replica_created(&mut self, id: VolumeId, replica: ReplicaId) -> Result<Outcome, Refusal> {
+        let known = self.own_replica(id, replica)?;
+        if known.is_healthy() {
+            return Ok(Outcome::Done);
+        }
+        let again = known.made;
+        let it = self.replica_mut(id, replica)?;
+        (it.made, it.failed) = (true, None);
+        let how = if again { "is healthy again" } else { "was created" };
+        self.replica_event(id, replica, |location, volume| {
+            format!("the replica of volume {volume} in {location} {how}")
+        });
+        Ok(Outcome::Done)
+    }
+
+    /// The writer decides what this means for the set.
+    pub(super) fn mark_replica_failed(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let reason = clip(reason, FAILURE_REASON_MAX);
+        if self.own_replica(id, replica)?.failed.as_ref() == Some(&reason) {
+            return Ok(Outcome::Done);
+        }
+        self.replica_mut(id, replica)?.failed = Some(reason.clone());
+        self.replica_event(id, replica, |location, volume| {
+            format!("the replica of volume {volume} in {location} cannot be used: {reason}")
+        });
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn add_replica(&mut self, id: VolumeId, pool: PoolId, version: u64) -> Result<Outcome, Refusal> {
+        let volume = self.volume_at_version(id, version)?;
+        self.check_new_replica(volume, pool)?;
+        let replica = self.new_replica(id, pool)?;
+        self.replica_event(id, replica, |location, volume| format!("volume {volume} gets a replica in {location}"));
+        Ok(Outcome::ReplicaAdded(replica))
+    }
+
+    pub(super) fn remove_replica(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        version: u64,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_at_version(id, version)?;
+        self.find_replica(volume, replica)?;
+        if let Some(moving) = volume.moving.filter(|moving| replica == moving.from || replica == moving.to) {
+            let why = format!("operation {} is migrating that replica; wait for it to finish, or cancel it", moving.op);
+            return Err(Refusal::volume(volume, why));
+        }
+        self.check_redundant(volume, replica)?;
+        self.check_no_pending_copies(volume)?;
+        self.replica_event(id, replica, |location, volume| {
+            format!("the replica of volume {volume} in {location} was removed")
+        });
+        let version = self.volume_mut(id)?.remove_replicas(|id| id == replica);
+        Ok(Outcome::Set(version))
+    }
+
+    /// Promotes a stale replica. Nobody may be writing to it, or to the abandoned ones; the leader has checked the
+    /// latter.
+    pub(super) fn accept_replica(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        expect: Generation,
+        version: u64,
+        operator: &str,
+    ) -> Result<Outcome, Refusal> {
+        self.volume_at(id, expect)?;
+        let volume = self.volume_at_version(id, version)?;
+        let known = self.find_replica(volume, replica)?;
+        let location = self.state.pool_location(known.pool);
+        if volume.set.contains(&replica) {
+            return Err(Refusal::volume(
+                volume,
+                format!("its replica in {location} is in sync: there is nothing to accept"),
+            ));
+        }
+        if !known.is_healthy() {
+            return Err(Refusal::volume(volume, format!("its replica in {location} is unusable, too")));
+        }
+        if known.filling {
+            let why = format!("its replica in {location} was never in sync, and is incomplete");
+            return Err(Refusal::volume(volume, why));
+        }
+        if let Some(moving) = volume.moving {
+            let why = format!("operation {} is migrating one of its replicas; cancel that first", moving.op);
+            return Err(Refusal::volume(volume, why));
+        }
+        self.check_vm_stopped(volume)?;
+        let operator = require_operator(operator, "specify who declares it lost")?;
+        let text = format!(
+            "{operator} declared the in-sync replicas of volume {} lost; the replica in {location} is used from now on",
+            volume.name
+        );
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        let volume = self.volume_mut(id)?;
+        if volume.holder.is_some() {
+            // The leader cannot reach the holder's node.
+            volume.bump_generation();
+        }
+        volume.replicas.retain(|id, _| *id == replica);
+        let version = volume.change_set(|set| *set = [replica].into());
+        Ok(Outcome::Set(version))
+    }
+
+    pub(super) fn leave_set(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        generation: Generation,
+        version: u64,
+        why: &str,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_for_writer(id, generation, version)?;
+        self.find_replica(volume, replica)?;
+        let member = volume.set.contains(&replica);
+        if member && volume.set.len() == 1 {
+            let location = self.state.replica_location(volume, replica);
+            return Err(Refusal::volume(
+                volume,
+                format!("its replica in {location} is the last in sync, and cannot leave the in-sync set"),
+            ));
+        }
+        let version = self.volume_mut(id)?.change_set(|set| {
+            set.remove(&replica);
+        });
+        if member {
+            self.replica_event(id, replica, |location, volume| {
+                format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
+            });
+        }
+        Ok(Outcome::Set(version))
+    }
+
+    pub(super) fn join_set(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        generation: Generation,
+        version: u64,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_for_writer(id, generation, version)?;
+        let known = self.find_replica(volume, replica)?;
+        let location = self.state.pool_location(known.pool);
+        if let Some(reason) = &known.failed {
+            return Err(Refusal::volume(volume, format!("its replica in {location} cannot be used: {reason}")));
+        }
+        if !known.made {
+            return Err(Refusal::volume(volume, format!("its replica in {location} does not exist yet")));
+        }
+        if volume.set.contains(&replica) {
+            return Err(Refusal::volume(volume, format!("its replica in {location} is in sync already")));
+        }
+        self.replica_mut(id, replica)?.filling = false;
+        let version = self.volume_mut(id)?.change_set(|set| {
+            set.insert(replica);
+        });
+        self.replica_event(id, replica, |location, volume| {
+            format!("the replica of volume {volume} in {location} is in sync")
+        });
+        Ok(Outcome::Set(version))
+    }
+
+    /// The volume, if the proposer is its writer at this generation and knows the current set.
+    pub(super) fn volume_for_writer(
+        &self,
+        id: VolumeId,
+        generation: Generation,
+        version: u64,
+    ) -> Result<&Volume, Refusal> {
+        self.volume_at(id, generation)?;
+        let volume = self.volume_at_version(id, version)?;
+        self.check_writer(volume)?;
+        Ok(volume)
+    }
+
+    /// Checks that the proposer is the volume's writer.
+    pub(super) fn check_writer(&self, volume: &Volume) -> Result<(), Refusal> {
+        let by = self.proposal.by;
+        let why: String = match self.state.writer(volume) {
+            Some(writer) if writer.node == by && self.state.is_current(writer) => return Ok(()),
+            Some(writer) if writer.node == by => format!("its last writer, {writer}, has exited"),
+            Some(writer) => format!("{} is its writer", self.node_name(writer.node)),
+            None => "it currently has no writer".into(),
+        };
+        Err(Refusal::not_the_writer(volume, by, why))
+    }
+
+    pub(super) fn find_replica<'a>(&self, volume: &'a Volume, replica: ReplicaId) -> Result<&'a Replica, Refusal> {
+        let unknown = || Refusal::NoSuchReplica { volume: volume.name.clone(), replica };
+        volume.replicas.get(&replica).ok_or_else(unknown)
+    }
+
+    /// Checks that the volume can do without this replica.
+    pub(super) fn check_redundant(&self, volume: &Volume, replica: ReplicaId) -> Result<(), Refusal> {
+        if volume.can_spare(|id| id == replica) {
+            return Ok(());
+        }
+        let location = self.state.replica_location(volume, replica);
+        let why =
+            format!("its replica in {location} is the last usable one in sync; without it all data would be lost");
+        Err(Refusal::volume(volume, why))
+    }
+
+    pub(super) fn check_new_replica(&self, volume: &Volume, pool: PoolId) -> Result<(), Refusal> {
+        self.pool(pool)?;
+        if volume.replicas.values().any(|replica| replica.pool == pool) {
+            let why = format!("it has a replica in {} already; choose another pool", self.state.pool_location(pool));
+            return Err(Refusal::volume(volume, why));
+        }
+        if volume.replicas.len() >= REPLICAS_MAX {
+            let why = format!("it already has the maximum of {REPLICAS_MAX} replicas; remove one first");
+            return Err(Refusal::volume(volume, why));
+        }
+        Ok(())
+    }
+
+    /// Adds a replica outside the set. The version rises, so that of two proposers that saw the same replicas one is
+    /// refused.
+    pub(super) fn new_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
+        let replica = self.state.last_replica.next();
+        let volume = self.volume_mut(id)?;
+        volume.replicas.insert(replica, Replica { filling: true, ..Replica::pending(pool) });
+        volume.change_set(|_| {});
+        self.state.last_replica = replica;
+        Ok(replica)
+    }
+
+    /// A replica in one of the proposer's own pools.
+    fn own_replica(&self, id: VolumeId, replica: ReplicaId) -> Result<&Replica, Refusal> {
+        let volume = self.volume(id)?;
+        let known = self.find_replica(volume, replica)?;
+        let (by, node) = (self.proposal.by, self.state.node_of_replica(volume, replica));
+        if node != Some(by) {
+            let why = format!("its replica in {} belongs to another node", self.state.pool_location(known.pool));
+            return Err(Refusal::volume(volume, why));
+        }
+        Ok(known)
+    }
+
+    fn replica_mut(&mut self, id: VolumeId, replica: ReplicaId) -> Result<&mut Replica, Refusal> {
+        let volume = self.volume_mut(id)?;
+        let unknown = Refusal::NoSuchReplica { volume: volume.name.clone(), replica };
+        volume.replicas.get_mut(&replica).ok_or(unknown)
+    }
+
+    /// Call this before the replica is removed, while its location is still known.
+    pub(super) fn replica_event(&mut self, id: VolumeId, replica: ReplicaId, text: impl FnOnce(&str, &str) -> String) {
+        let Some(volume) = self.state.volumes.get(&id) else { return };
+        let node = self.state.node_of_replica(volume, replica);
+        let text = text(&self.state.replica_location(volume, replica), &volume.name);
+        self.event(EventSubject { node, volume: Some(id), ..EventSubject::default() }, text);
+    }
+}

@@ -1,0 +1,193 @@
+//! Storage migration: moves a replica to another pool (safety rule 17).
+//!
+//! The operation creates the new replica, and removes it again on failure. The old one is removed only after the new
+//! one has joined the set and its digest matched. Until then the migration can be cancelled.
+
+use alloc::format;
+
+use super::{Applier, EventSubject, migrations::check_bandwidth};
+use crate::{
+    command::{DigestComparison, Outcome, Refusal},
+    id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
+    limits::KEEP_MS_MAX,
+    operation::{Operation, OperationKind, OperationResult},
+    text::sanitize,
+    volume::{StorageMigration, StorageMigrationStage, VerifiedCopy, Volume},
+};
+
+impl Applier<'_> {
+    pub(super) fn begin_storage_migration(
+        &mut self,
+        id: VolumeId,
+        from: ReplicaId,
+        pool: PoolId,
+        keep_ms: u64,
+        bandwidth: Option<u64>,
+        version: u64,
+    ) -> Result<Outcome, Refusal> {
+        let (op, at) = (self.proposal.id, self.proposal.at);
+        if self.state.operations.contains_key(&op) {
+            // A repeated proposal, as in a VM migration.
+            return Ok(Outcome::Accepted(op));
+        }
+        let volume = self.volume_at_version(id, version)?;
+        self.check_migratable(volume, from)?;
+        self.check_new_replica(volume, pool)?;
+        if keep_ms > KEEP_MS_MAX {
+            let max = KEEP_MS_MAX / 86_400_000;
+            return Err(Refusal::invalid("keep", format!("{} s; give at most {max} days", keep_ms / 1000)));
+        }
+        check_bandwidth(bandwidth)?;
+        let volume_name = volume.name.clone();
+        let from_place = self.state.replica_location(volume, from);
+        let to_place = self.state.pool_location(pool);
+        self.reserve_operation_slot()?;
+
+        let text = format!("volume {volume_name} is migrating from {from_place} to {to_place}");
+        let to = self.new_replica(id, pool)?;
+        self.volume_mut(id)?.moving = Some(StorageMigration { op, from, to, kept: None });
+        let kind =
+            OperationKind::MoveVolume { volume: id, volume_name, from, to, from_place, to_place, keep_ms, bandwidth };
+        let operation = Operation {
+            id: op,
+            kind,
+            cancel: false,
+            index: self.position.index,
+            started: at,
+            begun: Some(at),
+            ended: None,
+        };
+        self.state.operations.insert(op, operation);
+        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Accepted(op))
+    }
+
+    /// Checks that `from` is a replica of the volume and that no other migration is in progress.
+    pub(super) fn check_migratable(&self, volume: &Volume, from: ReplicaId) -> Result<(), Refusal> {
+        self.find_replica(volume, from)?;
+        let Some(moving) = &volume.moving else { return Ok(()) };
+        let why = format!(
+            "operation {} is already migrating one of its replicas; cancel that first, or wait for it",
+            moving.op
+        );
+        Err(Refusal::volume(volume, why))
+    }
+
+    /// Reported by the writer, for a set that did not change during the comparison.
+    pub(super) fn record_comparison(
+        &mut self,
+        id: VolumeId,
+        op: OpId,
+        generation: Generation,
+        version: u64,
+        comparison: &DigestComparison,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_for_writer(id, generation, version)?;
+        let moving = find_migration(volume, op)?;
+        if volume.migration_stage() != Some(StorageMigrationStage::Comparing) {
+            return Err(Refusal::volume(volume, "its new replica is not in sync, or was compared already"));
+        }
+        let (name, location) = (volume.name.clone(), self.state.replica_location(volume, moving.to));
+        let about = EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() };
+        match comparison {
+            DigestComparison::Equal(report) => {
+                let kept = VerifiedCopy { since: self.proposal.at, report: *report };
+                self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
+                let old = self.state.volumes.get(&id).map(|it| self.state.replica_location(it, moving.from));
+                let old = old.unwrap_or_default();
+                self.event(
+                    about,
+                    format!("volume {name} has migrated to {location}; the replica in {old} is kept for now"),
+                );
+            }
+            DigestComparison::Different(mismatch) => {
+                let reason = format!("the copy in {location} is not equal to what it was copied from: {mismatch}");
+                let ended = self.state.operations.get(&op).is_some_and(|it| it.ended.is_some());
+                if ended && !self.state.operations.get(&op).is_some_and(Operation::is_done) {
+                    // The replicas differ during a rollback: an operator has to decide which is right.
+                    self.keep_operation_replicas(op);
+                } else {
+                    self.check_redundant(volume, moving.to)?;
+                    self.discard_new_replica(id, moving)?;
+                }
+                // A VM that is migrating or has arrived uses the remaining replicas; one that is still queued does not
+                // migrate.
+                let waits = self.state.operations.get(&op).is_none_or(|it| it.begun.is_none() && it.ended.is_none());
+                if waits || !self.is_vm_migration(op) {
+                    self.end_operation(op, OperationResult::Failed { reason: sanitize(&reason) });
+                }
+                self.event(about, format!("the migration of volume {name} failed: {reason}"));
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Removes the old replica. The proposer has waited for the retention time; no clock is read here.
+    pub(super) fn end_storage_migration(&mut self, id: VolumeId, op: OpId, version: u64) -> Result<Outcome, Refusal> {
+        let volume = self.volume_at_version(id, version)?;
+        let moving = find_migration(volume, op)?;
+        if self.is_vm_migration(op) && self.state.operations.get(&op).is_some_and(|it| it.ended.is_none()) {
+            return Err(Refusal::volume(volume, "its VM has not arrived yet; the old replica stays until then"));
+        }
+        // If the new replica is alone in the set, there is nothing left to compare it with.
+        let alone = volume.set.len() == 1 && volume.set.contains(&moving.to);
+        let report = match moving.kept {
+            Some(kept) => kept.report,
+            None if alone => crate::operation::CopyReport::default(),
+            None => {
+                let why = "its new replica has not been verified yet; the old one stays until then";
+                return Err(Refusal::volume(volume, why));
+            }
+        };
+        self.check_redundant(volume, moving.from)?;
+        let arrived = self.find_replica(volume, moving.to)?;
+        if let Some(reason) = &arrived.failed {
+            let why = format!("its new replica cannot be used: {reason}; the old one stays until that is fixed");
+            return Err(Refusal::volume(volume, why));
+        }
+        let (name, old) = (volume.name.clone(), self.state.replica_location(volume, moving.from));
+        let new = self.state.replica_location(volume, moving.to);
+
+        let volume = self.volume_mut(id)?;
+        volume.moving = None;
+        let version = volume.remove_replicas(|replica| replica == moving.from);
+        if !self.is_vm_migration(op) {
+            self.end_operation(op, OperationResult::VolumeMoved(report));
+        }
+        let text = format!("volume {name} is now in {new}; the replica in {old} was removed");
+        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Set(version))
+    }
+
+    /// Takes effect immediately: nothing has to stop first, and writes still in flight go to a replica that does not
+    /// count.
+    pub(super) fn cancel_storage_migration(&mut self, id: VolumeId, op: OpId) -> Result<Outcome, Refusal> {
+        let volume = self.volume(id)?;
+        let moving = find_migration(volume, op)?;
+        self.check_redundant(volume, moving.to)?;
+        let (name, new) = (volume.name.clone(), self.state.replica_location(volume, moving.to));
+
+        self.discard_new_replica(id, moving)?;
+        if let Some(operation) = self.state.operations.get_mut(&op) {
+            operation.cancel = true;
+        }
+        self.end_operation(op, OperationResult::Cancelled);
+        let text = format!("a user cancelled the migration of volume {name} to {new}; it stays where it was");
+        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Done)
+    }
+
+    /// Removes what the operation created.
+    fn discard_new_replica(&mut self, id: VolumeId, moving: StorageMigration) -> Result<(), Refusal> {
+        let volume = self.volume_mut(id)?;
+        volume.moving = None;
+        volume.remove_replicas(|replica| replica == moving.to);
+        Ok(())
+    }
+}
+
+/// The migration `op` of this volume, if it is in progress.
+fn find_migration(volume: &Volume, op: OpId) -> Result<StorageMigration, Refusal> {
+    let over = || Refusal::volume(volume, format!("operation {op} has ended, or is not a migration of this volume"));
+    volume.moving.filter(|moving| moving.op == op).ok_or_else(over)
+}

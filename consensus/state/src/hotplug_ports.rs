@@ -1,0 +1,87 @@
+//! The ports to which a VM's disks and NICs are attached, so that they can be hotplugged.
+//!
+//! A device keeps its port for as long as the VM has it: guests name NICs after their slot.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{MacAddr, VolumeId},
+    limits::{DISKS_MAX, NICS_MAX},
+    vm::{DiskRole, Nic, VmSpec},
+};
+
+/// The port number of each device, below [`DISKS_MAX`] or [`NICS_MAX`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HotplugPorts {
+    /// The port of each disk that the guest sees.
+    pub disks: BTreeMap<VolumeId, u8>,
+    /// The port of each NIC.
+    pub nics: BTreeMap<MacAddr, u8>,
+}
+
+impl VmSpec {
+    /// The same VM with ports.
+    #[must_use]
+    pub fn with_ports(self) -> Self {
+        Self { ports: Some(self.ports.clone().unwrap_or_default()), ..self }.assign_ports()
+    }
+
+    /// The same VM with a port for each device, if it has ports. Devices keep theirs; new ones get the lowest free
+    /// ones in their order.
+    #[must_use]
+    pub fn assign_ports(mut self) -> Self {
+        let disks = self.disks.iter().filter(|disk| disk.role == DiskRole::Data).map(|disk| disk.volume);
+        if let Some(ports) = &mut self.ports {
+            assign(&mut ports.disks, disks);
+            assign(&mut ports.nics, self.nics.iter().map(|nic| nic.mac));
+        }
+        self
+    }
+
+    /// The slot of each disk that the guest sees, below [`DISKS_MAX`]: its port, or its number on the root bus.
+    pub fn disk_slots(&self) -> impl Iterator<Item = (VolumeId, usize)> {
+        self.data_disks().enumerate().map(|(number, disk)| {
+            let port = self.ports.as_ref().and_then(|ports| ports.disks.get(&disk.volume));
+            (disk.volume, port.map_or(number, |port| usize::from(*port)))
+        })
+    }
+
+    /// The slot of each NIC, below [`NICS_MAX`]: its port, or its number on the root bus.
+    pub fn nic_slots(&self) -> impl Iterator<Item = (&Nic, usize)> {
+        self.nics.iter().enumerate().map(|(number, nic)| {
+            let port = self.ports.as_ref().and_then(|ports| ports.nics.get(&nic.mac));
+            (nic, port.map_or(number, |port| usize::from(*port)))
+        })
+    }
+
+    /// True if it has no ports, or exactly one for each device.
+    pub(crate) fn has_valid_ports(&self) -> bool {
+        let Some(ports) = &self.ports else { return true };
+        let disks: BTreeSet<VolumeId> = self.data_disks().map(|disk| disk.volume).collect();
+        let nics: BTreeSet<MacAddr> = self.nics.iter().map(|nic| nic.mac).collect();
+        ports.disks.keys().eq(&disks)
+            && ports.nics.keys().eq(&nics)
+            && are_distinct(ports.disks.values(), DISKS_MAX)
+            && are_distinct(ports.nics.values(), NICS_MAX)
+    }
+}
+
+fn assign<D: Ord + Copy>(ports: &mut BTreeMap<D, u8>, devices: impl Iterator<Item = D> + Clone) {
+    let has: BTreeSet<D> = devices.clone().collect();
+    ports.retain(|device, _| has.contains(device));
+    for device in devices {
+        if !ports.contains_key(&device) {
+            let taken: BTreeSet<u8> = ports.values().copied().collect();
+            // A specification with more devices than there are ports is refused as such.
+            let free = (0..=u8::MAX).find(|port| !taken.contains(port)).unwrap_or(u8::MAX);
+            ports.insert(device, free);
+        }
+    }
+}
+
+fn are_distinct<'a>(ports: impl Iterator<Item = &'a u8> + Clone, max: usize) -> bool {
+    let all: BTreeSet<&u8> = ports.clone().collect();
+    all.len() == ports.count() && all.iter().all(|port| usize::from(**port) < max)
+}

@@ -1,0 +1,82 @@
+//! Replaces IDs with names in messages. Many components know only IDs, such as `node-3`, but users know names.
+
+use alloc::string::String;
+
+use crate::{
+    ClusterState,
+    id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
+};
+
+/// Finds the name of the object with this number.
+type NameLookup = fn(&ClusterState, u64) -> Option<String>;
+
+/// The display prefix and lookup for each kind of ID.
+const KINDS: [(&str, NameLookup); 5] = [
+    ("node-", |state, id| state.name_of(NodeId(id)).map(String::from)),
+    ("vm-", |state, id| state.vms.get(&VmId(id)).map(|vm| vm.spec.name.clone())),
+    ("pool-", |state, id| state.pools.get(&PoolId(id)).map(|pool| state.pool_location(pool.id))),
+    ("volume-", |state, id| state.volumes.get(&VolumeId(id)).map(|volume| volume.name.clone())),
+    ("replica-", |state, id| {
+        let replica = state.volumes.values().find_map(|volume| volume.replicas.get(&ReplicaId(id)))?;
+        Some(state.pool_location(replica.pool))
+    }),
+];
+
+impl ClusterState {
+    /// `text` with its IDs replaced by names; a replica is named by its location. An ID is left if it is unknown, part
+    /// of a path or a longer word, or itself the name of an object.
+    #[must_use]
+    pub fn resolve_ids(&self, text: &str) -> String {
+        let (mut resolved, mut rest, mut within) = (String::new(), text, false);
+        while let Some(letter) = rest.chars().next() {
+            let found = if within { None } else { self.id_at(rest) };
+            let bytes = match found {
+                Some((bytes, name)) => {
+                    resolved.push_str(&name);
+                    bytes
+                }
+                None => {
+                    resolved.push(letter);
+                    letter.len_utf8()
+                }
+            };
+            within = letter.is_alphanumeric() || "-_./".contains(letter);
+            rest = &rest[bytes..];
+        }
+        resolved
+    }
+
+    /// The length of the id with which `text` begins, and the name of its object.
+    fn id_at(&self, text: &str) -> Option<(usize, String)> {
+        let (prefix, name) = KINDS.into_iter().find(|(prefix, _)| text.starts_with(*prefix))?;
+        let length = prefix.len() + digits(&text[prefix.len()..]);
+        let mut after = text[length..].chars();
+        let continues = match after.next() {
+            // The end of a sentence, or of a part of a longer name.
+            Some('.') => after.next().is_some_and(char::is_alphanumeric),
+            Some(letter) => letter.is_alphanumeric() || "-_".contains(letter),
+            None => false,
+        };
+        if continues || self.is_name_in_use(&text[..length]) {
+            return None;
+        }
+        let name = name(self, text[prefix.len()..length].parse().ok()?)?;
+        // The incarnation, as in `node-3/i7`, means nothing to users.
+        let incarnation = text[length..].strip_prefix("/i").map(digits).filter(|digits| *digits > 0);
+        Some((length + incarnation.map_or(0, |digits| "/i".len() + digits), name))
+    }
+
+    /// True if an object has this name.
+    fn is_name_in_use(&self, name: &str) -> bool {
+        self.nodes.values().any(|node| node.name == name)
+            || self.removed.values().any(|node| node.name == name)
+            || self.vms.values().any(|vm| vm.spec.name == name)
+            || self.pools.values().any(|pool| pool.name == name)
+            || self.volumes.values().any(|volume| volume.name == name)
+    }
+}
+
+/// The number of digits with which `text` begins.
+fn digits(text: &str) -> usize {
+    text.bytes().take_while(u8::is_ascii_digit).count()
+}

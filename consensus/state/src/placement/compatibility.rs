@@ -1,0 +1,93 @@
+//! Host compatibility for live migration and lockstep, according to the cluster state. None of these checks applies to
+//! a cold start.
+
+use alloc::{format, vec::Vec};
+
+use super::{PlacementBlocker, PlacementBlockerKind};
+use crate::{node::Node, vm::VmSpec};
+
+/// CPU models that pass the host CPU through. QEMU calls them not migration-safe.
+const PASSTHROUGH_CPUS: [&str; 2] = ["host", "max"];
+
+/// All differences between the two hosts that block a live migration of such a VM.
+#[must_use]
+pub fn live_blockers(spec: &VmSpec, from: &Node, to: &Node) -> Vec<PlacementBlocker> {
+    let found = [check_tracking(from), check_qemu(from, to), check_accelerator(from, to), check_tsc(from, to)];
+    let found = found.into_iter().chain([check_cpus(spec, from, to), check_firmware(spec, from, to)]);
+    found.flatten().collect()
+}
+
+fn check_tracking(from: &Node) -> Option<PlacementBlocker> {
+    let reason = &from.facts.tracking_refused;
+    (!reason.is_empty()).then(|| {
+        let message = format!("writes to its memory cannot be tracked on {}: {reason}", from.name);
+        PlacementBlocker { kind: PlacementBlockerKind::Tracking, message }
+    })
+}
+
+fn check_qemu(from: &Node, to: &Node) -> Option<PlacementBlocker> {
+    let (here, there) = (&from.facts.qemu, &to.facts.qemu);
+    let message = if there.is_empty() {
+        format!("{} has no QEMU", to.name)
+    } else if here != there {
+        format!("the QEMU builds differ: {here} on {}, {there} on {}", from.name, to.name)
+    } else {
+        return None;
+    };
+    Some(PlacementBlocker { kind: PlacementBlockerKind::Qemu, message })
+}
+
+fn check_accelerator(from: &Node, to: &Node) -> Option<PlacementBlocker> {
+    let (here, there) = (&from.facts.accelerator, &to.facts.accelerator);
+    (here != there).then(|| {
+        let message = format!("{} runs guests with {here}, {} with {there}", from.name, to.name);
+        PlacementBlocker { kind: PlacementBlockerKind::Cpu, message }
+    })
+}
+
+fn check_tsc(from: &Node, to: &Node) -> Option<PlacementBlocker> {
+    let (here, there) = (from.facts.tsc()?, to.facts.tsc()?);
+    (!there.supports(here.khz)).then(|| {
+        let message = format!(
+            "the guest's TSC runs at {} kHz, but that of {} runs at {} kHz, and its CPUs lack TSC scaling",
+            here.khz, to.name, there.khz
+        );
+        PlacementBlocker { kind: PlacementBlockerKind::Tsc, message }
+    })
+}
+
+/// Different CPUs. KVM exposes the host's vendor to a running guest, and vendors differ in system calls and
+/// vulnerabilities; some CPU models expose everything.
+fn check_cpus(spec: &VmSpec, from: &Node, to: &Node) -> Option<PlacementBlocker> {
+    let ((vendor, model), (other, other_model)) = (from.facts.cpu()?, to.facts.cpu()?);
+    let cpu = spec.cpu.split(',').next().unwrap_or_default();
+    let message = if vendor != other {
+        format!(
+            "the CPUs of {} are {vendor}, those of {} are {other}; the VM can only migrate while it is stopped",
+            from.name, to.name
+        )
+    } else if PASSTHROUGH_CPUS.contains(&cpu) && model != other_model {
+        format!(
+            "CPU model {cpu} passes through the CPUs of {}, and those of {} differ ({model} and {other_model}); give \
+             the VM another model (`pollux vm set {} --cpu x86-64-v3`)",
+            from.name, to.name, spec.name
+        )
+    } else {
+        return None;
+    };
+    Some(PlacementBlocker { kind: PlacementBlockerKind::Cpu, message })
+}
+
+/// Different UEFI firmware. A guest that boots by UEFI has the firmware in its memory, and gets it again from its host
+/// at each reset, so both hosts need the same build. The target itself reports a missing firmware.
+fn check_firmware(spec: &VmSpec, from: &Node, to: &Node) -> Option<PlacementBlocker> {
+    spec.firmware()?;
+    let (here, there) = (from.facts.firmware(spec.secure_boot)?, to.facts.firmware(spec.secure_boot)?);
+    (here != there).then(|| {
+        let message = format!(
+            "the UEFI firmware differs: build {here} on {}, {there} on {}; install the same version of the package ovmf",
+            from.name, to.name
+        );
+        PlacementBlocker { kind: PlacementBlockerKind::Firmware, message }
+    })
+}

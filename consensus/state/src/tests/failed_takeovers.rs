@@ -1,0 +1,157 @@
+//! Pending and failed takeovers: the secondary may be lost before the guest runs there.
+
+use alloc::string::ToString;
+
+use super::{
+    fixture::*,
+    pairs::{SECOND_RUN, begin_pair, protected},
+};
+use crate::{
+    Command, Outcome, Refusal, VmCommand,
+    failover::RestartTiming,
+    id::{Generation, Incarnation, MacAddr, NodeId, OpId},
+    level::{FAILED_TAKEOVERS_SINCE, LEVEL},
+    limits::TAKEOVER_MS_MAX,
+    node::HostInfo,
+    vm::{Device, LockstepPolicy, Nic, PendingTakeover, Phase, Protection},
+};
+
+const THIRD_RUN: Incarnation = Incarnation(3);
+
+fn resume(expect: u64, incarnation: Incarnation) -> Command {
+    VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation }.into()
+}
+
+fn leased(expect: u64, incarnation: Incarnation) -> Command {
+    VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
+}
+
+fn restart_daemon(cluster: &mut StateFixture, node: NodeId) {
+    cluster.accept(node, start_with(node, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
+}
+
+/// n2 has taken web over from n1, at generation 3, and has yet to let it run.
+pub(super) fn taken_over() -> (StateFixture, OpId) {
+    let (mut cluster, op) = protected();
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    assert_eq!(cluster.web().taken, Some(PendingTakeover { op, from: daemon(N1, 2), in_vain: false }));
+    (cluster, op)
+}
+
+/// The same, and n2's daemon exited before the guest ran.
+fn failed_takeover() -> (StateFixture, OpId) {
+    let (mut cluster, op) = taken_over();
+    restart_daemon(&mut cluster, N2);
+    assert_eq!(cluster.accept(N2, give_back(op, 3)), Outcome::Owned(Generation(3)));
+    (cluster, op)
+}
+
+#[test]
+fn former_primary_resumes_after_failed_takeover() {
+    let (mut cluster, op) = taken_over();
+    let refusal = cluster.refuse(N1, resume(3, SECOND_RUN));
+    assert!(matches!(refusal, Refusal::NotYours { .. }), "it may run at n2: {refusal}");
+
+    restart_daemon(&mut cluster, N2);
+    for non_owner in [N1, N3] {
+        assert!(matches!(cluster.refuse(non_owner, give_back(op, 3)), Refusal::NotYours { .. }));
+    }
+    cluster.accept(N2, give_back(op, 3));
+    assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))), "n2 boots it if n1 has no copy");
+    assert!(cluster.last_event().starts_with("n2 failed to take over VM web, and n1 may resume it: "));
+    cluster.refuse(N2, give_back(op, 3));
+    cluster.refuse(N3, resume(3, SECOND_RUN));
+
+    assert_eq!(cluster.accept(N1, resume(3, SECOND_RUN)), Outcome::Owned(Generation(4)));
+    assert_eq!((cluster.web_state(), cluster.web().home), ((Generation(4), running(daemon(N1, 2))), N1));
+    assert_eq!(cluster.last_event(), "VM web resumes from its paused state on n1");
+    assert!(matches!(cluster.refuse(N2, claim(3, THIRD_RUN)), Refusal::Generation { .. }), "never both");
+    cluster.accept(N1, leased(4, SECOND_RUN));
+    assert_eq!(cluster.web().taken, None);
+}
+
+#[test]
+fn next_incarnation_completes_an_interrupted_resume() {
+    let (mut cluster, _) = failed_takeover();
+    cluster.accept(N1, resume(3, SECOND_RUN));
+    restart_daemon(&mut cluster, N1);
+    assert!(cluster.web().taken.is_some(), "by this the next one knows that nobody else had the guest");
+    assert_eq!(cluster.accept(N1, resume(4, THIRD_RUN)), Outcome::Owned(Generation(5)));
+}
+
+#[test]
+fn guest_that_ran_on_secondary_is_not_handed_back() {
+    let (mut cluster, op) = taken_over();
+    cluster.refuse(N1, leased(3, SECOND_RUN));
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    assert_eq!((cluster.web().taken, cluster.web().leased), (None, true));
+    restart_daemon(&mut cluster, N2);
+    assert!(matches!(cluster.refuse(N2, give_back(op, 3)), Refusal::WrongPhase { .. }));
+    assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::NotYours { .. }));
+}
+
+/// Its host failed permanently just after the takeover, so it is unknown whether the guest ran there.
+#[test]
+fn vm_restarts_if_new_owner_never_reports() {
+    let (mut cluster, _) = taken_over();
+    assert_eq!(cluster.web().lost_after_ms(), TAKEOVER_MS_MAX, "it may return and report a failed takeover");
+    let restart =
+        VmCommand::Restart { vm: WEB, expect: Generation(3), to: N3, term: 0, silence: RestartTiming::default() };
+    assert_eq!(cluster.accept(N3, restart.into()), Outcome::Owned(Generation(4)));
+    assert_eq!((cluster.web().taken, cluster.web().home), (None, N3));
+    assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::Generation { .. }));
+
+    let (mut cluster, _) = taken_over();
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    assert!(cluster.web().lost_after_ms() < TAKEOVER_MS_MAX);
+}
+
+#[test]
+fn vm_boots_if_former_primary_lost_its_copy() {
+    let (mut cluster, _) = failed_takeover();
+    cluster.refuse(N2, leased(3, THIRD_RUN));
+    cluster.accept(N2, claim(3, THIRD_RUN));
+    assert_eq!((cluster.web().taken, cluster.web_state()), (None, (Generation(4), running(daemon(N2, 3)))));
+    assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::Generation { .. }));
+}
+
+#[test]
+fn pending_takeover_blocks_pairing_and_migration() {
+    let (mut cluster, _) = taken_over();
+    let refusal = cluster.refuse(N3, begin_pair(3, N3));
+    assert!(refusal.to_string().contains("not yet confirmed that it runs"), "{refusal}");
+    let Outcome::Accepted(op) = cluster.accept(N1, begin_migration(3, N3)) else { panic!("accepted") };
+    assert_eq!(cluster.last_event(), "the migration of VM web from n2 to n3 is waiting for its takeover to finish");
+    assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))));
+
+    // Also if nobody wants it protected any more.
+    cluster.accept(
+        N3,
+        VmCommand::Protect { vm: WEB, protection: Protection::None, terms: LockstepPolicy::default() }.into(),
+    );
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    assert!(!cluster.web().leased);
+    assert_eq!(cluster.web().phase, Phase::Moving { op, from: daemon(N2, 2), to: daemon(N3, 2) });
+}
+
+#[test]
+fn pending_takeover_blocks_node_removal_and_hotplug() {
+    let (mut cluster, _) = taken_over();
+    let remove = Command::RemoveNode { node: N1, after: SECOND_RUN, heir: N3, lost: false };
+    let refusal = cluster.refuse(N3, remove);
+    assert!(refusal.to_string().contains("was just taken over from it"), "{refusal}");
+
+    let device = Device::Nic(Nic::new(MacAddr([2, 0, 0, 0, 0, 9]), "lan1".to_string(), 1500));
+    let plug = VmCommand::Plug { vm: WEB, expect: Generation(3), incarnation: SECOND_RUN, device };
+    let refusal = cluster.refuse(N2, plug.into());
+    assert!(refusal.to_string().contains("has just taken over"), "the copy would lack it: {refusal}");
+}
+
+#[test]
+fn older_level_records_no_pending_takeover() {
+    let (mut cluster, op) = protected();
+    cluster.state.level = FAILED_TAKEOVERS_SINCE - 1;
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    assert_eq!(cluster.web().taken, None);
+    cluster.accept(N3, begin_pair(3, N3));
+}

@@ -1,0 +1,555 @@
+//! Test fixture: a three-node cluster state, and builders for commands.
+
+use alloc::{
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::net::SocketAddr;
+
+use crate::{
+    AppliedEntry, ApplyRules, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, UnixMs, VmCommand,
+    VolumeCommand,
+    chaos::FaultKind,
+    command::DigestComparison,
+    failover::OutageBreakdown,
+    id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
+    invariant,
+    level::LEVEL,
+    node::HostInfo,
+    operation::{AccompanyingVolume, CopyReport, MigrationOptions, MigrationReport, OperationResult, PauseBreakdown},
+    vm::{DesiredState, Disk, Nic, Phase, Priority, StopCause, Vm, VmSpec, Watchdog},
+    volume::{HoldPurpose, Volume},
+};
+
+pub(super) const N1: NodeId = NodeId(1);
+pub(super) const N2: NodeId = NodeId(2);
+pub(super) const N3: NodeId = NodeId(3);
+/// The VM of most tests.
+pub(super) const WEB: VmId = VmId(1);
+/// The volume of most tests.
+pub(super) const DATA: VolumeId = VolumeId(1);
+/// `n1:fast`, `n2:fast`, `n3:fast` and `n1:slow`.
+pub(super) const P1: PoolId = PoolId(1);
+pub(super) const P2: PoolId = PoolId(2);
+pub(super) const P3: PoolId = PoolId(3);
+pub(super) const SLOW: PoolId = PoolId(4);
+/// The replicas of `data` in `n1:fast` and `n2:fast`, and the one that is added first.
+pub(super) const R1: ReplicaId = ReplicaId(1);
+pub(super) const R2: ReplicaId = ReplicaId(2);
+pub(super) const R3: ReplicaId = ReplicaId(3);
+/// The usual size of a volume, in bytes.
+pub(super) const GIB: u64 = 1 << 30;
+pub(super) const FIRST_RUN: Incarnation = Incarnation(1);
+/// The time at which each test begins.
+pub(super) const NOON: UnixMs = 1_800_000_000_000;
+
+#[derive(Clone)]
+pub(super) struct StateFixture {
+    pub(super) state: ClusterState,
+    pub(super) rules: ApplyRules,
+    pub(super) now: UnixMs,
+    index: u64,
+    proposals: u64,
+}
+
+impl StateFixture {
+    pub(super) fn empty() -> Self {
+        Self { state: ClusterState::default(), rules: ApplyRules::default(), now: NOON, index: 0, proposals: 0 }
+    }
+
+    /// n1, n2 and n3, each in its first incarnation.
+    pub(super) fn three_nodes() -> Self {
+        let mut cluster = Self::empty();
+        cluster.accept(N1, bootstrap());
+        for node in [N2, N3] {
+            cluster.accept(N1, token(node, NOON + 1_000));
+            cluster.accept(N1, join(node));
+        }
+        for node in [N1, N2, N3] {
+            cluster.restart(node);
+        }
+        cluster
+    }
+
+    /// Three nodes and the VM `web`, wanted running on n1, never started yet.
+    pub(super) fn with_web() -> Self {
+        let mut cluster = Self::three_nodes();
+        cluster.accept(N1, create("web", N1, DesiredState::Running));
+        cluster
+    }
+
+    /// `web` runs on n1 at generation 1.
+    pub(super) fn with_web_running() -> Self {
+        let mut cluster = Self::with_web();
+        cluster.accept(N1, claim(0, FIRST_RUN));
+        cluster
+    }
+
+    /// `web` is migrating from n1 to n2, still at generation 1.
+    pub(super) fn with_web_migrating() -> (Self, OpId) {
+        let mut cluster = Self::with_web_running();
+        let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else {
+            panic!("a migration has an operation")
+        };
+        (cluster, op)
+    }
+
+    /// `web` switched over from n1 to n2, at generation 2.
+    pub(super) fn with_web_arriving() -> (Self, OpId) {
+        let (mut cluster, op) = Self::with_web_migrating();
+        cluster.accept(N2, switchover(op, 1, FIRST_RUN));
+        (cluster, op)
+    }
+
+    /// Three nodes with pools, and the volume `data`, just created in `n1:fast` and `n2:fast`.
+    pub(super) fn with_new_data() -> Self {
+        let mut cluster = Self::three_nodes();
+        for (node, name) in [(N1, "fast"), (N2, "fast"), (N3, "fast"), (N1, "slow")] {
+            cluster.accept(node, add_pool(name));
+        }
+        cluster.accept(N3, create_volume("data", &[P1, P2]));
+        cluster
+    }
+
+    /// The same, with both replicas created.
+    pub(super) fn with_data() -> Self {
+        let mut cluster = Self::with_new_data();
+        cluster.accept(N1, replica_created(R1));
+        cluster.accept(N2, replica_created(R2));
+        cluster
+    }
+
+    /// The same, and the stopped VM `web` has it. The volume is at generation 1.
+    pub(super) fn with_web_on_data() -> Self {
+        let mut cluster = Self::with_data();
+        let stopped = DesiredState::Stopped { force: false };
+        let spec = VmSpec { disks: vec![Disk::data(DATA)], ..spec("web") };
+        cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: stopped });
+        cluster
+    }
+
+    /// The same, and `web` runs on n1. The volume is at generation 2.
+    pub(super) fn with_web_writing() -> Self {
+        let mut cluster = Self::with_web_on_data();
+        cluster.accept(N1, set_desired(DesiredState::Running));
+        cluster.accept(N1, claim(0, FIRST_RUN));
+        cluster
+    }
+
+    /// The same, and `data` is migrating from `n1:fast` to `n3:fast`, where the new replica was just created.
+    pub(super) fn with_data_migrating() -> (Self, OpId) {
+        let mut cluster = Self::with_web_writing();
+        let Outcome::Accepted(op) = cluster.accept(N2, migrate_data(P3, 1)) else {
+            panic!("a migration has an operation")
+        };
+        cluster.accept(N3, replica_created(R3));
+        (cluster, op)
+    }
+
+    pub(super) fn data(&self) -> &Volume {
+        &self.state.volumes[&DATA]
+    }
+
+    /// Generation, version and set of `data`.
+    pub(super) fn set(&self) -> (u64, u64, Vec<ReplicaId>) {
+        let data = self.data();
+        (data.generation.0, data.version, data.set.iter().copied().collect())
+    }
+
+    pub(super) fn writer(&self) -> Option<Owner> {
+        self.state.writer(self.data())
+    }
+
+    /// A new proposal, so a new id.
+    pub(super) fn proposal(&mut self, by: NodeId, command: Command) -> Proposal {
+        self.proposals += 1;
+        Proposal { user: None, id: op_id(self.proposals), by, at: self.now, command }
+    }
+
+    /// Applies the next log entry and checks all invariants.
+    pub(super) fn apply(&mut self, proposal: &Proposal) -> AppliedEntry {
+        self.index += 1;
+        let before = self.state.clone();
+        let applied = self.state.apply_with(&self.rules, self.index, proposal);
+        if self.rules == ApplyRules::default() {
+            let first = before.outcomes.get(&proposal.id).map_or(self.index, |applied| applied.index);
+            assert_eq!(applied.index, first, "an outcome has the index of its first application");
+            invariant::check(&before, &self.state, proposal, &applied.outcome).expect("the step is allowed");
+            self.state.check().expect("the state is sound");
+        }
+        applied
+    }
+
+    pub(super) fn propose(&mut self, by: NodeId, command: Command) -> Outcome {
+        let proposal = self.proposal(by, command);
+        self.apply(&proposal).outcome
+    }
+
+    #[track_caller]
+    pub(super) fn accept(&mut self, by: NodeId, command: Command) -> Outcome {
+        let outcome = self.propose(by, command.clone());
+        if let Outcome::Refused(refusal) = &outcome {
+            panic!("{command:?} was refused: {refusal}");
+        }
+        outcome
+    }
+
+    #[track_caller]
+    pub(super) fn refuse(&mut self, by: NodeId, command: Command) -> Refusal {
+        let outcome = self.propose(by, command.clone());
+        let Outcome::Refused(refusal) = outcome else { panic!("{command:?} was accepted: {outcome:?}") };
+        refusal
+    }
+
+    /// Starts the node's daemon, and returns its new incarnation.
+    pub(super) fn restart(&mut self, node: NodeId) -> Incarnation {
+        let after = self.state.nodes[&node].incarnation;
+        let outcome = self.accept(node, start_incarnation(node, after));
+        let Outcome::Incarnation(incarnation) = outcome else {
+            panic!("a starting daemon gets an incarnation: {outcome:?}")
+        };
+        incarnation
+    }
+
+    pub(super) fn web(&self) -> &Vm {
+        &self.state.vms[&WEB]
+    }
+
+    /// Generation and phase of `web`.
+    pub(super) fn web_state(&self) -> (Generation, Phase) {
+        (self.web().generation, self.web().phase.clone())
+    }
+
+    pub(super) fn result(&self, op: OpId) -> Option<&OperationResult> {
+        self.state.operations[&op].ended.as_ref().map(|(_, result)| result)
+    }
+
+    pub(super) fn last_event(&self) -> &str {
+        self.state.events.back().map_or("", |event| &event.text)
+    }
+}
+
+/// `op` failed, and its reason names all of `words`.
+#[track_caller]
+pub(super) fn assert_failed(cluster: &StateFixture, op: OpId, words: &[&str]) {
+    match cluster.result(op) {
+        Some(OperationResult::Failed { reason }) => {
+            assert!(words.iter().all(|word| reason.contains(word)), "{reason:?} names {words:?}");
+        }
+        other => panic!("the operation failed, not {other:?}"),
+    }
+}
+
+pub(super) fn op_id(number: u64) -> OpId {
+    let mut bytes = [0; 16];
+    bytes[8..].copy_from_slice(&number.to_be_bytes());
+    OpId(bytes)
+}
+
+/// The given incarnation of `node`.
+pub(super) fn daemon(node: NodeId, incarnation: u64) -> Owner {
+    Owner { node, incarnation: Incarnation(incarnation) }
+}
+
+pub(super) fn running(owner: Owner) -> Phase {
+    Phase::Running { owner }
+}
+
+pub(super) fn stopped(cause: StopCause) -> Phase {
+    Phase::Stopped { cause }
+}
+
+pub(super) fn name(node: NodeId) -> String {
+    format!("n{}", node.0)
+}
+
+pub(super) fn address(node: NodeId) -> SocketAddr {
+    let host = u8::try_from(node.0 % 250).expect("it is below 250") + 1;
+    let port = u16::try_from(7000 + node.0).expect("tests have few nodes");
+    SocketAddr::from(([192, 0, 2, host], port))
+}
+
+/// Bytes unique to a node, used as its key and as the hash of its token's secret.
+pub(super) fn bytes(node: NodeId) -> [u8; 32] {
+    let mut bytes = [7; 32];
+    bytes[..8].copy_from_slice(&node.0.to_be_bytes());
+    bytes
+}
+
+pub(super) fn spec(name: &str) -> VmSpec {
+    let serial = name.bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(u32::from(byte)));
+    let [a, b, c, d] = serial.to_be_bytes();
+    VmSpec {
+        name: name.to_string(),
+        memory_mib: 512,
+        vcpus: 2,
+        kernel: "/srv/guest/vmlinuz".to_string(),
+        initrd: "/srv/guest/initrd".to_string(),
+        append: "console=ttyS0".to_string(),
+        nics: vec![Nic::new(MacAddr([0x52, 0x54, a, b, c, d]), "lan0".to_string(), 1500)],
+        machine: "pc-q35-7.2".to_string(),
+        cpu: "qemu64,+ssse3".to_string(),
+        autostart: true,
+        disks: Vec::new(),
+        guest_agent: false,
+        ports: None,
+        uuid: None,
+        watchdog: Watchdog::None,
+        screen: false,
+        secure_boot: false,
+        windows: false,
+        priority: Priority::Normal,
+    }
+}
+
+pub(super) fn bootstrap() -> Command {
+    Command::Found { cluster: ClusterId([0xc0; 16]), name: name(N1), address: address(N1), key: bytes(N1) }
+}
+
+pub(super) fn token(node: NodeId, expires: UnixMs) -> Command {
+    Command::AddToken { secret_hash: bytes(node), node_name: name(node), expires, witness: false }
+}
+
+pub(super) fn witness_token(node: NodeId, expires: UnixMs) -> Command {
+    Command::AddToken { secret_hash: bytes(node), node_name: name(node), expires, witness: true }
+}
+
+pub(super) fn join(node: NodeId) -> Command {
+    Command::Join { secret_hash: bytes(node), name: name(node), address: address(node), key: bytes(node) }
+}
+
+pub(super) fn start_incarnation(node: NodeId, after: Incarnation) -> Command {
+    let facts = HostInfo { qemu: "QEMU emulator version 10.0.2".to_string(), ..HostInfo::default() };
+    start_with(node, after, facts)
+}
+
+pub(super) fn start_with(node: NodeId, after: Incarnation, facts: HostInfo) -> Command {
+    Command::StartIncarnation { after, address: address(node), facts }
+}
+
+pub(super) fn create(name: &str, home: NodeId, desired: DesiredState) -> Command {
+    Command::CreateVm { spec: spec(name), home, desired }
+}
+
+pub(super) fn set_desired(desired: DesiredState) -> Command {
+    Command::Vm(VmCommand::SetDesired { vm: WEB, desired, home: None })
+}
+
+pub(super) fn claim(expect: u64, incarnation: Incarnation) -> Command {
+    Command::Vm(VmCommand::Claim { vm: WEB, expect: Generation(expect), incarnation })
+}
+
+pub(super) fn release(expect: u64, incarnation: Incarnation, cause: StopCause) -> Command {
+    Command::Vm(VmCommand::Release { vm: WEB, expect: Generation(expect), incarnation, cause })
+}
+
+pub(super) fn begin_migration(expect: u64, to: NodeId) -> Command {
+    Command::Vm(VmCommand::BeginMove {
+        vm: WEB,
+        expect: Generation(expect),
+        to,
+        wishes: migration_options(300),
+        along: vec![],
+    })
+}
+
+/// Migrates `web` to n3, and `data` with it: from the replica `from` to `n3:fast`.
+pub(super) fn migrate_with_data(expect: u64, from: ReplicaId, version: u64) -> Command {
+    let along = vec![AccompanyingVolume { volume: DATA, from, pool: P3, version }];
+    Command::Vm(VmCommand::BeginMove {
+        vm: WEB,
+        expect: Generation(expect),
+        to: N3,
+        wishes: migration_options(300),
+        along,
+    })
+}
+
+/// Options with only a blackout limit, in milliseconds.
+pub(super) fn migration_options(blackout_ms_max: u32) -> MigrationOptions {
+    MigrationOptions { blackout_ms_max, bandwidth: None, throttle: false, warm: false }
+}
+
+pub(super) fn switchover(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
+    Command::Vm(VmCommand::Switchover { vm: WEB, op, expect: Generation(expect), incarnation })
+}
+
+pub(super) fn arrived(op: OpId, expect: u64) -> Command {
+    Command::Vm(VmCommand::Arrived { vm: WEB, op, expect: Generation(expect), report: report() })
+}
+
+pub(super) fn report() -> MigrationReport {
+    let parts = PauseBreakdown {
+        stop_us: 1_200,
+        pages_us: 4_000,
+        save_us: 9_000,
+        commit_us: 4_000,
+        load_us: 11_000,
+        resume_us: 2_500,
+    };
+    MigrationReport {
+        rounds: 4,
+        wire_bytes: 90_000_000,
+        pages: 131_072,
+        zero_pages: 90_000,
+        pause_ms: 35,
+        total_ms: 2_100,
+        parts,
+        throttle_percent: 20,
+        silence_ms: None,
+    }
+}
+
+pub(super) fn outage_parts() -> OutageBreakdown {
+    OutageBreakdown { noticed_ms: Some(400), decided_ms: 679, started_ms: 5, heard_ms: Some(174) }
+}
+
+pub(super) fn give_back(op: OpId, expect: u64) -> Command {
+    Command::Vm(VmCommand::GiveBack {
+        vm: WEB,
+        op,
+        expect: Generation(expect),
+        reason: "QEMU refused the device state".to_string(),
+    })
+}
+
+pub(super) fn abort_migration(op: OpId, expect: u64) -> Command {
+    Command::Vm(VmCommand::AbortMove { vm: WEB, op, expect: Generation(expect), reason: "the link broke".to_string() })
+}
+
+pub(super) fn release_lost(expect: u64) -> Command {
+    Command::Vm(VmCommand::ReleaseLost { vm: WEB, expect: Generation(expect), operator: "carol".to_string() })
+}
+
+/// Removes `node`, expected in its first incarnation, and rehomes its stopped VMs to n1.
+pub(super) fn remove(node: NodeId) -> Command {
+    Command::RemoveNode { node, after: FIRST_RUN, heir: N1, lost: false }
+}
+
+pub(super) fn add_pool(name: &str) -> Command {
+    Command::AddPool { name: name.to_string(), path: format!("/srv/{name}") }
+}
+
+pub(super) fn create_volume(name: &str, pools: &[PoolId]) -> Command {
+    Command::CreateVolume { name: name.to_string(), size: 10 * GIB, pools: pools.to_vec() }
+}
+
+pub(super) fn replica_created(replica: ReplicaId) -> Command {
+    Command::Volume(VolumeCommand::ReplicaMade { volume: DATA, replica })
+}
+
+pub(super) fn failed(replica: ReplicaId, reason: &str) -> Command {
+    Command::Volume(VolumeCommand::ReplicaFailed { volume: DATA, replica, reason: reason.to_string() })
+}
+
+pub(super) fn leave(replica: ReplicaId, generation: u64, version: u64) -> Command {
+    let why = "it does not answer".to_string();
+    Command::Volume(VolumeCommand::LeaveSet { volume: DATA, replica, generation: Generation(generation), version, why })
+}
+
+pub(super) fn join_set(replica: ReplicaId, generation: u64, version: u64) -> Command {
+    Command::Volume(VolumeCommand::JoinSet { volume: DATA, replica, generation: Generation(generation), version })
+}
+
+pub(super) fn attach(expect: u64) -> Command {
+    Command::Volume(VolumeCommand::AttachVolume { vm: WEB, volume: DATA, expect: Generation(expect), boot: false })
+}
+
+pub(super) fn detach(expect: u64) -> Command {
+    Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect: Generation(expect) })
+}
+
+pub(super) fn hold(expect: u64, incarnation: u64, purpose: HoldPurpose) -> Command {
+    let incarnation = Incarnation(incarnation);
+    Command::Volume(VolumeCommand::HoldVolume { volume: DATA, expect: Generation(expect), incarnation, purpose })
+}
+
+pub(super) fn drop_hold(expect: u64) -> Command {
+    Command::Volume(VolumeCommand::DropVolume { volume: DATA, expect: Generation(expect), done: true })
+}
+
+/// Migrates the replica in `n1:fast` to `pool`, retaining the old one for ten minutes.
+pub(super) fn migrate_data(pool: PoolId, version: u64) -> Command {
+    Command::Volume(VolumeCommand::BeginVolumeMove {
+        volume: DATA,
+        from: R1,
+        pool,
+        keep_ms: 600_000,
+        version,
+        bandwidth: None,
+    })
+}
+
+pub(super) fn copy_report() -> CopyReport {
+    CopyReport { copied_bytes: 3 * GIB, copy_ms: 40_000, compare_ms: 9_000 }
+}
+
+pub(super) fn equal(op: OpId, generation: u64, version: u64) -> Command {
+    let comparison = DigestComparison::Equal(copy_report());
+    Command::Volume(VolumeCommand::Compared {
+        volume: DATA,
+        op,
+        generation: Generation(generation),
+        version,
+        comparison,
+    })
+}
+
+pub(super) fn different(op: OpId, generation: u64, version: u64) -> Command {
+    let comparison = DigestComparison::Different("4 KiB at 12345".to_string());
+    Command::Volume(VolumeCommand::Compared {
+        volume: DATA,
+        op,
+        generation: Generation(generation),
+        version,
+        comparison,
+    })
+}
+
+pub(super) fn end_migration(op: OpId, version: u64) -> Command {
+    Command::Volume(VolumeCommand::EndVolumeMove { volume: DATA, op, version })
+}
+
+pub(super) fn take_back(expect: u64) -> Command {
+    Command::Vm(VmCommand::TakeBack { vm: WEB, expect: Generation(expect), operator: "carol".to_string() })
+}
+
+pub(super) fn take_over(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
+    let (expect, reason) = (Generation(expect), "no answer".to_string());
+    VmCommand::TakeOver { vm: WEB, op, expect, incarnation, reason }.into()
+}
+
+pub(super) fn end_pair(op: OpId, expect: u64) -> Command {
+    VmCommand::EndPair { vm: WEB, op, expect: Generation(expect), reason: "no answer".to_string() }.into()
+}
+
+/// Ada allows `count` faults of these kinds on these nodes, for the first hour of the test.
+pub(super) fn allow_faults<const N: usize, const K: usize>(
+    nodes: [NodeId; N],
+    kinds: [FaultKind; K],
+    count: u32,
+) -> Command {
+    let (until, operator) = (NOON + 3_600_000, "ada".to_string());
+    ChaosCommand::AllowFaults { until, nodes: nodes.into(), kinds: kinds.into(), count, operator }.into()
+}
+
+/// For a minute.
+pub(super) fn begin_fault(permission: OpId, kind: FaultKind) -> Command {
+    ChaosCommand::BeginFault { permission, kind, ms: 60_000, vm: None }.into()
+}
+
+/// Ends a successfully injected fault.
+pub(super) fn end_fault(fault: OpId) -> ChaosCommand {
+    ChaosCommand::EndFault { fault, failure: String::new() }
+}
+
+/// Upgrades all nodes to the current level.
+pub(super) fn upgraded(mut cluster: StateFixture) -> StateFixture {
+    for node in cluster.state.nodes.values_mut() {
+        node.facts = node.facts.clone().with_level(LEVEL);
+    }
+    cluster.state.level = LEVEL;
+    cluster
+}

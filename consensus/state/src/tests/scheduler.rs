@@ -1,0 +1,261 @@
+//! The scheduler: no node is overcommitted, and affinity rules hold.
+
+use alloc::{
+    collections::BTreeSet,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+
+use proptest::prelude::*;
+
+use super::fixture::*;
+use crate::{
+    ClusterState,
+    id::{Incarnation, MacAddr, NodeId, VmId},
+    node::{Drain, DrainSpec, HostInfo},
+    placement::{Scheduler, live_blockers},
+    vm::{AffinityRules, DesiredState, Nic, Phase, Priority, Protection, Vm},
+};
+
+/// A cluster with one node for each memory size, in GiB.
+fn hosts(cluster: &StateFixture, sizes: &[u64]) -> ClusterState {
+    let mut state = cluster.state.clone();
+    let one = state.nodes[&N1].clone();
+    state.nodes.clear();
+    for (at, gib) in sizes.iter().enumerate() {
+        let id = NodeId(at as u64 + 1);
+        let facts = HostInfo { memory_mib: gib * 1024, qemu: "10".to_string(), ..HostInfo::default() };
+        let mut node = one.clone();
+        (node.id, node.name, node.incarnation, node.facts) = (id, name(id), Incarnation(1), facts);
+        state.nodes.insert(id, node);
+    }
+    state.vms.clear();
+    state
+}
+
+/// Adds a VM that runs on the given node.
+fn add_running_vm(state: &mut ClusterState, like: &Vm, (id, node, mib): (u64, u64, u64)) {
+    let mut vm = like.clone();
+    (vm.id, vm.home, vm.spec.memory_mib, vm.protection) = (VmId(id), NodeId(node), mib, Protection::Restart);
+    (vm.phase, vm.desired) = (Phase::Running { owner: daemon(NodeId(node), 1) }, DesiredState::Running);
+    vm.spec.name = alloc::format!("vm{id}");
+    state.vms.insert(vm.id, vm);
+}
+
+fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
+    let scheduler = Scheduler::new(state, BTreeSet::new());
+    let blockers = scheduler.blockers((&state.vms[&VmId(vm)]).into(), &state.nodes[&NodeId(node)]);
+    blockers.into_iter().map(|blocker| blocker.kind.into()).collect()
+}
+
+#[test]
+fn affinity_and_host_blockers_are_reported() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 8]);
+    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    add_running_vm(&mut state, cluster.web(), (2, 2, 1024));
+    assert_eq!(reasons(&state, 1, 3), Vec::<&str>::new());
+
+    state.vms.get_mut(&VmId(2)).expect("vm2").placement.apart_from = [VmId(1)].into();
+    assert_eq!(reasons(&state, 1, 2), ["apart"], "the rule is symmetric");
+    state.vms.get_mut(&VmId(2)).expect("vm2").placement = AffinityRules::default();
+    state.vms.get_mut(&VmId(1)).expect("vm1").placement = AffinityRules {
+        labels: ["ssd".to_string()].into(),
+        together_with: [VmId(2)].into(),
+        ..AffinityRules::default()
+    };
+    assert_eq!(reasons(&state, 1, 3), ["label", "together"]);
+    state.nodes.get_mut(&N2).expect("n2").labels = ["ssd".to_string()].into();
+    assert_eq!(reasons(&state, 1, 2), Vec::<&str>::new());
+
+    let wish = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
+    state.nodes.get_mut(&N2).expect("n2").drain = Some(Drain { op: op_id(1), since: NOON, wish });
+    state.nodes.get_mut(&N2).expect("n2").facts.qemu = String::new();
+    assert_eq!(reasons(&state, 1, 2), ["drain", "qemu"]);
+}
+
+#[test]
+fn host_with_missing_capability_ranks_last() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 8]);
+    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    let nic = Nic::new(MacAddr([2; 6]), "br9".to_string(), 9_000);
+    state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics = vec![nic];
+    let best =
+        |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
+    assert_eq!(best(&state), [N2, N3], "nobody has that bridge");
+    for (node, mtu) in [(N2, 1_500), (N3, 9_000)] {
+        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
+        facts.bridges = vec!["br9".to_string()];
+        *facts = facts.clone().with_mtus([("br0", 1_500), ("br9", mtu)]);
+    }
+    assert_eq!(best(&state), [N3, N2]);
+
+    // Both are suitable now; the one with the higher CPU allocation ranks second.
+    state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics.clear();
+    add_running_vm(&mut state, cluster.web(), (3, 3, 256));
+    add_running_vm(&mut state, cluster.web(), (2, 2, 1024));
+    assert_eq!(best(&state), [N3, N2], "by memory");
+    state.vms.get_mut(&VmId(3)).expect("vm3").spec.vcpus = 16;
+    for node in [N2, N3] {
+        state.nodes.get_mut(&node).expect("a node").facts.processors = 8;
+    }
+    assert_eq!(best(&state), [N2, N3]);
+}
+
+#[test]
+fn insufficient_failover_capacity_is_reported() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 8]);
+    for (id, node, mib) in [(1, 1, 5_000), (2, 2, 5_000), (3, 3, 5_000)] {
+        add_running_vm(&mut state, cluster.web(), (id, node, mib));
+    }
+    let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(N1);
+    assert!(loss.moved.is_empty() && loss.down[0].0 == VmId(1), "{loss:?}");
+    assert!(loss.down[0].1.contains("MiB of unallocated memory"), "{loss:?}");
+
+    state.vms.get_mut(&VmId(3)).expect("vm3").spec.memory_mib = 1_000;
+    let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(N1);
+    assert_eq!((loss.moved.len(), loss.moved[0].to, loss.down.len()), (1, N3, 0));
+}
+
+#[test]
+fn vms_are_placed_by_priority_then_size() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 2]);
+    add_running_vm(&mut state, cluster.web(), (4, 2, 6_000));
+    for (id, mib) in [(1, 900), (2, 1_000), (3, 800)] {
+        add_running_vm(&mut state, cluster.web(), (id, 1, mib));
+    }
+    let survivors = |state: &ClusterState| -> Vec<u64> {
+        let loss = Scheduler::new(state, BTreeSet::new()).plan_failover(N1);
+        loss.moved.iter().map(|step| step.vm.0).collect()
+    };
+    assert_eq!(survivors(&state), [2, 1], "there is room for one on each of the others");
+    state.vms.get_mut(&VmId(3)).expect("vm3").spec.priority = Priority::High;
+    state.vms.get_mut(&VmId(2)).expect("vm2").spec.priority = Priority::Low;
+    assert_eq!(survivors(&state), [3, 1]);
+}
+
+#[test]
+fn balanced_cluster_needs_no_migrations() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[16, 16, 16]);
+    for id in 1..=6 {
+        add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
+    }
+    let steps = Scheduler::new(&state, BTreeSet::new()).balance(16);
+    assert_eq!(steps.len(), 4, "two stay: {steps:?}");
+    for step in &steps {
+        let vm = state.vms.get_mut(&step.vm).expect("it is there");
+        (vm.home, vm.phase) = (step.to, Phase::Running { owner: daemon(step.to, 1) });
+    }
+    assert!(Scheduler::new(&state, BTreeSet::new()).balance(16).is_empty());
+}
+
+#[test]
+fn live_migration_needs_compatible_cpus() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 8, 8]);
+    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    let older = NodeId(4);
+    for (node, vendor, model) in
+        [(N1, "GenuineIntel", "6-85-7"), (N2, "AuthenticAMD", "23-49-0"), (N3, "GenuineIntel", "6-143-8")]
+    {
+        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
+        *facts = facts.clone().with_cpu(vendor, model, &[]);
+    }
+    let mut messages = |cpu: &str, to: NodeId| -> Vec<String> {
+        let spec = &mut state.vms.get_mut(&VmId(1)).expect("vm1").spec;
+        spec.cpu = cpu.to_string();
+        let blockers = live_blockers(spec, &state.nodes[&N1], &state.nodes[&to]);
+        blockers.into_iter().map(|blocker| blocker.message).collect()
+    };
+    assert!(messages("qemu64,+ssse3", N2)[0].contains("are GenuineIntel, those of n2 are AuthenticAMD"));
+    assert!(messages("host,-svm", N3)[0].contains("`pollux vm set vm1 --cpu x86-64-v3`"));
+    assert!(messages("host", N1).is_empty());
+    assert!(messages("host", older).is_empty(), "an older version does not say what it has");
+    assert!(messages("qemu64,+ssse3", N3).is_empty());
+
+    let scheduler = Scheduler::new(&state, BTreeSet::new());
+    let vm = &state.vms[&VmId(1)];
+    assert_eq!(scheduler.ranked_live(vm, N1), [N3, older]);
+    assert_eq!(scheduler.ranked(vm.into(), Some(N1)), [N2, N3, older], "it may start anywhere");
+}
+
+#[test]
+fn balancing_skips_incompatible_hosts() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[16, 16]);
+    for id in 1..=6 {
+        add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
+    }
+    let steps = |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).balance(16).len();
+    assert!(steps(&state) > 0);
+    for (node, vendor) in [(N1, "GenuineIntel"), (N2, "AuthenticAMD")] {
+        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
+        *facts = facts.clone().with_cpu(vendor, "6-85-7", &[]);
+    }
+    assert_eq!(steps(&state), 0);
+    let why = Scheduler::new(&state, BTreeSet::new()).explain_no_live_fit(&state.vms[&VmId(1)], N1);
+    assert!(why.contains("those of n2 are AuthenticAMD"), "{why}");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// For any cluster, the failover plan for a node can be executed step by step.
+    #[test]
+    fn no_node_is_overcommitted(
+        sizes in prop::collection::vec(2..32_u64, 2..8),
+        vms in prop::collection::vec((0..8_u64, 100..9_000_u64, 0..20_u64), 0..40),
+    ) {
+        let world = StateFixture::with_web();
+        let mut state = hosts(&world, &sizes);
+        for (id, (node, mib, other)) in vms.iter().enumerate() {
+            let (id, node) = (id as u64 + 1, NodeId(node % sizes.len() as u64 + 1));
+            let fits = Scheduler::new(&state, BTreeSet::new()).free_mib(&state.nodes[&node]) > mib + 200;
+            if fits {
+                add_running_vm(&mut state, world.web(), (id, node.0, *mib));
+                if state.vms.contains_key(&VmId(*other)) && *other != id && state.vms[&VmId(*other)].home != node {
+                    state.vms.get_mut(&VmId(id)).expect("made").placement.apart_from = [VmId(*other)].into();
+                }
+            }
+        }
+        let lost = N1;
+        let loss = Scheduler::new(&state, [lost].into()).plan_failover(lost);
+        let there = state.vms.values().filter(|vm| vm.home == lost).count();
+        prop_assert_eq!(loss.moved.len() + loss.down.len(), there, "each goes somewhere, or it is said why not");
+        for step in &loss.moved {
+            let vm = state.vms.get_mut(&step.vm).expect("it is there");
+            (vm.home, vm.phase) = (step.to, Phase::Running { owner: daemon(step.to, 1) });
+            for node in state.nodes.values().filter(|node| node.id != lost) {
+                let used: u64 = state.vms.values().filter(|vm| vm.home == node.id).map(|vm| vm.spec.memory_mib).sum();
+                prop_assert!(used <= node.facts.memory_mib, "{} has {} and gave {used}", node.name, node.facts.memory_mib);
+            }
+            for vm in state.vms.values() {
+                let near: Vec<String> = vm.placement.apart_from.iter().filter_map(|other| {
+                    let other = &state.vms[other];
+                    (other.home == vm.home && vm.home != lost).then(|| other.spec.name.clone())
+                }).collect();
+                prop_assert!(near.is_empty(), "{} is beside {near:?}", vm.spec.name);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
+    let cluster = StateFixture::with_web();
+    let mut state = hosts(&cluster, &[8, 8, 8]);
+    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    for (node, build) in state.nodes.values_mut().zip(["old", "new", "old"]) {
+        node.facts = node.facts.clone().with_uefi(build).with_tpm();
+    }
+    let best =
+        |state: &ClusterState| Scheduler::new(state, [N1].into()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
+    assert_eq!(best(&state), [N2, N3]);
+    state.vms.get_mut(&VmId(1)).expect("vm1").spec.disks.push(crate::vm::Disk::tpm(DATA));
+    assert_eq!(best(&state), [N3, N2]);
+}

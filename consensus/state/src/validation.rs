@@ -1,0 +1,240 @@
+//! Validation of names, addresses and VM specifications. It runs when the log is applied, where every node reaches the
+//! same result; callers also use it to refuse bad input early.
+
+use alloc::{
+    format,
+    string::{String, ToString as _},
+};
+use core::net::SocketAddr;
+
+use crate::{
+    limits::{
+        APPEND_MAX, BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DISKS_MAX, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX,
+        PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
+    },
+    refusal::Refusal,
+    text::clip,
+    vlan,
+    vm::{DiskRole, Nic, VmSpec},
+};
+
+impl VmSpec {
+    /// Checks that such a VM could exist.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] for the first invalid field, with the accepted values.
+    pub fn validate(&self) -> Result<(), Refusal> {
+        check_name("name", &self.name)?;
+        if !MEMORY_MIB.contains(&self.memory_mib) {
+            let (min, most) = (MEMORY_MIB.start(), MEMORY_MIB.end());
+            return Err(invalid("memory", format!("{} MiB; give {min} to {most} MiB", self.memory_mib)));
+        }
+        if !VCPUS.contains(&self.vcpus) {
+            return Err(invalid("vcpus", format!("{}; give {} to {}", self.vcpus, VCPUS.start(), VCPUS.end())));
+        }
+        self.check_boot()?;
+        if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
+            return Err(invalid("append", format!("give one line of at most {APPEND_MAX} bytes")));
+        }
+        check_qemu_word("machine", &self.machine, MACHINE_MAX, "-._")?;
+        check_qemu_word("cpu", &self.cpu, CPU_MAX, "-._+,=")?;
+        if self.nics.len() > NICS_MAX {
+            return Err(invalid("nics", format!("{} of them; a VM has at most {NICS_MAX}", self.nics.len())));
+        }
+        for (index, nic) in self.nics.iter().enumerate() {
+            nic.validate()?;
+            if self.nics.iter().take(index).any(|other| other.mac == nic.mac) {
+                return Err(invalid(
+                    "nics",
+                    format!("{} is listed twice; each NIC needs its own MAC address", nic.mac),
+                ));
+            }
+        }
+        if self.disks.len() > DISKS_MAX {
+            return Err(invalid(
+                "disks",
+                format!(
+                    "{} of them; a VM has at most {DISKS_MAX}, including ISOs, firmware variables and TPM state",
+                    self.disks.len()
+                ),
+            ));
+        }
+        for (index, disk) in self.disks.iter().enumerate() {
+            if self.disks.iter().take(index).any(|other| other.volume == disk.volume) {
+                return Err(invalid("disks", format!("{} is listed twice; give it once", disk.volume)));
+            }
+        }
+        if self.disks.iter().filter(|disk| disk.role == DiskRole::Firmware).count() > 1 {
+            return Err(invalid("firmware", "only one volume can hold its variables".into()));
+        }
+        if self.disks.iter().filter(|disk| disk.role == DiskRole::Tpm).count() > 1 {
+            return Err(invalid("tpm", "only one volume can hold its state".into()));
+        }
+        self.check_secure_boot()?;
+        self.check_screen()?;
+        if self.ports.is_some() && !self.supports_hotplug() {
+            let why =
+                format!("machine type {} does not support it; choose a pc-q35 type, or --hotplug no", self.machine);
+            return Err(invalid("hotplug", why));
+        }
+        if !self.has_valid_ports() {
+            return Err(invalid("hotplug", "each disk and each NIC needs its own port".into()));
+        }
+        Ok(())
+    }
+
+    /// True if its machine type supports hotplug ports.
+    #[must_use]
+    pub fn supports_hotplug(&self) -> bool {
+        self.machine.contains("q35")
+    }
+
+    /// Secure Boot is a part of UEFI, whose variables only q35 can protect from the guest.
+    fn check_secure_boot(&self) -> Result<(), Refusal> {
+        let why = if !self.secure_boot {
+            return Ok(());
+        } else if !self.kernel.is_empty() {
+            "it verifies the boot loader on a volume, but a kernel is given; remove one of them".into()
+        } else if self.firmware().is_none() {
+            "a BIOS does not support it; choose --firmware uefi, or disable Secure Boot".into()
+        } else if !self.machine.contains("q35") {
+            format!("machine type {} does not support it; choose a pc-q35 type", self.machine)
+        } else {
+            return Ok(());
+        };
+        Err(invalid("secure-boot", why))
+    }
+
+    /// The CD-ROM drives come with the screen, and are on a controller that only q35 has.
+    fn check_screen(&self) -> Result<(), Refusal> {
+        if self.screen && !self.machine.contains("q35") {
+            let why = format!("machine type {} does not support it; choose a pc-q35 type", self.machine);
+            return Err(invalid("screen", why));
+        }
+        for (index, (_, drive)) in self.isos().enumerate() {
+            if !self.screen {
+                let why = "the CD-ROM drives require it; eject the VM's ISOs first, or keep the screen";
+                return Err(invalid("screen", why.into()));
+            }
+            if drive >= CDROM_DRIVES || self.isos().take(index).any(|(_, other)| other == drive) {
+                return Err(invalid("discs", format!("a VM has {CDROM_DRIVES} CD-ROM drives, and each takes one ISO")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Either a kernel that is present on its nodes, or the firmware boots from the first volume.
+    fn check_boot(&self) -> Result<(), Refusal> {
+        if !self.kernel.is_empty() {
+            if self.firmware().is_some() {
+                let why = "UEFI boots from a volume, but a kernel is given; remove one of them";
+                return Err(invalid("firmware", why.into()));
+            }
+            check_path("kernel", &self.kernel, PATH_MAX)?;
+            return if self.initrd.is_empty() { Ok(()) } else { check_path("initrd", &self.initrd, PATH_MAX) };
+        }
+        if self.data_disks().next().is_none() {
+            let why = format!("give an absolute path of at most {PATH_MAX} bytes, or a volume to boot from");
+            return Err(invalid("kernel", why));
+        }
+        if !self.initrd.is_empty() || !self.append.is_empty() {
+            let what = if self.initrd.is_empty() { "append" } else { "initrd" };
+            return Err(invalid(
+                what,
+                "it requires a kernel, and none is given; a VM that boots from a volume has its own".into(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Nic {
+    fn validate(&self) -> Result<(), Refusal> {
+        let [first, ..] = self.mac.0;
+        if first & 1 == 1 || self.mac.0 == [0; 6] {
+            let why = format!("{} is not a unicast MAC address; give one whose first byte is even", self.mac);
+            return Err(invalid("nics", why));
+        }
+        let fits = !self.bridge.is_empty() && self.bridge.len() <= BRIDGE_MAX;
+        if !fits || !self.bridge.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':') {
+            let why =
+                format!("{:?} is not a valid bridge name; give the name of an interface", clip(&self.bridge, NAME_MAX));
+            return Err(invalid("nics", why));
+        }
+        if !NIC_MTU.contains(&self.mtu) {
+            let (min, most) = (NIC_MTU.start(), NIC_MTU.end());
+            return Err(invalid("mtu", format!("{} bytes; give {min} to {most}", self.mtu)));
+        }
+        self.trunk.check().map_err(|why| invalid("trunk", why.to_string()))?;
+        if let Some(number) = self.vlan {
+            vlan::check(number).map_err(|why| invalid("vlan", why.to_string()))?;
+            if self.trunk.ranges().any(|range| range.contains(&number)) {
+                let why =
+                    format!("VLAN {number} is also in the trunk; it is either tagged or untagged, so give it once");
+                return Err(invalid("vlan", why));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the name of a node, a VM, a pool or a volume: 1 to [`NAME_MAX`] of `a-z 0-9 -`, starting with a letter.
+///
+/// # Errors
+/// [`Refusal::Invalid`] for the field `what`.
+pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let starts = name.starts_with(|letter: char| letter.is_ascii_lowercase());
+    let letters = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    if starts && letters && name.len() <= NAME_MAX {
+        return Ok(());
+    }
+    let name = clip(name, NAME_MAX);
+    Err(invalid(what, format!("{name:?}; give 1 to {NAME_MAX} of a-z 0-9 -, starting with a letter")))
+}
+
+/// Checks that other nodes can reach this address.
+///
+/// # Errors
+/// [`Refusal::Invalid`] for a wildcard address.
+pub fn check_address(address: SocketAddr) -> Result<(), Refusal> {
+    if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
+        return Err(invalid("address", format!("{address}; give the address and port at which other nodes reach it")));
+    }
+    Ok(())
+}
+
+/// Checks that the path is absolute, unambiguous and at most `max` bytes long.
+pub(crate) fn check_path(what: &str, path: &str, max: usize) -> Result<(), Refusal> {
+    if !path.starts_with('/') || path.len() > max || path.chars().any(char::is_control) {
+        return Err(invalid(what, format!("give an absolute path of at most {max} bytes")));
+    }
+    Ok(())
+}
+
+/// Checks the size of a volume, in bytes.
+///
+/// # Errors
+/// [`Refusal::Invalid`] with the accepted sizes.
+pub fn check_size(size: u64) -> Result<(), Refusal> {
+    if VOLUME_BYTES.contains(&size) && size.is_multiple_of(SECTOR_BYTES) {
+        return Ok(());
+    }
+    let (min, most) = (VOLUME_BYTES.start() >> 20, VOLUME_BYTES.end() >> 40);
+    let why = format!("{size} bytes; give a multiple of {SECTOR_BYTES}, {min} MiB to {most} TiB");
+    Err(invalid("size", why))
+}
+
+/// Checks a word that becomes part of QEMU's command line. Only characters that such words need are allowed, so that it
+/// cannot introduce another option.
+fn check_qemu_word(what: &str, word: &str, max: usize, punctuation: &str) -> Result<(), Refusal> {
+    let letters = word.chars().all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(letter));
+    let starts = word.starts_with(|letter: char| letter.is_ascii_alphanumeric());
+    if !starts || !letters || word.len() > max {
+        return Err(invalid(what, format!("give 1 to {max} of letters, digits and {punctuation}")));
+    }
+    Ok(())
+}
+
+fn invalid(what: &str, why: String) -> Refusal {
+    Refusal::invalid(what, why)
+}

@@ -1,0 +1,86 @@
+//! An actor's interface: its messages, status and handle.
+
+use std::sync::Arc;
+
+use pollux_link::{RecvStream, SendStream, VerifiedPeer};
+use pollux_replication::ConsoleLog;
+use pollux_state::{UnixMs, id::Generation, vm::Device};
+use pollux_vm::{
+    KeepStatus, VmActivity, VmEvent,
+    event::MigrationProgress,
+    message::{ControlStreamHeader, PageStreamHeader},
+};
+use tokio::{
+    sync::{Mutex, mpsc, oneshot, watch},
+    time::Instant,
+};
+
+use super::super::{error::VmError, host::Guest};
+
+/// A message to an actor.
+pub(crate) enum ActorMessage {
+    /// An event for the core.
+    Event(VmEvent),
+    /// An event for the core about one machine: dropped if that is no longer the current one.
+    Machine { number: u64, event: VmEvent },
+    /// The worker is pausing the guest, at this time.
+    Pausing(Instant),
+    /// The worker has created this machine.
+    Guest(Arc<dyn Guest>),
+    /// The worker has destroyed the machine.
+    GuestGone,
+    /// A stream from a migration source.
+    IncomingStream(IncomingStream),
+    /// A user asks for a failover to the secondary: orderly, or, if `hard`, by killing the guest's process.
+    FailOver { hard: bool, reply: oneshot::Sender<Result<(), VmError>> },
+    /// A user asks for a comparison of the secondary's copy.
+    Compare { reply: oneshot::Sender<Result<(), VmError>> },
+    /// Rebuilds the secondary's standby with the committed devices, except this one. Replies when done.
+    RebuildStandby { without: Option<Device>, reply: oneshot::Sender<Result<(), VmError>> },
+}
+
+/// A stream opened by a migration source or a lockstep primary.
+pub(crate) enum IncomingStream {
+    /// The control stream.
+    Control { peer: VerifiedPeer, greeting: ControlStreamHeader, send: SendStream, recv: RecvStream },
+    /// One of the page streams.
+    Pages { peer: VerifiedPeer, greeting: PageStreamHeader, recv: RecvStream },
+}
+
+/// The status of an actor, for the API.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ActorStatus {
+    /// The current activity.
+    pub activity: VmActivity,
+    /// The generation whose frames may leave this node now.
+    pub gate: Option<Generation>,
+    /// Progress of keeping the guest for the next incarnation.
+    pub keep: KeepStatus,
+    /// Progress of the outgoing migration, if any, and its start time by this host's clock.
+    pub progress: Option<(MigrationProgress, UnixMs)>,
+}
+
+/// The channels through which the rest of the daemon uses an actor.
+#[derive(Clone)]
+pub(crate) struct ActorHandle {
+    pub(crate) sender: mpsc::Sender<ActorMessage>,
+    pub(crate) status: watch::Receiver<ActorStatus>,
+    pub(crate) guest: watch::Receiver<Option<Arc<dyn Guest>>>,
+    pub(crate) log: watch::Receiver<ConsoleLog>,
+    /// The number of viewers of its screen.
+    pub(crate) viewers: Arc<watch::Sender<u64>>,
+    /// The number of attached consoles.
+    pub(crate) attached: Arc<watch::Sender<u64>>,
+    /// Held during a hotplug, until the result is committed.
+    pub(crate) hotplug_lock: Arc<Mutex<()>>,
+    /// Held while the guest is quiesced, from before its file systems are frozen until they are thawed.
+    pub(crate) quiesce_lock: Arc<Mutex<()>>,
+}
+
+impl ActorHandle {
+    /// The guest's console output, even if it does not run now.
+    pub(crate) fn log(&self) -> ConsoleLog {
+        let guest = self.guest.borrow().clone();
+        guest.map_or_else(|| self.log.borrow().clone(), |guest| guest.log())
+    }
+}

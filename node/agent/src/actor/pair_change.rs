@@ -1,0 +1,124 @@
+//! Changes the members of a pair (safety rule 25): passes the guest, or its copy, from one pair's sessions to the next.
+
+use bytes::Bytes;
+use pollux_replication::{LockstepPrimary, PairChangeRequest, ReplicationSink, ReusedCopy, SuccessorSession};
+use pollux_state::id::{Generation, NodeId, OpId, Owner};
+use pollux_vm::VmEvent;
+use tokio::time::Instant;
+
+use super::{ActorMessage, VmActor};
+use crate::host::GuestOrigin;
+
+impl VmActor {
+    /// Begins to copy the guest to a successor.
+    pub(super) fn prepare_successor(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
+        // If it cannot even begin, the pair ends.
+        let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
+        let (services, limits) = (self.shared.services(), (self.terms, bandwidth));
+        self.successor = Some(SuccessorSession::start(services, guest, (greeting, to), self.reporter.clone(), limits));
+    }
+
+    pub(super) fn pause_for_regroup(&self, op: OpId, owner: NodeId, secondary: NodeId) {
+        match &self.primary {
+            Some(primary) => {
+                primary.pause_at_epoch(PairChangeRequest { op, owner, secondary, successor: self.successor.clone() })
+            }
+            None => self
+                .fail_later(VmEvent::SuccessorLost { op, reason: "the connection to the secondary was lost".into() }),
+        }
+    }
+
+    pub(super) fn cancel_regroup(&mut self) {
+        self.primary.iter().for_each(LockstepPrimary::cancel_succession);
+        self.end_successor(Some("the cluster cancelled it"));
+    }
+
+    /// Ends the session with a successor. `reason` says why it did not join the pair.
+    pub(super) fn end_successor(&mut self, reason: Option<&str>) {
+        if let Some(successor) = self.successor.take() {
+            successor.end(reason);
+            self.progress = None;
+        }
+    }
+
+    /// This node is the owner of a new pair.
+    pub(super) fn start_next_pair(&mut self, op: OpId, to: Owner, generation: Generation) {
+        self.end_successor(None);
+        let reporter = self.begin_session();
+        // On failure the pair ends, and the old session resumes the guest.
+        let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
+        let base = self.primary.take().and_then(LockstepPrimary::into_base_epoch).or(self.base.take());
+        let Some(base) = base else { return self.fail_later(VmEvent::SessionLost("the last epoch is unknown".into())) };
+        let primary = LockstepPrimary::continue_from(self.shared.services(), guest, (greeting, to), reporter, base);
+        primary.set_limits(self.terms);
+        self.primary = Some(primary);
+    }
+
+    /// Another node is the owner of a new pair. Returns the state with which this one can be its secondary.
+    pub(super) fn end_old_pair(&mut self) -> Option<Bytes> {
+        self.end_successor(None);
+        self.primary.take()?.demote()
+    }
+
+    /// This node has been the owner, and is the secondary now.
+    pub(super) async fn step_down(&mut self, op: OpId, from: Owner, generation: Generation) {
+        let memory = self.guest.borrow().as_ref().map(|guest| guest.memory());
+        let kept =
+            memory.zip(self.end_old_pair()).map(|(memory, state)| ReusedCopy { memory, state, since: Instant::now() });
+        if self.admit_kept(op, from, generation, kept) {
+            self.launch(GuestOrigin::SameMemory, generation).await;
+        }
+    }
+
+    /// This node is the secondary of a new pair, with the copy that it has.
+    pub(super) async fn admit_next_pair(&mut self, op: OpId, from: Owner, generation: Generation) {
+        let kept = match self.sink.take() {
+            Some(sink) => sink.into_copy().await,
+            None => None,
+        };
+        let standby = self.guest.borrow().clone();
+        // Its next epochs may come from another node.
+        standby.iter().for_each(|standby| standby.mark_synced(None));
+        self.admit_kept(op, from, generation, kept);
+        if let (Some(sink), Some(standby)) = (&mut self.sink, standby) {
+            sink.attach_standby(standby);
+        }
+    }
+
+    /// `false`: nothing was kept, and the core is told.
+    fn admit_kept(&mut self, op: OpId, from: Owner, generation: Generation, kept: Option<ReusedCopy>) -> bool {
+        let reporter = self.begin_session();
+        let Some(kept) = kept else {
+            self.fail_later(VmEvent::MachineFailed("its copy is incomplete".into()));
+            return false;
+        };
+        self.sink = Some(ReplicationSink::for_next_pair(
+            self.shared.services(),
+            (self.vm, op, from, generation),
+            reporter,
+            kept,
+        ));
+        std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+        true
+    }
+
+    /// This node has become the owner, as a successor.
+    pub(super) async fn step_up(&mut self) {
+        drop(self.begin_session());
+        let Some(sink) = &self.sink else { return };
+        // Otherwise there is nothing to load, which fails.
+        if let Some((base, received)) = sink.promote().await {
+            self.base = Some(base);
+            self.send_to_self(ActorMessage::Event(received));
+        }
+    }
+
+    /// The state to load, and when its guest was paused. Also closes a successor's sink.
+    pub(super) fn device_state(&mut self) -> Option<(Bytes, Instant)> {
+        let state = self.sink.as_mut()?.device_state();
+        if self.core.view().vm.as_ref().is_some_and(|seen| seen.promotion_of(self.me).is_some()) {
+            self.sink.take().into_iter().for_each(|sink| sink.end("this node has become the owner"));
+        }
+        state
+    }
+}

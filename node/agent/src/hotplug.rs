@@ -1,0 +1,49 @@
+//! Tracks hotplugs in progress. None may run once guests are being kept for the next daemon, which builds its machines
+//! from the devices committed by then (safety rule 22).
+
+use std::time::Duration;
+
+use tokio::{sync::OwnedMutexGuard, time::timeout};
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+
+/// The hotplugs in progress on this node. Clones share state.
+#[derive(Clone, Default)]
+pub(super) struct HotplugTracker(TaskTracker);
+
+/// Marks a hotplug as in progress. Its result must be committed before this is dropped.
+#[derive(Debug)]
+pub struct HotplugGuard {
+    /// Excludes other hotplugs on the guest; `None` if the VM is not on this node.
+    _lock: Option<OwnedMutexGuard<()>>,
+    _token: TaskTrackerToken,
+}
+
+impl HotplugTracker {
+    /// Registers a hotplug. `None` if no more may start.
+    pub(super) fn begin(&self, lock: Option<OwnedMutexGuard<()>>) -> Option<HotplugGuard> {
+        // Count before checking: either this sees the tracker closed, or `finish` waits for it.
+        let token = self.0.token();
+        (!self.0.is_closed()).then_some(HotplugGuard { _lock: lock, _token: token })
+    }
+
+    /// Blocks new hotplugs and waits for running ones. Returns `false` on timeout.
+    pub(super) async fn finish(&self, limit: Duration) -> bool {
+        self.0.close();
+        timeout(limit, self.0.wait()).await.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_hotplug_while_guests_are_kept() {
+        let (tracker, limit) = (HotplugTracker::default(), Duration::from_secs(1));
+        let guard = tracker.begin(None).expect("the guests run on");
+        assert!(!tracker.finish(limit).await, "one is under way");
+        assert!(tracker.begin(None).is_none(), "the next daemon can have it come");
+        drop(guard);
+        assert!(tracker.finish(limit).await);
+    }
+}

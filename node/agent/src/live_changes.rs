@@ -1,0 +1,333 @@
+//! Operations on a running guest: disk resize, hotplug, and quiescing it so that its disks can be snapshotted.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pollux_replication::GuestError;
+use pollux_state::{
+    id::{Generation, VmId, VolumeId},
+    vm::{Device, VmSpec},
+};
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
+use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
+
+use super::{
+    actor::ActorMessage,
+    error::VmError,
+    host::{Guest, HotplugError},
+    hotplug::HotplugGuard,
+    registry::VmRegistry,
+};
+
+/// Maximum time until a guest that was just resumed runs, in milliseconds.
+const RESUME_TIMEOUT_MS: u64 = 2_000;
+/// Maximum time for file systems to be frozen, in milliseconds. They are written out first.
+const FREEZE_TIMEOUT_MS: u64 = 3_000;
+/// How long one quiesce waits for another, in milliseconds.
+const QUIESCE_LOCK_TIMEOUT_MS: u64 = 2_500;
+/// How long a hotplug may delay keeping the guests, in milliseconds. A guest has 8 s to release a device.
+const HOTPLUG_TIMEOUT_MS: u64 = 10_000;
+/// Maximum time until a secondary has a standby with other devices, in milliseconds: it starts QEMU twice.
+const REBUILD_TIMEOUT_MS: u64 = 10_000;
+/// Time after which others need not wait any longer for file systems to be thawed, in milliseconds: a guest agent that is gone never does that.
+const THAW_TIMEOUT_MS: u64 = 1_000;
+
+/// Keeps a guest paused until dropped, or until its time limit.
+#[derive(Debug)]
+pub struct QuiesceGuard {
+    resume: oneshot::Sender<()>,
+    resumed: oneshot::Receiver<Duration>,
+    frozen: bool,
+}
+
+impl QuiesceGuard {
+    /// True if its file systems are frozen, in addition to its vCPUs being paused.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.frozen
+    }
+
+    /// True while the guest is still paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        !self.resume.is_closed()
+    }
+
+    /// Resumes the guest. Returns how long it was paused.
+    pub async fn release(self) -> Duration {
+        drop(self.resume);
+        self.resumed.await.unwrap_or_default()
+    }
+}
+
+impl VmRegistry {
+    /// Grows a running guest's disk after the resize was committed.
+    ///
+    /// # Errors
+    /// If that fails, the guest sees the new size at its next start.
+    pub async fn grow_disk(&self, vm: VmId, volume: VolumeId) -> Result<(), VmError> {
+        let guest = self.guest(vm).ok_or(VmError::NotRunning)?;
+        // A separate task: the caller may be cancelled, and the guest must not stay paused.
+        Ok(self.shared.tasks.spawn(async move { guest.grow(volume).await }).await??)
+    }
+
+    /// The guest of `vm`, and the generation under which it runs here. One that was resumed a moment ago may still wait
+    /// for the log.
+    async fn running_guest(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmError> {
+        let mut status = self.watch(vm).ok_or(VmError::NotReady)?;
+        let runs = status.wait_for(|status| status.gate.is_some());
+        let runs = tokio::time::timeout(Duration::from_millis(RESUME_TIMEOUT_MS), runs).await;
+        let generation = runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(VmError::NotReady)?;
+        Ok((generation, self.guest(vm).ok_or(VmError::NotReady)?))
+    }
+
+    /// Takes the hotplug lock of `vm`. `None` if its guest is being kept for the next daemon, with its current devices.
+    pub async fn begin_hotplug(&self, vm: VmId) -> Option<HotplugGuard> {
+        let lock = self.actors().get(&vm).map(|handle| handle.hotplug_lock.clone());
+        let guard = match lock {
+            Some(lock) => Some(lock.lock_owned().await),
+            None => None,
+        };
+        self.hotplugs.begin(guard)
+    }
+
+    /// Blocks new hotplugs, and waits a limited time until running ones are committed. Call before
+    /// [`Self::keep_guests`].
+    pub async fn finish_hotplugs(&self) {
+        if !self.hotplugs.finish(Duration::from_millis(HOTPLUG_TIMEOUT_MS)).await {
+            tracing::warn!("a hotplug did not finish in time; the guest may lack the device until its next start");
+        }
+    }
+
+    /// Hotplugs a committed device from `spec` into the running guest.
+    ///
+    /// # Errors
+    /// See [`HotplugError`].
+    pub async fn plug(&self, vm: VmId, spec: VmSpec, device: Device) -> Result<(), HotplugError> {
+        let without = |error: VmError| HotplugError::NotAttached(GuestError(error.to_string()));
+        self.rebuild_standby(vm, None).await.map_err(without)?;
+        let (generation, guest) = self.running_guest(vm).await.map_err(without)?;
+        // A separate task: the caller may be cancelled, and no device may stay half attached.
+        let task = self.shared.tasks.spawn(async move { guest.plug(generation, &spec, &device).await });
+        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestError(error.to_string()))))
+    }
+
+    /// Hot-unplugs a device from `spec`; afterwards this node does not use it.
+    ///
+    /// # Errors
+    /// After a failure the guest may still release it later; it then gets it back at its next start.
+    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device, force: bool) -> Result<(), VmError> {
+        let (_, guest) = self.running_guest(vm).await?;
+        Ok(self.shared.tasks.spawn(async move { guest.unplug(&spec, &device, force).await }).await??)
+    }
+
+    /// Waits until the secondary protecting `vm` has a standby with the committed devices, `without` one (safety rule
+    /// 27).
+    ///
+    /// # Errors
+    /// If the rebuild fails or times out.
+    pub async fn rebuild_standby(&self, vm: VmId, without: Option<Device>) -> Result<(), VmError> {
+        let rebuilt = self.request(vm, |reply| ActorMessage::RebuildStandby { without, reply });
+        let limit = Duration::from_millis(REBUILD_TIMEOUT_MS);
+        let rebuilt = tokio::time::timeout(limit, rebuilt).await.unwrap_or(Err(VmError::Timeout(limit)));
+        rebuilt.map_err(|error| VmError::Secondary(Box::new(error)))
+    }
+
+    /// Freezes the guest's file systems, if its agent can, and pauses it for at most `time`. Concurrent callers wait.
+    ///
+    /// # Errors
+    /// If the guest cannot be quiesced. It then runs as before.
+    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<QuiesceGuard, VmError> {
+        let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmError::NotReady)?;
+        let guard = lock_quiesce(lock).await?;
+        let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
+        let guest = self.guest(vm).filter(|_| runs).ok_or(VmError::NotReady)?;
+        if let Some((_, why)) = guest.stalled_volumes().into_iter().next() {
+            return Err(VmError::DisksStalled(why));
+        }
+        halt(&self.shared.tasks, vm, guest, guard, time).await
+    }
+}
+
+async fn lock_quiesce(lock: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, VmError> {
+    let guard = tokio::time::timeout(Duration::from_millis(QUIESCE_LOCK_TIMEOUT_MS), lock.lock_owned()).await;
+    guard.map_err(|_| VmError::SnapshotInProgress)
+}
+
+/// Freezes and halts a guest, until the result is dropped or the `time` is over. Its `guard` ends when its file systems are thawed.
+async fn halt(
+    tasks: &TaskTracker,
+    vm: VmId,
+    guest: Arc<dyn Guest>,
+    guard: OwnedMutexGuard<()>,
+    time: Duration,
+) -> Result<QuiesceGuard, VmError> {
+    let (paused_tx, paused_rx) = oneshot::channel();
+    let (resume, resume_rx) = oneshot::channel::<()>();
+    let (resumed_tx, resumed_rx) = oneshot::channel();
+    let work = async move {
+        let freezing = tokio::time::timeout(Duration::from_millis(FREEZE_TIMEOUT_MS), guest.freeze());
+        let frozen = freezing.await.unwrap_or(false);
+        guest.prepare_pause().await;
+        let began = Instant::now();
+        let mut halted = guest.pause_briefly().await;
+        let is_halted = halted.is_ok();
+        if is_halted && !guest.wait_firmware_saved().await {
+            halted = Err(GuestError("its firmware's variables or its TPM's state are not saved yet".into()));
+        }
+        if paused_tx.send(halted.map(|()| frozen)).is_ok() && is_halted {
+            // Dropped, or too late: both mean the same.
+            let _ = tokio::time::timeout(time, resume_rx).await;
+        }
+        if is_halted && let Err(error) = guest.unpause().await {
+            tracing::error!(%vm, %error, "cannot resume the guest after quiescing it");
+        }
+        let _ = resumed_tx.send(began.elapsed());
+        let mut thawing = guest.thaw();
+        if tokio::time::timeout(Duration::from_millis(THAW_TIMEOUT_MS), &mut thawing).await.is_err() {
+            drop(guard);
+            thawing.await;
+        }
+    };
+    // A separate task: the guest must resume even if the caller is cancelled.
+    tasks.spawn(work.in_current_span());
+    let frozen = paused_rx.await.map_err(|_| VmError::ShuttingDown)??;
+    Ok(QuiesceGuard { resume, resumed: resumed_rx, frozen })
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use pollux_memory::PageSet;
+    use pollux_replication::{ConsoleLog, GuestState, PagedMemory, dirty_readers::DirtyPageReader};
+    use tokio::sync::watch;
+
+    use super::{
+        super::host::{ConsoleWrite, ResumeError},
+        *,
+    };
+
+    /// A guest that only records calls.
+    #[derive(Default)]
+    struct RecordingGuest(std::sync::Mutex<Vec<&'static str>>);
+
+    impl RecordingGuest {
+        fn record(&self, what: &'static str) {
+            self.0.lock().unwrap().push(what);
+        }
+    }
+
+    #[async_trait]
+    impl GuestState for RecordingGuest {
+        fn memory(&self) -> Arc<dyn PagedMemory> {
+            unreachable!()
+        }
+
+        async fn populated(&self) -> Result<PageSet, GuestError> {
+            unreachable!()
+        }
+
+        async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+            unreachable!()
+        }
+
+        async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestError> {
+            unreachable!()
+        }
+
+        async fn save(&self) -> Result<Bytes, GuestError> {
+            unreachable!()
+        }
+
+        async fn pause_briefly(&self) -> Result<(), GuestError> {
+            self.record("halt");
+            Ok(())
+        }
+
+        async fn unpause(&self) -> Result<(), GuestError> {
+            self.record("resume");
+            Ok(())
+        }
+
+        fn log(&self) -> ConsoleLog {
+            unreachable!()
+        }
+
+        fn prepend_console(&self, _: &ConsoleLog) {}
+    }
+
+    #[async_trait]
+    impl Guest for RecordingGuest {
+        async fn resume(&self, _: Generation) -> Result<(), ResumeError> {
+            unreachable!()
+        }
+
+        async fn pause(&self) -> Result<(), GuestError> {
+            unreachable!()
+        }
+
+        async fn close_gate(&self) {}
+
+        async fn announce(&self) {}
+
+        async fn throttle(&self, _: u8) -> Result<(), GuestError> {
+            unreachable!()
+        }
+
+        async fn first_frame(&self) -> tokio::time::Instant {
+            unreachable!()
+        }
+
+        async fn power_button(&self) -> Result<(), GuestError> {
+            unreachable!()
+        }
+
+        async fn load(&self, _: Bytes) -> Result<(), GuestError> {
+            unreachable!()
+        }
+
+        async fn destroy(&self) {}
+
+        async fn freeze(&self) -> bool {
+            self.record("freeze");
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            true
+        }
+
+        async fn thaw(&self) {
+            self.record("thaw");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+
+        fn console_position(&self) -> watch::Receiver<u64> {
+            unreachable!()
+        }
+
+        fn write_console(&self, _: &[u8]) -> ConsoleWrite {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_snapshot_waits_for_thaw() {
+        let (tasks, lock, guest) = (TaskTracker::new(), Arc::new(Mutex::new(())), Arc::new(RecordingGuest::default()));
+        let snapshot = async || {
+            let guard = lock_quiesce(lock.clone()).await.unwrap();
+            let quiesced = halt(&tasks, VmId(7), guest.clone(), guard, Duration::from_secs(3)).await.unwrap();
+            assert!(quiesced.is_frozen());
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            quiesced.release().await;
+        };
+
+        tokio::join!(snapshot(), snapshot());
+        tasks.close();
+        tasks.wait().await;
+
+        let one = ["freeze", "halt", "resume", "thaw"];
+        assert_eq!(*guest.0.lock().unwrap(), [one, one].concat());
+    }
+}

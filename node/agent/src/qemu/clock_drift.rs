@@ -1,0 +1,312 @@
+//! Tracks the time that a guest's clock loses while paused: for a migration, a checkpoint, a disk or a daemon restart.
+//!
+//! Only monotonic clocks are used: wall-clock time is the guest's concern, and the host's may be wrong. Some guest
+//! clocks keep running during a pause, so on one host the clock is compared with its last reading. That only shows
+//! whether it lost time. The amount comes from the pauses, which preserves NTP's adjustments in the guest. A guest
+//! loaded into a new machine always had its clock stopped.
+
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+
+/// The least loss that is corrected. Smaller ones add up.
+pub(super) const MIN_CORRECTION: Duration = Duration::from_millis(100);
+/// A clock that lost this much more than the pause time was set back inside the guest.
+const UNEXPLAINED_MAX: Duration = Duration::from_secs(1);
+/// NTP's maximum sustained slew: one part in 2000. A larger difference between measured and observed loss is
+/// measurement error.
+const NTP_SLEW_DIVISOR: u32 = 2_000;
+/// Age at which a reading is replaced if there is nothing to correct: no two clocks have the same speed.
+const READING_MAX_AGE: Duration = Duration::from_mins(10);
+/// How long the clock of a guest from another machine counts as unadjusted. Later NTP may have fixed it, and it must
+/// not be corrected twice.
+const UNTOUCHED_MAX: Duration = Duration::from_secs(30);
+
+/// The time that a guest's clock has lost in pauses.
+#[derive(Debug, Default)]
+pub(super) struct ClockDrift {
+    /// The start of the current pause.
+    since: Option<Instant>,
+    /// The pause began in another machine.
+    migrated: bool,
+    /// The sum of all earlier pauses.
+    paused: PauseTotal,
+    /// The part of it that began in another machine, and that no reading accounts for.
+    missed: Duration,
+    /// The time since which a guest from another machine runs here.
+    arrived: Option<Instant>,
+    /// The reading from which the loss counts: the last one after which nothing was left to correct.
+    baseline: Option<GuestClockReading>,
+}
+
+/// A sum of pauses. Each lasted at least from one QEMU event to the next, and at most as long as the commands took,
+/// which is longer on a busy host. In lockstep the difference would add up to minutes a day.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct PauseTotal {
+    min: Duration,
+    max: Duration,
+}
+
+impl PauseTotal {
+    const fn exactly(time: Duration) -> Self {
+        Self { min: time, max: time }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { min: self.min + other.min, max: self.max + other.max }
+    }
+
+    fn since(self, earlier: Self) -> Self {
+        Self { min: self.min.saturating_sub(earlier.min), max: self.max.saturating_sub(earlier.max) }
+    }
+}
+
+/// A time that the guest's clock has shown, or has to show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct GuestClockReading {
+    guest_time: Duration,
+    at: Instant,
+    /// The sum of all pauses until then.
+    paused: PauseTotal,
+}
+
+impl GuestClockReading {
+    /// The time that the clock has to show now, since 1970.
+    pub(super) fn now(&self) -> Duration {
+        self.guest_time + self.at.elapsed()
+    }
+}
+
+impl ClockDrift {
+    /// The guest is about to pause, unless already paused.
+    pub(super) fn on_pause(&mut self) {
+        self.since.get_or_insert_with(Instant::now);
+    }
+
+    /// The guest comes from another machine, and has been paused `since` then.
+    pub(super) fn on_arrival(&mut self, since: Instant) {
+        (self.since, self.migrated) = (Some(since), true);
+    }
+
+    /// The guest has resumed. `reported` is the pause duration according to QEMU, if known.
+    pub(super) fn on_resume(&mut self, reported: Option<Duration>) {
+        let Some(since) = self.since.take() else { return };
+        let took = since.elapsed();
+        if std::mem::take(&mut self.migrated) {
+            self.missed += took;
+            self.arrived = Some(Instant::now());
+            self.paused = self.paused.plus(PauseTotal::exactly(took));
+            return;
+        }
+        // Otherwise the host's time of day was set meanwhile.
+        let reported = reported.filter(|reported| reported.abs_diff(took) < UNEXPLAINED_MAX).unwrap_or(took);
+        self.paused = self.paused.plus(PauseTotal { min: reported, max: took.max(reported) });
+    }
+
+    /// The start of the current pause, by the [`monotonic`] clock.
+    pub(super) fn since(&self) -> Option<Duration> {
+        self.since.map(|since| monotonic().saturating_sub(since.elapsed()))
+    }
+
+    /// The guest's clock showed this time `at` that moment. Returns the loss, and the time that the clock has to show instead;
+    /// `None`: there is nothing to correct.
+    pub(super) fn read(&mut self, guest_time: Duration, at: Instant) -> Option<(Duration, GuestClockReading)> {
+        let now = GuestClockReading { guest_time, at, paused: self.paused };
+        let missed = std::mem::take(&mut self.missed);
+        let touched = self.arrived.is_none_or(|arrived| at.saturating_duration_since(arrived) > UNTOUCHED_MAX);
+        if !missed.is_zero() && !touched {
+            self.baseline = Some(GuestClockReading {
+                guest_time: guest_time + missed,
+                at,
+                paused: self.paused.since(PauseTotal::exactly(missed)),
+            });
+        }
+        let baseline = *self.baseline.get_or_insert(now);
+        let PauseTotal { min, max } = self.paused.since(baseline.paused);
+        let age = at.saturating_duration_since(baseline.at);
+        if min < MIN_CORRECTION {
+            if max.is_zero() || age > READING_MAX_AGE {
+                self.baseline = Some(now);
+            }
+            return None;
+        }
+        let behind = (baseline.guest_time + age).saturating_sub(guest_time);
+        // The clock keeps running during pauses, or was set inside the guest.
+        if behind < min / 2 || behind > max + UNEXPLAINED_MAX {
+            self.baseline = Some(now);
+            return None;
+        }
+        let lost = behind.saturating_sub(age / NTP_SLEW_DIVISOR).clamp(min, max);
+        Some((lost, GuestClockReading { guest_time: guest_time + lost, ..now }))
+    }
+
+    /// The guest's clock has been set to this time.
+    pub(super) fn on_clock_set(&mut self, baseline: GuestClockReading) {
+        self.baseline = Some(baseline);
+    }
+}
+
+/// The host's monotonic clock, which is the same across processes.
+fn monotonic() -> Duration {
+    let time = clock_gettime(ClockId::Monotonic);
+    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+}
+
+/// The moment at which the [`monotonic`] clock showed `time`.
+pub(super) fn instant_at(time: Duration) -> Instant {
+    let now = Instant::now();
+    now.checked_sub(monotonic().saturating_sub(time)).unwrap_or(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A guest and its clock, which need not show the time of day.
+    struct Guest {
+        lost: ClockDrift,
+        guest_time: Duration,
+    }
+
+    const fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    impl Guest {
+        fn new() -> Self {
+            Self { lost: ClockDrift::default(), guest_time: ms(1_000_000) }
+        }
+
+        async fn run_for(&mut self, time: Duration) {
+            tokio::time::sleep(time).await;
+            self.guest_time += time;
+        }
+
+        async fn pause_for(&mut self, time: Duration) {
+            self.lost.on_pause();
+            tokio::time::sleep(time).await;
+            self.lost.on_resume(None);
+        }
+
+        /// Reads its clock, and sets it if that has to be. Returns by how much.
+        fn correct(&mut self) -> Duration {
+            let Some((lost, baseline)) = self.lost.read(self.guest_time, Instant::now()) else { return Duration::ZERO };
+            assert_eq!(baseline.now(), self.guest_time + lost);
+            self.guest_time = baseline.now();
+            self.lost.on_clock_set(baseline);
+            lost
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clock_is_corrected_by_pause_time() {
+        let mut guest = Guest::new();
+        assert_eq!(guest.correct(), ms(0), "the time of day is its own concern");
+        guest.run_for(ms(60_000)).await;
+        guest.pause_for(ms(2_000)).await;
+        guest.run_for(ms(500)).await;
+        assert_eq!(guest.correct(), ms(2_000));
+        guest.run_for(ms(500)).await;
+        assert_eq!(guest.correct(), ms(0), "once");
+
+        // In lockstep.
+        for _ in 0..3 {
+            guest.pause_for(ms(30)).await;
+            guest.run_for(ms(970)).await;
+            assert_eq!(guest.correct(), ms(0), "not worth it yet");
+        }
+        guest.pause_for(ms(30)).await;
+        assert_eq!(guest.correct(), ms(120));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guest_ntp_adjustments_are_preserved() {
+        let mut guest = Guest::new();
+        guest.correct();
+        for ahead in [true, false, true, true, false] {
+            guest.pause_for(ms(120)).await;
+            guest.run_for(ms(880)).await;
+            guest.guest_time = if ahead { guest.guest_time + ms(20) } else { guest.guest_time - ms(20) };
+            assert_eq!(guest.correct(), ms(120), "as long as it stood still");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn command_latency_does_not_accumulate() {
+        // On a busy host QEMU reports a pause late.
+        for reported in [ms(10), ms(7)] {
+            let mut guest = Guest::new();
+            guest.correct();
+            let (began, showed) = (Instant::now(), guest.guest_time);
+            for _ in 0..60 {
+                for _ in 0..20 {
+                    guest.lost.on_pause();
+                    guest.run_for(ms(2)).await;
+                    tokio::time::sleep(ms(10)).await;
+                    guest.run_for(ms(1)).await;
+                    guest.lost.on_resume(Some(reported));
+                    guest.run_for(ms(37)).await;
+                }
+                guest.correct();
+            }
+            let (passed, counted) = (began.elapsed(), guest.guest_time - showed);
+            assert!(counted <= passed, "it is ahead by {:?}", counted - passed);
+            assert!(passed - counted < MIN_CORRECTION * 2, "it is behind by {:?}", passed - counted);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn migration_pause_time_is_corrected() {
+        let mut guest = Guest::new();
+        let since = Instant::now();
+        tokio::time::sleep(ms(700)).await;
+        guest.lost.on_arrival(since);
+        tokio::time::sleep(ms(100)).await;
+        guest.lost.on_resume(None);
+        guest.run_for(ms(2_000)).await;
+        assert_eq!(guest.correct(), ms(800));
+        guest.run_for(ms(2_000)).await;
+        assert_eq!(guest.correct(), ms(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_reading_after_migration_is_not_corrected() {
+        let mut guest = Guest::new();
+        let since = Instant::now();
+        tokio::time::sleep(ms(600_000)).await;
+        guest.lost.on_arrival(since);
+        guest.lost.on_resume(None);
+        guest.run_for(ms(60_000)).await;
+        guest.guest_time += ms(600_000);
+        assert_eq!(guest.correct(), ms(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unexplained_drift_is_not_corrected() {
+        let mut guest = Guest::new();
+        guest.correct();
+        // Its clock keeps running meanwhile.
+        guest.pause_for(ms(400)).await;
+        guest.guest_time += ms(400);
+        assert_eq!(guest.correct(), ms(0));
+
+        for set in [ms(10_000), ms(90_000_000)] {
+            guest.pause_for(ms(400)).await;
+            guest.guest_time = set;
+            assert_eq!(guest.correct(), ms(0), "somebody has set it");
+        }
+        guest.pause_for(ms(400)).await;
+        assert_eq!(guest.correct(), ms(400));
+    }
+
+    #[test]
+    fn pause_start_survives_daemon_restart() {
+        let mut lost = ClockDrift::default();
+        assert_eq!(lost.since(), None);
+        let before = Instant::now();
+        lost.on_pause();
+        let since = instant_at(lost.since().expect("it stands still"));
+        assert!(since.saturating_duration_since(before) + before.saturating_duration_since(since) < ms(1_000));
+    }
+}

@@ -1,0 +1,95 @@
+//! Tracks a guest's dirty pages, for any number of readers.
+
+use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
+use pollux_qemu::{TrackingHandles, TrackingUnavailable};
+use pollux_replication::{
+    GuestError,
+    dirty_readers::{DirtyPageReader, DirtyPageReaders},
+};
+
+use super::{error_context, video::VideoCopy};
+
+/// The tracker and its readers.
+pub(super) struct DirtyTracking {
+    tracker: DirtyTrackerState,
+    readers: DirtyPageReaders,
+    video: Option<VideoCopy>,
+}
+
+/// The state of the tracker.
+enum DirtyTrackerState {
+    /// Tracking is impossible, for this reason.
+    Refused(GuestError),
+    /// Tracking was not needed yet.
+    Unused(TrackingHandles),
+    /// In use since the first outgoing migration. It stays attached, because its descriptor cannot be obtained again;
+    /// the guest pays a microsecond for the first write to each page after a scan.
+    Attached(DirtyTracker),
+}
+
+impl DirtyTracking {
+    /// For a machine whose writes can be tracked, or the reason why not.
+    pub(super) fn new(tracking: Result<TrackingHandles, TrackingUnavailable>, video: Option<VideoCopy>) -> Self {
+        let tracker = tracking
+            .map_or_else(|why| DirtyTrackerState::Refused(GuestError(why.to_string())), DirtyTrackerState::Unused);
+        Self { tracker, readers: DirtyPageReaders::default(), video }
+    }
+
+    /// A standby has loaded its guest: from now on each scan updates the video memory copy.
+    pub(super) fn set_video(&mut self, video: VideoCopy) {
+        self.video = Some(video);
+    }
+
+    /// Makes that copy exact for a paused guest, also if its writes are not tracked.
+    pub(super) fn sync_video(&mut self, pages: u64) -> Result<(), GuestError> {
+        match (&self.video, &self.tracker) {
+            (None, _) => Ok(()),
+            (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
+            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
+        }
+    }
+
+    /// Begins to track. `false`: that has begun before, or is impossible.
+    pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestError> {
+        match std::mem::replace(
+            &mut self.tracker,
+            DirtyTrackerState::Refused(GuestError("dirty page tracking could not be started".into())),
+        ) {
+            DirtyTrackerState::Unused(TrackingHandles { pid, pidfd, uffd }) => {
+                let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
+                self.tracker = DirtyTrackerState::Attached(attached);
+                Ok(true)
+            }
+            other @ (DirtyTrackerState::Attached(_) | DirtyTrackerState::Refused(_)) => {
+                self.tracker = other;
+                Ok(false)
+            }
+        }
+    }
+
+    /// Begins to track, unless that has begun, and adds a reader.
+    pub(super) fn add_reader(&mut self, memory: &GuestMemory) -> Result<DirtyPageReader, GuestError> {
+        if !self.attach(memory)? {
+            // Writes until now are covered by the list of existing pages; only later ones count for this reader.
+            self.scan(memory.pages())?;
+        }
+        Ok(self.readers.subscribe())
+    }
+
+    /// Gives every reader the pages that were written since the last scan, of all `pages`. Returns their number.
+    pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestError> {
+        let tracker = match &mut self.tracker {
+            DirtyTrackerState::Attached(tracker) => tracker,
+            DirtyTrackerState::Refused(why) => return Err(why.clone()),
+            DirtyTrackerState::Unused(_) => return Err(GuestError("dirty page tracking has not started".into())),
+        };
+        let mut found = PageSet::empty(pages);
+        self.video.iter_mut().try_for_each(|video| video.track(tracker, &mut found))?;
+        let scanned = tracker.scan(&mut found).map_err(error_context("tracking"));
+        // Even after a failure, because these pages' dirty bits have been cleared.
+        let copied = self.video.iter().try_for_each(|video| video.copy_dirty(&mut found));
+        let count = found.len();
+        self.readers.publish(found);
+        scanned.and(copied).map(|()| count)
+    }
+}

@@ -1,0 +1,35 @@
+//! This host's UEFI firmware images, with and without Secure Boot.
+
+use std::path::Path;
+
+use pollux_qemu::{UefiError, UefiFirmware};
+use pollux_wire::fault::error_chain;
+
+/// A UEFI firmware is missing or unusable.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no {kind}: {}; install it and restart this node's daemon", error_chain(.source))]
+pub struct FirmwareError {
+    kind: &'static str,
+    source: UefiError,
+}
+
+/// Each firmware, or the reason why there is none.
+pub(super) struct UefiImages {
+    plain: Result<UefiFirmware, FirmwareError>,
+    secure: Result<UefiFirmware, FirmwareError>,
+}
+
+impl UefiImages {
+    /// Reads those in a directory.
+    pub(super) fn read(directory: &Path) -> Self {
+        Self {
+            plain: UefiFirmware::read(directory).map_err(|source| FirmwareError { kind: "UEFI firmware", source }),
+            secure: UefiFirmware::read_secure(directory)
+                .map_err(|source| FirmwareError { kind: "UEFI firmware with Secure Boot", source }),
+        }
+    }
+
+    pub(super) fn get(&self, secure_boot: bool) -> Result<&UefiFirmware, &FirmwareError> {
+        if secure_boot { &self.secure } else { &self.plain }.as_ref()
+    }
+}

@@ -1,0 +1,197 @@
+//! Hotplug of disks, ISOs and NICs.
+//!
+//! The cluster state lists a device for as long as the machine may have it (`pollux_state`, `apply/plugs`). In lockstep
+//! a volume joins the epochs before the guest gets its disk, and a device is kept until the secondary has an epoch
+//! without it (safety rule 27).
+
+use std::{os::fd::OwnedFd, time::Duration};
+
+use pollux_qemu::{CdromFd, DeviceSlot, DiskFd, QmpError};
+use pollux_replication::GuestError;
+use pollux_state::{
+    id::Generation,
+    vm::{Device, Disk, Nic, VmSpec},
+};
+use tokio::{
+    sync::MutexGuard,
+    time::{Instant, sleep},
+};
+
+use super::{super::error_context, QemuGuest};
+use crate::host::HotplugError;
+
+/// Timeout for a guest to release a device. Linux needs a fraction of a second; a guest without a hotplug driver never
+/// does.
+const UNPLUG_TIMEOUT: Duration = Duration::from_secs(8);
+/// Number of times that it is asked within that time: a guest misses requests until its kernel has come far enough.
+const UNPLUG_ATTEMPTS: u32 = 4;
+/// Timeout and poll interval for a guest to open a tray that it has locked.
+const TRAY_TIMEOUT: Duration = Duration::from_secs(4);
+const TRAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time until the secondary has the next epoch, or the log has ended the pair.
+const EPOCH_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl QemuGuest {
+    /// Hotplugs a committed device from `spec`. Does nothing if already attached.
+    pub(super) async fn hotplug(
+        &self,
+        generation: Generation,
+        spec: &VmSpec,
+        device: &Device,
+    ) -> Result<(), HotplugError> {
+        let not_in_spec = || HotplugError::NotAttached(GuestError("it is not in the VM's specification".into()));
+        match device {
+            Device::Disk(volume) => {
+                let slot = spec.disk_slots().find(|(of, _)| of == volume).ok_or_else(not_in_spec)?.1;
+                let plug =
+                    |socket| self.machine.plug_disk(DiskFd { slot, serial: self.drives.serial(*volume), socket });
+                self.plug_volume(generation, Disk::data(*volume), Some(slot), plug).await
+            }
+            Device::Disc(volume, drive) => {
+                let insert = |socket| self.machine.insert_iso(CdromFd { drive: *drive, socket });
+                self.plug_volume(generation, Disk::iso(*volume, *drive), None, insert).await
+            }
+            Device::Nic(nic) => {
+                let (nic, slot) = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).ok_or_else(not_in_spec)?;
+                self.plug_nic(generation, (nic, slot)).await
+            }
+        }
+    }
+
+    /// Opens a volume and has QEMU `plug` in its socket.
+    async fn plug_volume<F: Future<Output = Result<(), QmpError>>>(
+        &self,
+        generation: Generation,
+        disk: Disk,
+        slot: Option<usize>,
+        plug: impl FnOnce(OwnedFd) -> F,
+    ) -> Result<(), HotplugError> {
+        let socket = self.drives.add(generation, &disk, slot).await.map_err(HotplugError::NotAttached)?;
+        let Some(socket) = socket else { return Ok(()) };
+        let plugged = async {
+            self.wait_next_epoch_acked().await.map_err(HotplugError::NotAttached)?;
+            let _running = self.lock_running().await?;
+            plug(socket).await.map_err(|error| classify_error(error, "a volume"))
+        };
+        let plugged = plugged.await;
+        if matches!(plugged, Err(HotplugError::NotAttached(_))) {
+            self.drives.mark_unplugged(disk.volume);
+            let covered = self.wait_next_epoch_acked().await;
+            self.drives.remove(disk.volume).await;
+            // The secondary may resume from an epoch that includes the volume.
+            covered.map_err(HotplugError::Unknown)?;
+        }
+        plugged
+    }
+
+    async fn plug_nic(&self, generation: Generation, (nic, slot): (&Nic, usize)) -> Result<(), HotplugError> {
+        if self.nics.contains(nic.mac).await {
+            return Ok(());
+        }
+        let created = self.factory.create_nic(self.vm, generation, (nic, slot), self.offloads).await;
+        let (port, nic_fd) = created.map_err(HotplugError::NotAttached)?;
+        self.nics.add(port).await;
+        let plugged = async {
+            let _running = self.lock_running().await?;
+            self.machine.plug_nic(nic_fd).await.map_err(|error| classify_error(error, "a NIC"))?;
+            self.nics.open_one(nic.mac, generation).await.map_err(HotplugError::Unknown)
+        };
+        let plugged = plugged.await;
+        if matches!(plugged, Err(HotplugError::NotAttached(_))) {
+            self.nics.remove(nic.mac, &self.factory.roster.retired_counters).await;
+        }
+        plugged
+    }
+
+    /// Hot-unplugs a device. Does nothing if it is not attached.
+    pub(super) async fn hot_unplug(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
+        match device {
+            Device::Disc(volume, drive) => {
+                self.eject(*drive, force).await?;
+                self.drives.mark_unplugged(*volume);
+                self.wait_next_epoch_acked().await?;
+                self.machine.drop_iso(*drive).await;
+                self.drives.remove(*volume).await;
+            }
+            Device::Disk(volume) => {
+                let Some(slot) = self.drives.slot_of(*volume) else { return Ok(()) };
+                self.request_unplug(DeviceSlot::Disk(slot)).await?;
+                self.drives.mark_unplugged(*volume);
+                self.wait_next_epoch_acked().await?;
+                self.machine.drop_disk(slot).await.map_err(error_context("a disk"))?;
+                self.drives.remove(*volume).await;
+            }
+            Device::Nic(nic) => {
+                let slot = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).map(|(_, slot)| slot);
+                let Some(slot) = slot else { return Ok(()) };
+                self.request_unplug(DeviceSlot::Nic(slot)).await?;
+                self.wait_next_epoch_acked().await?;
+                self.machine.drop_netdev(slot).await;
+                self.nics.remove(nic.mac, &self.factory.roster.retired_counters).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Empties a drive.
+    async fn eject(&self, drive: u8, force: bool) -> Result<(), GuestError> {
+        let (until, mut was_asked) = (Instant::now() + TRAY_TIMEOUT, false);
+        while Instant::now() < until {
+            let running = self.lock_running().await.map_err(|error| GuestError(error.to_string()))?;
+            if !std::mem::replace(&mut was_asked, true) {
+                self.machine.open_tray(drive, force).await.map_err(error_context("its drive"))?;
+            }
+            if self.machine.eject_iso(drive).await.map_err(error_context("its drive"))? {
+                return Ok(());
+            }
+            drop(running);
+            sleep(TRAY_POLL_INTERVAL).await;
+        }
+        Err(GuestError("the guest is using the CD-ROM and has locked the tray".into()))
+    }
+
+    async fn request_unplug(&self, device: DeviceSlot) -> Result<(), GuestError> {
+        let mut was_asked = false;
+        for _ in 0..UNPLUG_ATTEMPTS {
+            // QEMU refuses while it saves the devices.
+            if let Some(_running) = self.run.lock_running().await {
+                was_asked |= self.machine.request_unplug(device).await.map_err(error_context("a device"))?;
+            }
+            if self
+                .machine
+                .wait_unplugged(device, UNPLUG_TIMEOUT / UNPLUG_ATTEMPTS)
+                .await
+                .map_err(error_context("a device"))?
+            {
+                return Ok(());
+            }
+        }
+        if !was_asked {
+            return Err(GuestError("the guest is paused and cannot be asked to release it".into()));
+        }
+        Err(GuestError(format!(
+            "the guest did not release it within {} s, but may do so later; it may still be booting, or lack a hotplug driver",
+            UNPLUG_TIMEOUT.as_secs()
+        )))
+    }
+
+    /// Waits until the secondary, if any, would resume with the current devices.
+    async fn wait_next_epoch_acked(&self) -> Result<(), GuestError> {
+        let late = |_| GuestError("its secondary is not accepting checkpoints; try again in a moment".into());
+        tokio::time::timeout(EPOCH_TIMEOUT, self.drives.wait_next_epoch_acked()).await.map_err(late)
+    }
+
+    /// Waits until nobody halts the guest, and keeps others from doing so.
+    async fn lock_running(&self) -> Result<MutexGuard<'_, ()>, HotplugError> {
+        let paused = || HotplugError::NotAttached(GuestError("it is paused now; try again in a moment".into()));
+        self.run.lock_running().await.ok_or_else(paused)
+    }
+}
+
+/// Tells from QEMU's error whether the machine certainly lacks the device.
+fn classify_error(error: QmpError, what: &'static str) -> HotplugError {
+    match error {
+        QmpError::Rejected { .. } | QmpError::Busy { .. } => HotplugError::NotAttached(error_context(what)(error)),
+        QmpError::Slow { .. } | QmpError::Closed { .. } => HotplugError::Unknown(error_context(what)(error)),
+    }
+}

@@ -1,0 +1,281 @@
+//! Retains the memory of lockstep guests and their copies for a while after their machines, or this daemon, have
+//! stopped. The VM's next standby starts from it and receives only the changes (safety rule 26).
+//!
+//! Retained memory confers no ownership, and no guest resumes from it. Its metadata is in a memory file, like the
+//! pages, so both vanish together with the host. A [`MemoryWatcher`] keeps both open.
+
+use std::{
+    collections::HashMap,
+    fs::File,
+    io,
+    ops::Range,
+    os::{fd::OwnedFd, unix::fs::FileExt},
+    sync::{Arc, Mutex as StdMutex},
+    time::Duration,
+};
+
+use pollux_cgroup::{MemoryWatcher, NodeCgroups};
+use pollux_memory::{GuestMemory, PageSet};
+use pollux_replication::{GuestError, RetainedMemoryInfo};
+use pollux_state::id::{OpId, VmId};
+use pollux_wire::{limits::SizeLimit, record};
+use rustix::fs::MemfdFlags;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+
+use super::{drives::locked, error_context};
+
+/// How long memory is retained.
+const RETENTION: Duration = Duration::from_secs(60);
+/// Prefix of their names among the files that are kept open; the VM follows.
+const PREFIX: &str = "remnant-vm-";
+
+/// The retained memory of one node. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct RetainedMemoryStore(Arc<Inner>);
+
+struct Inner {
+    groups: NodeCgroups,
+    tasks: TaskTracker,
+    entries: StdMutex<HashMap<VmId, RetainedEntry>>,
+    /// Each with the metadata file it keeps open. Held while one is started or stopped.
+    /// Lock order: this, then `entries`.
+    watchers: StdMutex<HashMap<VmId, (Arc<File>, MemoryWatcher)>>,
+}
+
+#[derive(Clone)]
+struct RetainedEntry {
+    memory: Arc<GuestMemory>,
+    metadata: Arc<File>,
+    /// The end of the last machine with this memory. `None`: it has one.
+    since: Option<Instant>,
+}
+
+/// The stored form of [`RetainedMemoryInfo::get`]. An empty or truncated file means unknown.
+#[derive(Serialize, Deserialize)]
+struct TraceMetadata {
+    pair: OpId,
+    written: Vec<Range<u64>>,
+}
+
+impl RetainedEntry {
+    fn read(&self) -> Option<(OpId, PageSet)> {
+        let mut bytes = vec![0; usize::try_from(self.metadata.metadata().ok()?.len()).ok()?];
+        self.metadata.read_exact_at(&mut bytes, 0).ok()?;
+        let TraceMetadata { pair, written } = record::decode(&bytes, SizeLimit::State).ok()?;
+        let mut pages = PageSet::empty(self.memory.pages());
+        pages.insert_runs(written).then_some((pair, pages))
+    }
+
+    fn write(&self, metadata: Option<TraceMetadata>) -> io::Result<()> {
+        self.metadata.set_len(0)?;
+        let bytes = metadata
+            .map(|metadata| record::encode(&metadata, SizeLimit::State))
+            .transpose()
+            .map_err(io::Error::other)?;
+        self.metadata.write_all_at(&bytes.unwrap_or_default(), 0)
+    }
+
+    /// The memory that it takes, in bytes.
+    fn bytes(&self) -> u64 {
+        rustix::fs::fstat(self.memory.fd()).map_or(0, |file| u64::try_from(file.st_blocks).unwrap_or_default() * 512)
+    }
+}
+
+impl RetainedMemoryStore {
+    /// Takes over those of an earlier daemon. Blocks.
+    pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
+        let store =
+            Self(Arc::new(Inner { groups, tasks, entries: StdMutex::default(), watchers: StdMutex::default() }));
+        let groups = &store.0.groups;
+        for name in groups.held_names() {
+            let Some(vm) = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok()).map(VmId) else { continue };
+            match adopt(groups, &name) {
+                Ok(entry) => drop(locked(&store.0.entries).insert(vm, entry)),
+                Err(why) => tracing::debug!(%vm, %why, "retained memory is gone"),
+            }
+            if let Err(error) = groups.release(&name) {
+                tracing::warn!(%vm, %error, "cannot stop the process that held retained memory");
+            }
+            store.sync_watcher(vm);
+        }
+        store
+    }
+
+    /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::get`]; without pages, none were written.
+    pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
+        let metadata = of
+            .map(|(pair, pages)| TraceMetadata { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
+        let mut entries = locked(&self.0.entries);
+        let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
+        // A session may be so late that the machine has ended.
+        let (is_new, since) = (known.is_none(), known.as_ref().and_then(|known| known.since));
+        let write_entry = || {
+            let create = || rustix::fs::memfd_create("note", MemfdFlags::CLOEXEC).map(|file| Arc::new(file.into()));
+            let file = known.map_or_else(create, |known| Ok(known.metadata))?;
+            let entry = RetainedEntry { memory: memory.clone(), metadata: file, since };
+            entry.write(metadata).map(|()| entry)
+        };
+        match write_entry() {
+            Ok(entry) => drop(entries.insert(vm, entry)),
+            Err(error) => tracing::warn!(%vm, %error, "cannot retain the VM's memory"),
+        }
+        let is_kept = entries.contains_key(&vm);
+        drop(entries);
+        if is_new || !is_kept {
+            self.spawn_watcher_sync(vm);
+        }
+    }
+
+    /// The state of the memory of `vm`, if that is kept.
+    pub(super) fn get(&self, vm: VmId) -> Option<RetainedMemoryInfo> {
+        locked(&self.0.entries).get(&vm).map(|entry| RetainedMemoryInfo { trace: entry.read() })
+    }
+
+    pub(super) fn contains(&self, vm: VmId) -> bool {
+        locked(&self.0.entries).contains_key(&vm)
+    }
+
+    /// The machine of `vm` has ended. `false`: its memory is not kept.
+    pub(super) fn release(&self, vm: VmId) -> bool {
+        locked(&self.0.entries).get_mut(&vm).map(|entry| entry.since = Some(Instant::now())).is_some()
+    }
+
+    /// The retained memory of `vm` for its next machine, if it has this size.
+    pub(super) fn take(&self, vm: VmId, bytes: u64) -> Option<Arc<GuestMemory>> {
+        let mut entries = locked(&self.0.entries);
+        let entry = entries.get_mut(&vm).filter(|entry| entry.memory.bytes() == bytes)?;
+        entry.since = None;
+        Some(entry.memory.clone())
+    }
+
+    /// Stops retaining the memory of `vm`. Its pages are untouched: a kept guest may be using them.
+    pub(super) fn remove(&self, vm: VmId) {
+        self.retain(|of, _| of != vm);
+    }
+
+    /// Drops unused entries that are old or not `wanted`.
+    pub(super) fn sweep(&self, wanted: impl Fn(VmId) -> bool) {
+        self.retain(|vm, entry| entry.since.is_none_or(|since| since.elapsed() < RETENTION && wanted(vm)));
+    }
+
+    /// Bytes of retained memory that no machine uses, and that can be reclaimed.
+    pub(super) fn reclaimable_bytes(&self) -> u64 {
+        locked(&self.0.entries).values().filter(|entry| entry.since.is_some()).map(RetainedEntry::bytes).sum()
+    }
+
+    /// Drops all entries, and waits until no process holds one. Blocks.
+    pub(super) fn clear(&self) {
+        locked(&self.0.entries).clear();
+        let watched: Vec<VmId> = locked(&self.0.watchers).keys().copied().collect();
+        watched.into_iter().for_each(|vm| self.sync_watcher(vm));
+    }
+
+    fn retain(&self, stays: impl Fn(VmId, &RetainedEntry) -> bool) {
+        let gone: Vec<_> = locked(&self.0.entries).extract_if(|vm, entry| !stays(*vm, entry)).collect();
+        for (vm, entry) in gone {
+            let store = self.clone();
+            // Freeing much memory takes time.
+            self.0.tasks.spawn_blocking(move || {
+                store.sync_watcher(vm);
+                drop(entry);
+            });
+        }
+    }
+
+    fn spawn_watcher_sync(&self, vm: VmId) {
+        let store = self.clone();
+        self.0.tasks.spawn_blocking(move || store.sync_watcher(vm));
+    }
+
+    /// Starts, replaces or ends the watcher of `vm`, as its entry is now. Blocks.
+    fn sync_watcher(&self, vm: VmId) {
+        let mut watchers = locked(&self.0.watchers);
+        let entry = locked(&self.0.entries).get(&vm).cloned();
+        if watchers
+            .get(&vm)
+            .zip(entry.as_ref())
+            .is_some_and(|((metadata, _), entry)| Arc::ptr_eq(metadata, &entry.metadata))
+        {
+            return;
+        }
+        let watched = || {
+            watchers
+                .remove(&vm)
+                .map_or(Ok(()), |(_, old)| old.stop())
+                .map_err(error_context("the previous watcher"))?;
+            let Some(RetainedEntry { memory, metadata, .. }) = entry else { return Ok(()) };
+            let files = memory.fd().try_clone_to_owned().and_then(|memory| Ok((memory, metadata.try_clone()?)));
+            let (memory, file) = files.map_err(error_context("its files"))?;
+            let watcher = self.0.groups.watch(&format!("{PREFIX}{}", vm.0), memory, file.into(), RETENTION);
+            watchers.insert(vm, (metadata, watcher.map_err(error_context("its process"))?));
+            Ok::<_, GuestError>(())
+        };
+        if let Err(error) = { watched }() {
+            tracing::warn!(%vm, %error, "its memory would not outlive this daemon");
+        }
+    }
+}
+
+/// The memory that an earlier daemon's watcher holds under this name.
+fn adopt(groups: &NodeCgroups, name: &str) -> Result<RetainedEntry, GuestError> {
+    let (memory, metadata) = groups.open_watched(name).map_err(error_context("its files"))?;
+    let bytes = memory.metadata().map_err(error_context("its memory"))?.len();
+    let memory = GuestMemory::from_fd(name, bytes, OwnedFd::from(memory)).map_err(error_context("its memory"))?;
+    Ok(RetainedEntry { memory: Arc::new(memory), metadata: Arc::new(metadata), since: Some(Instant::now()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_wire::limits::PAGE_BYTES;
+
+    use super::*;
+
+    const WEB: VmId = VmId(7);
+    const PAIR: OpId = OpId([3; 16]);
+    const BYTES: u64 = 1 << 20;
+
+    async fn settled(tasks: &TaskTracker) {
+        tasks.close();
+        tasks.wait().await;
+    }
+
+    #[tokio::test]
+    async fn retained_memory_outlives_daemon_until_unwanted() {
+        let Ok(groups) = NodeCgroups::open(&format!("pollux-test-remnants-{}", std::process::id())) else { return };
+        let (tasks, memory) = (TaskTracker::new(), Arc::new(GuestMemory::create("web", BYTES).unwrap()));
+        memory.write_page(5, &[9; PAGE_BYTES]);
+        let mut written = PageSet::empty(memory.pages());
+        written.insert_range(4..8);
+
+        let first = RetainedMemoryStore::open(groups.clone(), tasks.clone());
+        first.keep(WEB, &memory, Some((PAIR, Some(&written))));
+        first.sweep(|_| false);
+        assert_eq!((first.contains(WEB), first.reclaimable_bytes()), (true, 0), "its machine has it");
+        settled(&tasks).await;
+        while groups.open_watched("remnant-vm-7").is_err() {
+            tokio::task::yield_now().await;
+        }
+        drop((first, memory));
+
+        let next = RetainedMemoryStore::open(groups.clone(), tasks.clone());
+        assert_eq!(next.get(WEB), Some(RetainedMemoryInfo { trace: Some((PAIR, written)) }));
+        assert!(next.reclaimable_bytes() >= PAGE_BYTES as u64);
+        assert!(next.take(WEB, 2 * BYTES).is_none(), "the VM has another size now");
+        let (memory, mut page) = (next.take(WEB, BYTES).unwrap(), [0; PAGE_BYTES]);
+        memory.read_page(5, &mut page);
+        assert_eq!(page, [9; PAGE_BYTES]);
+        next.keep(WEB, &memory, None);
+        assert_eq!(next.get(WEB), Some(RetainedMemoryInfo::default()));
+
+        assert!(next.release(WEB));
+        next.keep(WEB, &memory, None);
+        next.sweep(|_| true);
+        assert!(next.contains(WEB));
+        next.sweep(|_| false);
+        settled(&tasks).await;
+        assert!(!next.contains(WEB) && groups.held_names().is_empty());
+        groups.close();
+    }
+}

@@ -1,0 +1,49 @@
+//! Decodes text files in the encodings that editors use.
+
+use crate::exit::CliError;
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark as saved by Notepad. Strips the mark.
+///
+/// # Errors
+/// The bytes are neither.
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, CliError> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units = bytes.chunks(2).map(|pair| <[u8; 2]>::try_from(pair).map_or(0xDC00, unit));
+        char::decode_utf16(units)
+            .collect::<Result<String, _>>()
+            .map_err(|error| CliError::usage(format!("it is invalid UTF-16: {error}")))
+    };
+    match bytes {
+        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => {
+            let text = std::str::from_utf8(rest)
+                .map_err(|error| CliError::usage(format!("it is not UTF-8 ({error}); save it as UTF-8")))?;
+            Ok(text.to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decodes_utf8_and_utf16_with_bom() {
+        let units: Vec<u16> = "größe 𝄞".encode_utf16().collect();
+        let marked = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
+            mark.into_iter().chain(units.iter().flat_map(|unit| bytes(*unit))).collect::<Vec<u8>>()
+        };
+        let saved = [
+            "größe 𝄞".as_bytes().to_vec(),
+            "\u{feff}größe 𝄞".as_bytes().to_vec(),
+            marked([0xFF, 0xFE], u16::to_le_bytes),
+            marked([0xFE, 0xFF], u16::to_be_bytes),
+        ];
+        for bytes in &saved {
+            assert_eq!(decode(bytes).as_deref(), Ok("größe 𝄞"), "{bytes:x?}");
+        }
+        assert!(decode(b"gr\xf6\xdfe").is_err_and(|why| why.message.contains("save it as UTF-8")), "Latin-1");
+        assert!(decode(&saved[2][..9]).is_err(), "a truncated character");
+    }
+}

@@ -1,0 +1,177 @@
+//! Shell completion of VM, node, pool, volume and operation names.
+//!
+//! The completion scripts call this on every Tab, so the timeout is short, and an unresponsive daemon just yields no
+//! names.
+
+use std::time::Duration;
+
+use clap::{Arg, Command, CommandFactory};
+use pollux_api::ApiError;
+use pollux_http::client::Client;
+
+use super::{Cli, follow::short};
+
+/// Timeout for the daemon's response.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Objects with names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ObjectKind {
+    Node,
+    Vm,
+    NodeOrVm,
+    /// A pool as `NODE:POOL`.
+    NodePool,
+    /// A pool by its name on any node.
+    Pool,
+    Volume,
+    Operation,
+}
+
+/// Completions for the end of this command line, one per line; `None` if no object name belongs there.
+pub(super) async fn complete(line: &str, client: &Client) -> Option<String> {
+    let kind = {
+        let mut root = Cli::command();
+        root.build();
+        expected_kind(&root, line)?
+    };
+    let names = tokio::time::timeout(LOOKUP_TIMEOUT, list_names(client, kind)).await;
+    let mut names = names.ok().and_then(Result::ok).unwrap_or_default();
+    names.sort();
+    names.dedup();
+    Some(names.iter().map(|name| format!("{name}\n")).collect())
+}
+
+async fn list_names(client: &Client, kind: ObjectKind) -> Result<Vec<String>, ApiError> {
+    Ok(match kind {
+        ObjectKind::Node => client.nodes().await?.into_iter().map(|node| node.name).collect(),
+        ObjectKind::Vm => client.vms().await?.into_iter().map(|vm| vm.name).collect(),
+        ObjectKind::NodeOrVm => {
+            let (nodes, vms) = (client.nodes().await?, client.vms().await?);
+            nodes.into_iter().map(|node| node.name).chain(vms.into_iter().map(|vm| vm.name)).collect()
+        }
+        ObjectKind::NodePool => client.pools().await?.into_iter().map(|pool| pool.place).collect(),
+        ObjectKind::Pool => client.pools().await?.into_iter().map(|pool| pool.name).collect(),
+        ObjectKind::Volume => client.volumes().await?.into_iter().map(|volume| volume.name).collect(),
+        ObjectKind::Operation => {
+            client.operations().await?.iter().map(|operation| short(&operation.id).to_owned()).collect()
+        }
+    })
+}
+
+/// The kind of object whose name belongs at the end of this command line.
+fn expected_kind(root: &Command, line: &str) -> Option<ObjectKind> {
+    let (words, typed) = split_words(line);
+    let program = words.iter().rposition(|word| word.rsplit('/').next() == Some(root.get_name()))?;
+    let (mut command, mut path, mut given, mut awaits) = (root, Vec::new(), 0, None);
+    for word in &words[program + 1..] {
+        // It may be the value of the option before it.
+        if awaits.take().is_some() {
+            continue;
+        }
+        if word.starts_with('-') {
+            awaits = find_option(command, word).filter(|_| !word.contains('='));
+        } else if let Some(verb) = command.find_subcommand(word) {
+            (command, given) = (verb, 0);
+            path.push(verb.get_name());
+        } else {
+            given += 1;
+        }
+    }
+    let within = typed.split_once('=').filter(|(name, _)| name.starts_with("--"));
+    let argument = match (awaits, within) {
+        (Some(option), _) => option,
+        (None, Some((name, _))) => find_option(command, name)?,
+        (None, None) if typed.starts_with('-') => return None,
+        (None, None) => command.get_positionals().nth(given)?,
+    };
+    argument_kind(&path, argument)
+}
+
+/// Finds the option of this name, if it takes a value.
+fn find_option<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
+    let name = word.split_once('=').map_or(word, |(name, _)| name);
+    let is_meant = |arg: &&Arg| match name.strip_prefix("--") {
+        Some(long) => arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&long)),
+        None => arg.get_short().is_some_and(|short| name.chars().eq(['-', short])),
+    };
+    command.get_arguments().filter(|arg| arg.get_action().takes_values()).find(is_meant)
+}
+
+/// The kind of object named by an argument of the command at `path`, derived from its value name in the help.
+fn argument_kind(path: &[&str], argument: &Arg) -> Option<ObjectKind> {
+    let (noun, verb) = (*path.first()?, *path.last()?);
+    let makes = matches!(verb, "create" | "import");
+    match (argument.get_value_names()?.first()?.as_str(), noun) {
+        // Lab nodes belong to another cluster.
+        (_, "lab") => None,
+        ("NODE", _) => Some(ObjectKind::Node),
+        ("NODE|VM", _) => Some(ObjectKind::NodeOrVm),
+        ("VM", _) => Some(ObjectKind::Vm),
+        ("NODE:POOL", _) => Some(ObjectKind::NodePool),
+        ("POOL", _) => Some(ObjectKind::Pool),
+        ("VOLUME", _) => Some(ObjectKind::Volume),
+        ("ID", "op") => Some(ObjectKind::Operation),
+        ("NAME", "vm") if argument.get_long() == Some("volume") => Some(ObjectKind::Volume),
+        ("NAME", _) if makes || !argument.is_positional() => None,
+        ("NAME", "node") => Some(ObjectKind::Node),
+        ("NAME", "vm") => Some(ObjectKind::Vm),
+        ("NAME", "volume") => Some(ObjectKind::Volume),
+        _ => None,
+    }
+}
+
+/// The complete words of a command line, without their quotes, and the one under the cursor at its end.
+fn split_words(line: &str) -> (Vec<String>, String) {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    for letter in line.chars() {
+        match quote {
+            Some(open) if open == letter => quote = None,
+            None if letter == '\'' || letter == '"' => {
+                quote = Some(letter);
+                word.get_or_insert_default();
+            }
+            None if letter.is_whitespace() => words.extend(word.take()),
+            Some(_) | None => word.get_or_insert_default().push(letter),
+        }
+    }
+    (words, word.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_kind_follows_from_cursor_position() {
+        let mut root = Cli::command();
+        root.build();
+        for (line, kind) in [
+            ("pollux vm show ", Some(ObjectKind::Vm)),
+            ("pollux -o json vm show we", Some(ObjectKind::Vm)),
+            ("sudo /usr/bin/pollux vm migrate web --to ", Some(ObjectKind::Node)),
+            ("pollux vm migrate web --to=n", Some(ObjectKind::Node)),
+            ("pollux vm migrate web --pool ", Some(ObjectKind::Pool)),
+            ("pollux vm set web --kernel '' --volume ", Some(ObjectKind::Volume)),
+            ("pollux vm create db --volume ", Some(ObjectKind::Volume)),
+            ("pollux vm create ", None),
+            ("pollux vm create db --kernel /bo", None),
+            ("pollux vm rename web ", None),
+            ("pollux vm nic add ", Some(ObjectKind::Vm)),
+            ("pollux volume create data --size 1G --pool n1:", Some(ObjectKind::NodePool)),
+            ("pollux volume replica add data ", Some(ObjectKind::NodePool)),
+            ("pollux volume attach data --vm ", Some(ObjectKind::Vm)),
+            ("pollux volume export ", Some(ObjectKind::Volume)),
+            ("pollux volume export data --to ", None),
+            ("pollux node drain ", Some(ObjectKind::Node)),
+            ("pollux chaos inject ", Some(ObjectKind::NodeOrVm)),
+            ("pollux op watch ", Some(ObjectKind::Operation)),
+            ("pollux lab kill ", None),
+            ("pollux vm ", None),
+            ("pollux vm show --st", None),
+            ("ls ", None),
+        ] {
+            assert_eq!(expected_kind(&root, line), kind, "{line}");
+        }
+    }
+}

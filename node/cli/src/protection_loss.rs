@@ -1,0 +1,44 @@
+//! Warns when a command, as a side effect, leaves a lockstep VM without a secondary.
+
+use std::collections::BTreeSet;
+
+use pollux_api::VmView;
+
+use super::{
+    CliContext,
+    output::{OutputFormat, note},
+};
+
+/// The VMs that had a secondary before a command.
+#[derive(Debug)]
+pub(crate) struct ProtectedVms(BTreeSet<String>);
+
+fn is_paired(vm: &VmView) -> bool {
+    vm.secondary.as_ref().is_some_and(|secondary| secondary.protects)
+}
+
+/// Lists all VMs, for table output only. Best effort: returns none on failure.
+async fn vms(context: &CliContext) -> Vec<VmView> {
+    match context.format {
+        OutputFormat::Table => context.client.vms().await.unwrap_or_default(),
+        OutputFormat::Json | OutputFormat::Yaml => Vec::new(),
+    }
+}
+
+impl ProtectedVms {
+    pub(crate) async fn capture(context: &CliContext) -> Self {
+        Self(vms(context).await.into_iter().filter(is_paired).map(|vm| vm.name).collect())
+    }
+
+    /// Warns about those that have lost it since.
+    pub(crate) async fn warn_of_losses(self, context: &CliContext) {
+        if self.0.is_empty() {
+            return;
+        }
+        for VmView { name, .. } in vms(context).await.iter().filter(|vm| self.0.contains(&vm.name) && !is_paired(vm)) {
+            note(&format!(
+                "note: VM {name} has no secondary now; `pollux vm why {name}` shows whether it will get another"
+            ));
+        }
+    }
+}

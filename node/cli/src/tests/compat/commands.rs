@@ -1,0 +1,195 @@
+//! The CLI's commands, flags and exit codes, and what each command prints with `-o json`.
+
+use clap::{Arg, ArgAction, Command, CommandFactory};
+
+use super::{ApiContract, REQUIRED};
+
+use crate::{Cli, exit::CliExit};
+
+/// What each command prints with `-o json`, named as in [`super::objects`]. A flag that changes the output gets its own
+/// entry.
+pub(super) const PRINTED: &[(&str, &str)] = &[
+    ("chaos abort", "chaos"),
+    ("chaos allow", "chaos"),
+    ("chaos inject", "fault"),
+    ("chaos inject --dry-run", "fault-forecast"),
+    ("chaos list", "chaos"),
+    ("chaos run", "chaos-run"),
+    ("chaos run --dry-run", "list of fault-forecast"),
+    ("cluster balance", "balanced"),
+    ("cluster init", "founded-cluster"),
+    ("cluster pause-healing", "healing"),
+    ("cluster recover", "recovery-plan"),
+    ("cluster recover --operator", "recovered-cluster"),
+    ("cluster recover --take", "taken-cluster"),
+    ("cluster resume-healing", "healing"),
+    ("cluster share-key", "node"),
+    ("cluster status", "cluster"),
+    ("cluster token", "token"),
+    ("completions", "nothing"),
+    ("debug bundle", "bundle"),
+    ("events", "events"),
+    ("events --follow", "event, gap"),
+    ("exit-codes", "nothing"),
+    ("lab cut", "lab"),
+    ("lab down", "lab-down"),
+    ("lab env", "lab-env"),
+    ("lab exec", "nothing"),
+    ("lab heal", "lab"),
+    ("lab kill", "lab"),
+    ("lab pause", "lab"),
+    ("lab restart", "lab"),
+    ("lab resume", "lab"),
+    ("lab start", "lab"),
+    ("lab status", "lab"),
+    ("lab stop", "lab"),
+    ("lab up", "lab"),
+    ("lab web", "lab-web"),
+    ("man", "manual"),
+    ("metrics", "nothing"),
+    ("node check", "list of check"),
+    ("node drain", "node"),
+    ("node drain --dry-run", "drain-plan"),
+    ("node join", "joined-node"),
+    ("node list", "list of node"),
+    ("node readdress", "moved-node"),
+    ("node remove", "removed-node"),
+    ("node run", "nothing"),
+    ("node set", "node"),
+    ("node show", "node"),
+    ("node undrain", "node"),
+    ("op cancel", "ended-operation"),
+    ("op cancel --detach", "operation"),
+    ("op list", "list of operation"),
+    ("op show", "operation"),
+    ("op watch", "ended-operation"),
+    ("pool add", "pool"),
+    ("pool list", "list of pool"),
+    ("pool remove", "pool"),
+    ("snapshot clone", "cloned"),
+    ("snapshot create", "snapshot"),
+    ("snapshot delete", "snapshot"),
+    ("snapshot list", "list of snapshot"),
+    ("snapshot rollback", "snapshot"),
+    ("top", "top"),
+    ("user add", "key"),
+    ("user certificate", "access"),
+    ("user key", "key"),
+    ("user list", "list of user"),
+    ("user ports", "access"),
+    ("user remove", "user"),
+    ("user set", "user"),
+    ("vm console", "nothing"),
+    ("vm create", "vm"),
+    ("vm create --dry-run", "vm-plan"),
+    ("vm delete", "vm"),
+    ("vm eject", "vm"),
+    ("vm insert", "vm"),
+    ("vm screen", "nothing"),
+    ("vm export", "vm-file"),
+    ("vm list", "list of vm"),
+    ("vm failover", "vm"),
+    ("vm log", "vm-log"),
+    ("vm nic add", "vm"),
+    ("vm nic remove", "vm"),
+    ("vm migrate", "ended-operation"),
+    ("vm migrate --dry-run", "preflight"),
+    ("vm release", "vm"),
+    ("vm rename", "vm"),
+    ("vm rename --dry-run", "vm-plan"),
+    ("vm restart", "vm"),
+    ("vm set", "vm"),
+    ("vm set --dry-run", "vm-plan"),
+    ("vm show", "vm"),
+    ("vm place", "vm"),
+    ("vm place --dry-run", "vm-plan"),
+    ("vm protect", "vm"),
+    ("vm protect --dry-run", "lockstep-preflight"),
+    ("vm start", "vm"),
+    ("vm stop", "vm"),
+    ("vm takeback", "vm"),
+    ("vm verify", "vm"),
+    ("vm why", "why"),
+    ("volume accept", "volume"),
+    ("volume attach", "volume"),
+    ("volume create", "volume"),
+    ("volume delete", "volume"),
+    ("volume detach", "volume"),
+    ("volume export", "transfer"),
+    ("volume grow", "volume"),
+    ("volume import", "transfer"),
+    ("volume list", "list of volume"),
+    ("volume move", "operation"),
+    ("volume rename", "volume"),
+    ("volume set", "volume"),
+    ("volume replica add", "volume"),
+    ("volume replica remove", "volume"),
+    ("volume show", "volume"),
+    ("volume verify", "verification"),
+];
+
+pub(super) fn current() -> ApiContract {
+    let mut contract = ApiContract::default();
+    record_command(&Cli::command(), "pollux", &mut contract);
+    for (verb, value) in PRINTED {
+        contract.add(verb, format_args!("prints {value}"));
+    }
+    contract.add("a verb that fails", "prints failure");
+    for exit in CliExit::ALL {
+        contract.add(format_args!("exit code {}", exit.code()), format_args!("{exit:?}"));
+    }
+    contract
+}
+
+/// Adds the arguments and options of `command`, called `name`, and of all below it.
+pub(super) fn record_command(command: &Command, name: &str, contract: &mut ApiContract) {
+    let positional = command.get_arguments().filter(|arg| arg.is_positional());
+    for (arg, position) in positional.zip(1..) {
+        let subject = format!("{name} argument {position}");
+        contract.add(&subject, value_name(arg));
+        record_argument(arg, &subject, contract);
+    }
+    for arg in command.get_arguments().filter(|arg| !arg.is_positional()) {
+        let long = arg.get_long().expect("every flag has a long form");
+        let subject = format!("{name} --{long}");
+        contract.add(&subject, if arg.get_action().takes_values() { value_name(arg) } else { "a switch".to_owned() });
+        for short in arg.get_short().into_iter().chain(arg.get_all_short_aliases().into_iter().flatten()) {
+            contract.add(&subject, format_args!("also -{short}"));
+        }
+        for alias in arg.get_all_aliases().into_iter().flatten() {
+            contract.add(&subject, format_args!("also --{alias}"));
+        }
+        record_argument(arg, &subject, contract);
+    }
+    for verb in command.get_subcommands() {
+        let words = if name == "pollux" { verb.get_name().to_owned() } else { format!("{name} {}", verb.get_name()) };
+        for alias in verb.get_all_aliases() {
+            contract.add(&words, format_args!("also {alias}"));
+        }
+        if !verb.has_subcommands() {
+            let printed = PRINTED.iter().any(|(known, _)| *known == words);
+            assert!(printed, "`pollux {words}` is not in PRINTED: add what it prints with -o json");
+        }
+        record_command(verb, &words, contract);
+    }
+}
+
+fn record_argument(arg: &Arg, subject: &str, contract: &mut ApiContract) {
+    for word in arg.get_possible_values() {
+        contract.add(subject, format_args!("\"{}\"", word.get_name()));
+    }
+    if let Some(variable) = arg.get_env() {
+        contract.add(subject, format_args!("or ${}", variable.to_string_lossy()));
+    }
+    if matches!(arg.get_action(), ArgAction::Append) {
+        contract.add(subject, "may be repeated");
+    }
+    if arg.is_required_set() {
+        contract.add(subject, REQUIRED);
+    }
+}
+
+/// The value's kind, as the help names it.
+fn value_name(arg: &Arg) -> String {
+    arg.get_value_names().unwrap_or_default().iter().map(|name| format!("<{name}>")).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,164 @@
+//! The API's routes with their request and response objects, its headers and its errors.
+
+use std::collections::BTreeMap;
+
+use pollux_api::{AGE_HEADER, AGE_UNKNOWN, ErrorKind, LOG_NEXT_HEADER, console::PROTOCOL};
+use pollux_http::{DEFAULT_SOCKET, documented_routes, table};
+
+use super::ApiContract;
+
+use crate::exit::CliExit;
+
+/// Each route with its request (body or query) and response, named as in [`super::objects`].
+pub(super) const ROUTES: &[(&str, &str, &str)] = &[
+    ("DELETE /v1/pools/{place}", "", "pool"),
+    ("DELETE /v1/vms/{name}", "delete-vm", "vm"),
+    ("DELETE /v1/vms/{name}/nics/{mac}", "", "vm"),
+    ("DELETE /v1/volumes/{name}", "delete-volume", "volume"),
+    ("DELETE /v1/volumes/{name}/replicas/{place}", "", "volume"),
+    ("DELETE /v1/users/{name}", "", "user"),
+    ("GET /v1/access", "read-query", "access"),
+    ("GET /v1/usage", "read-query", "usage"),
+    ("GET /v1/nodes/{name}/usage", "read-query", "list of used"),
+    ("GET /v1/vms/{name}/usage", "read-query", "list of used"),
+    ("GET /v1/users", "read-query", "list of user"),
+    ("GET /metrics", "", "text"),
+    ("GET /v1/chaos", "read-query", "chaos"),
+    ("GET /v1/cluster", "read-query", "cluster"),
+    ("GET /v1/events", "read-query", "events"),
+    ("GET /v1/nodes", "read-query", "list of node"),
+    ("GET /v1/nodes/{name}", "read-query", "node"),
+    ("GET /v1/nodes/{name}/drain", "", "drain-plan"),
+    ("GET /v1/openapi.json", "", "openapi"),
+    ("GET /v1/operations", "read-query", "list of operation"),
+    ("GET /v1/operations/{id}", "read-query", "operation"),
+    ("GET /v1/pools", "read-query", "list of pool"),
+    ("GET /v1/snapshots", "read-query", "list of snapshot"),
+    ("GET /v1/transfers/{id}", "read-query", "transfer"),
+    ("GET /v1/verifications/{node}/{id}", "read-query", "verification"),
+    ("GET /v1/vms", "read-query", "list of vm"),
+    ("GET /v1/vms/{name}", "read-query", "vm"),
+    ("GET /v1/vms/{name}/console", "console-query", "console"),
+    ("GET /v1/vms/{name}/definition", "read-query", "vm-definition"),
+    ("GET /v1/vms/{name}/log", "read-query", "text"),
+    ("GET /v1/vms/{name}/protection", "", "lockstep-preflight"),
+    ("GET /v1/vms/{name}/screen", "", "screen"),
+    ("GET /v1/vms/{name}/why", "read-query", "why"),
+    ("GET /v1/volumes", "read-query", "list of volume"),
+    ("GET /v1/volumes/{name}", "read-query", "volume"),
+    ("POST /v1/chaos/abort", "abort-faults", "chaos"),
+    ("POST /v1/chaos/allow", "allow-faults", "chaos"),
+    ("POST /v1/chaos/forecast", "inject-fault", "fault-forecast"),
+    ("POST /v1/chaos/inject", "inject-fault", "fault"),
+    ("POST /v1/cluster/balance", "balance", "balanced"),
+    ("POST /v1/cluster/healing", "set-healing", "healing"),
+    ("POST /v1/nodes/{name}/drain", "drain-node", "node"),
+    ("POST /v1/nodes/{name}/labels", "label-node", "node"),
+    ("POST /v1/nodes/{name}/undrain", "", "node"),
+    ("POST /v1/nodes/{name}/ca-key", "", "node"),
+    ("POST /v1/nodes/{name}/remove", "remove-node", "removed-node"),
+    ("POST /v1/operations/{id}/cancel", "", "operation"),
+    ("POST /v1/pools", "add-pool", "pool"),
+    ("POST /v1/snapshots", "snapshot-ref", "snapshot"),
+    ("POST /v1/snapshots/clone", "clone-snapshot", "cloned"),
+    ("POST /v1/snapshots/delete", "snapshot-ref", "snapshot"),
+    ("POST /v1/snapshots/rollback", "snapshot-ref", "snapshot"),
+    ("POST /v1/tokens", "token-request", "token"),
+    ("POST /v1/transfers", "import-vm", "transfer"),
+    ("POST /v1/uploads", "begin-upload", "upload"),
+    ("PUT /v1/uploads/{id}", "", "upload"),
+    ("POST /v1/users", "add-user", "key"),
+    ("POST /v1/users/{name}/key", "", "key"),
+    ("POST /v1/users/{name}/set", "set-user", "user"),
+    ("POST /v1/vms", "create-vm", "vm"),
+    ("POST /v1/installations", "install-vm", "transfer"),
+    ("POST /v1/vms/{name}/eject", "eject-disc", "vm"),
+    ("POST /v1/vms/{name}/insert", "insert-disc", "vm"),
+    ("POST /v1/vms/{name}/failover", "fail-over-vm", "vm"),
+    ("POST /v1/vms/{name}/migrate", "migrate-vm", "operation"),
+    ("POST /v1/vm-plans", "plan-vm", "vm-plan"),
+    ("POST /v1/vms/{name}/apply", "apply-vm", "vm-plan"),
+    ("POST /v1/vms/{name}/place", "place-vm", "vm"),
+    ("POST /v1/vms/{name}/preflight", "preflight-vm", "preflight"),
+    ("POST /v1/vms/{name}/release", "release-vm", "vm"),
+    ("POST /v1/vms/{name}/nics", "create-nic", "vm"),
+    ("POST /v1/vms/{name}/protect", "protect-vm", "vm"),
+    ("POST /v1/vms/{name}/restart", "restart-vm", "vm"),
+    ("POST /v1/vms/{name}/set", "set-vm", "vm"),
+    ("POST /v1/vms/{name}/start", "start-vm", "vm"),
+    ("POST /v1/vms/{name}/stop", "stop-vm", "vm"),
+    ("POST /v1/vms/{name}/successor", "", "vm"),
+    ("POST /v1/vms/{name}/takeback", "take-back-vm", "vm"),
+    ("POST /v1/vms/{name}/verify", "", "vm"),
+    ("POST /v1/volumes", "create-volume", "volume"),
+    ("POST /v1/volumes/{name}/accept", "accept-replica", "volume"),
+    ("POST /v1/volumes/{name}/attach", "attach-volume", "volume"),
+    ("POST /v1/volumes/{name}/detach", "", "volume"),
+    ("POST /v1/volumes/{name}/export", "export-volume", "transfer"),
+    ("POST /v1/volumes/{name}/grow", "grow-volume", "volume"),
+    ("POST /v1/volumes/{name}/import", "import-volume", "transfer"),
+    ("POST /v1/volumes/{name}/move", "move-volume", "operation"),
+    ("POST /v1/volumes/{name}/rename", "rename-volume", "volume"),
+    ("POST /v1/volumes/{name}/set", "set-volume", "volume"),
+    ("POST /v1/volumes/{name}/replicas", "add-replica", "volume"),
+    ("POST /v1/volumes/{name}/verify", "verify-volume", "verification"),
+];
+
+pub(super) fn current() -> ApiContract {
+    let mut contract = ApiContract::default();
+    let mut documented = documented_routes();
+    documented.sort_unstable();
+    let mut all = served_routes();
+    all.sort_unstable();
+    assert_eq!(documented, all, "the routes in the OpenAPI document differ from those served");
+    for route in all {
+        let found = ROUTES.iter().find(|(known, ..)| *known == route);
+        let (_, takes, answers) =
+            found.unwrap_or_else(|| panic!("{route} is not in ROUTES: add it with its request and response"));
+        contract.add(&route, format_args!("answers {answers}"));
+        if !takes.is_empty() {
+            contract.add(&route, format_args!("takes {takes}"));
+        }
+    }
+    contract.add("socket", DEFAULT_SOCKET);
+    contract.add(format_args!("header {AGE_HEADER}"), format_args!("number or {AGE_UNKNOWN}"));
+    contract.add(format_args!("header {LOG_NEXT_HEADER}"), "number");
+    contract.add("header upgrade", PROTOCOL);
+    for kind in [
+        ErrorKind::Invalid,
+        ErrorKind::NotFound,
+        ErrorKind::Conflict,
+        ErrorKind::Unavailable,
+        ErrorKind::Unknown,
+        ErrorKind::Unauthorized,
+        ErrorKind::Forbidden,
+        ErrorKind::Internal,
+    ] {
+        let name = serde_json::json!(kind);
+        contract.add(format_args!("error {name}"), format_args!("status {}", kind.status()));
+        contract.add(format_args!("error {name}"), format_args!("exit code {}", CliExit::from(kind).code()));
+    }
+    contract
+}
+
+/// The router's methods and paths, which only its `Debug` output exposes.
+fn served_routes() -> Vec<String> {
+    let dump = table();
+    let (dump, _) = dump.split_once("fallback_router").expect("the table ends there");
+    let (mut methods, mut paths) = (BTreeMap::new(), BTreeMap::new());
+    for entry in dump.split("RouteId(").skip(1) {
+        let (id, entry) = entry.split_once("): ").expect("a number and what it stands for");
+        let quoted_after = |before: &str| entry.split_once(before)?.1.split_once('"').map(|(text, _)| text.to_owned());
+        if let Some(allowed) = quoted_after("allow_header: Bytes(b\"") {
+            methods.insert(id, allowed);
+        } else {
+            paths.insert(id, quoted_after("\"").expect("a path"));
+        }
+    }
+    assert!(!paths.is_empty() && paths.keys().eq(methods.keys()), "the router's Debug format has changed: {dump}");
+    let routes = paths.iter().flat_map(|(id, path)| {
+        // HEAD comes with GET.
+        methods[id].split(',').filter(|method| *method != "HEAD").map(move |method| format!("{method} {path}"))
+    });
+    routes.collect()
+}

@@ -1,0 +1,109 @@
+//! `pollux vm place`: a VM's affinity rules.
+
+use clap::Args;
+use pollux_api::{NodeView, PlaceVm, SetVm, VmView};
+
+use super::super::{
+    CliContext,
+    exit::CliError,
+    output::{note, show},
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux vm place db2 --apart-from db1   # never both on one node
+  pollux vm place web --label ssd        # see `pollux node set --label`
+  pollux vm place web                    # anywhere again
+
+The new rules replace all earlier ones, which `pollux vm show` lists. They apply to the next start or migration; a running VM stays where it is until then.
+`pollux vm why` lists the nodes that the rules allow.";
+
+/// Affinity rules for a VM.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct AffinityArgs {
+    /// Only on this node; repeatable, for a choice of nodes.
+    #[arg(long = "only-on", value_name = "NODE")]
+    only_on: Vec<String>,
+    /// Only on nodes with this label; repeatable, and all labels must match.
+    #[arg(long = "label", value_name = "LABEL")]
+    labels: Vec<String>,
+    /// Never on the same node as this VM; repeatable.
+    #[arg(long, value_name = "VM")]
+    apart_from: Vec<String>,
+    /// Always on the same node as this VM; repeatable.
+    #[arg(long, value_name = "VM")]
+    together_with: Vec<String>,
+}
+
+impl From<AffinityArgs> for PlaceVm {
+    fn from(rules: AffinityArgs) -> Self {
+        let AffinityArgs { only_on: nodes, labels, apart_from, together_with } = rules;
+        Self { nodes, labels, apart_from, together_with }
+    }
+}
+
+/// Arguments of `vm place`.
+#[derive(Debug, Args)]
+pub(crate) struct PlaceArgs {
+    /// Name of the VM.
+    name: String,
+    #[command(flatten)]
+    wishes: AffinityArgs,
+    #[command(flatten)]
+    options: super::plan::ApplyOptions,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: PlaceArgs) -> Result<(), CliError> {
+    let rules = PlaceVm::from(verb.wishes);
+    let nodes = context.client.nodes().await.unwrap_or_default();
+    if !allows_two_nodes(&rules, &nodes)
+        && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != pollux_api::Protection::None)
+    {
+        note(&format!("warning: the protection of VM {} needs two nodes, and these rules allow fewer", verb.name));
+    }
+    let settings = SetVm { placement: Some(rules.clone()), ..SetVm::default() };
+    let changed =
+        verb.options.apply(context, &verb.name, &settings, context.client.place_vm(&verb.name, &rules)).await?;
+    // The rules still apply: a node may get the label later.
+    if let Some(label) = unknown_label(&rules.labels, &nodes) {
+        note(&format!("no node has the label {label}; `pollux node set NODE --label {label}` gives it to one"));
+    }
+    let Some(vm) = changed else { return Ok(()) };
+    show(context.format, &vm, |vm: &VmView| {
+        format!("VM {0} has new affinity rules; see the allowed nodes with `pollux vm why {0}`\n", vm.name)
+    })
+}
+
+/// True if these rules leave a VM two nodes, which any protection needs.
+fn allows_two_nodes(rules: &PlaceVm, nodes: &[NodeView]) -> bool {
+    let is_allowed = |node: &&NodeView| {
+        let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
+        !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))
+    };
+    nodes.iter().filter(is_allowed).count() >= 2
+}
+
+/// Warns if a protected VM is left with fewer than two nodes once `node` has these labels.
+pub(crate) async fn warn_of_labels(context: &CliContext, node: &str, labels: &[String]) {
+    let now = context.client.nodes().await.unwrap_or_default();
+    let mut then = now.clone();
+    then.iter_mut().filter(|it| it.name == node).for_each(|it| it.labels = labels.to_vec());
+    if now.iter().zip(&then).all(|(now, then)| now.labels.iter().all(|label| then.labels.contains(label))) {
+        return;
+    }
+    for vm in context.client.vms().await.unwrap_or_default() {
+        if vm.protection != pollux_api::Protection::None
+            && allows_two_nodes(&vm.placement, &now)
+            && !allows_two_nodes(&vm.placement, &then)
+        {
+            note(&format!(
+                "warning: this ends the protection of VM {}: its affinity rules then allow fewer than two nodes",
+                vm.name
+            ));
+        }
+    }
+}
+
+/// The first label that none of the nodes has.
+fn unknown_label<'a>(labels: &'a [String], nodes: &[NodeView]) -> Option<&'a String> {
+    labels.iter().find(|label| !nodes.is_empty() && !nodes.iter().any(|node| node.labels.contains(label)))
+}

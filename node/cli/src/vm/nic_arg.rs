@@ -1,0 +1,77 @@
+//! Parses a NIC argument: `BRIDGE[,OPTION=VALUE]...`.
+
+use std::str::FromStr;
+
+use pollux_api::CreateNic;
+use pollux_state::{
+    limits::NIC_MTU,
+    vlan::{self, Trunk},
+};
+use pollux_wire::id::MacAddr;
+
+use crate::exit::CliError;
+
+/// The syntax, for error messages.
+const SYNTAX: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES]";
+
+/// Parses a NIC in that syntax.
+pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
+    let mut parts = text.split(',').peekable();
+    let bridge = parts.next().unwrap_or_default();
+    if bridge.is_empty() || bridge.contains('=') {
+        return Err(CliError::usage(format!("the bridge comes first: {SYNTAX}")));
+    }
+    let mut nic = CreateNic { bridge: bridge.to_owned(), ..CreateNic::default() };
+    while let Some(part) = parts.next() {
+        match part.split_once('=') {
+            Some(("mac", mac)) if nic.mac.is_none() => {
+                MacAddr::from_str(mac).map_err(|_| {
+                    CliError::usage(format!("{mac} is not an Ethernet address such as 52:54:00:12:34:56"))
+                })?;
+                nic.mac = Some(mac.to_owned());
+            }
+            Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
+            Some(("vlan", number)) if nic.vlan.is_none() => {
+                nic.vlan = Some(vlan::parse(number).map_err(CliError::invalid)?);
+            }
+            Some(("trunk", first)) if nic.trunk.is_none() => {
+                // Its ranges are separated by commas, too.
+                let more = std::iter::from_fn(|| parts.next_if(|part| !part.contains('=')));
+                let ranges: Vec<&str> = std::iter::once(first).chain(more).collect();
+                nic.trunk = Some(Trunk::from_str(&ranges.join(",")).map_err(CliError::invalid)?.to_string());
+            }
+            Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => {
+                return Err(CliError::usage(format!("{word} is given twice")));
+            }
+            _ => return Err(CliError::usage(format!("{part} is not an option of a NIC; give {SYNTAX}"))),
+        }
+    }
+    Ok(nic)
+}
+
+/// Parses the MTU of a NIC, in bytes.
+pub(super) fn mtu(text: &str) -> Result<u32, CliError> {
+    text.parse().ok().filter(|bytes| NIC_MTU.contains(bytes)).ok_or_else(|| {
+        CliError::usage(format!("{text} is not a valid MTU; give {} to {} bytes", NIC_MTU.start(), NIC_MTU.end()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nic_accepts_vlan_and_trunk() {
+        let both = nic("br0,trunk=40,10-30,vlan=5,mtu=9000").unwrap();
+        assert_eq!((both.vlan, both.trunk.as_deref(), both.mtu), (Some(5), Some("10-30,40"), Some(9000)));
+        for (wrong, words) in [
+            ("br0,vlan=0", "give 1 to 4094"),
+            ("br0,vlan=10,20", "20 is not an option"),
+            ("br0,vlan=1,vlan=2", "twice"),
+            ("br0,trunk=", "is no VLAN"),
+            ("br0,trunk=30-10", "the lower VLAN first"),
+        ] {
+            assert!(nic(wrong).unwrap_err().message.contains(words), "{wrong}: {:?}", nic(wrong));
+        }
+    }
+}

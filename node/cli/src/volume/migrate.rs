@@ -1,0 +1,164 @@
+//! `pollux volume move`: starts a storage migration and shows its progress.
+
+use std::time::Duration;
+
+use clap::Args;
+use pollux_api::{ApiError, CopyView, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
+use pollux_http::client::Client;
+
+use super::redundancy::{self, VolumeChange};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    follow::short,
+    output::{bytes, format_ms, note, show},
+    polling::{WaitLimit, poll_until, unless_interrupted},
+    rate::rate,
+    suggest,
+};
+
+pub(super) const EXAMPLES: &str = "Examples:
+  pollux volume move data --to n3:fast                  # move the only replica
+  pollux volume move data --from n1:fast --to n1:slow   # on the same node
+  pollux volume move data --from n1:fast --to n3:fast --keep 10m
+  pollux volume move data --to n3:fast --bandwidth 1Gbit
+
+The VM keeps running. Its data is copied in the background, new writes go to both replicas, and the replicas are compared before the old one
+is deleted. With --keep the old replica stays in sync for that time, and `pollux op cancel` undoes the migration.";
+
+/// Interval between progress polls.
+const POLL_INTERVAL_MS: u64 = 250;
+
+/// Arguments of `volume move`.
+#[derive(Debug, Args)]
+pub(crate) struct MoveVolumeArgs {
+    /// Name of the volume.
+    name: String,
+    /// Target pool.
+    #[arg(long, value_name = "NODE:POOL")]
+    to: String,
+    /// Pool of the replica to move; required if the volume has several replicas.
+    #[arg(long, value_name = "NODE:POOL")]
+    from: Option<String>,
+    /// How long to keep the old replica, so that the migration can be undone.
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
+    keep: Duration,
+    /// Bandwidth limit for the copy and the comparison, such as `100MB` or `1Gbit` per second. It does not apply to the VM's own writes.
+    #[arg(long, value_name = "RATE", value_parser = rate)]
+    bandwidth: Option<u64>,
+    /// Do not wait for the migration to finish.
+    #[arg(long)]
+    detach: bool,
+}
+
+pub(super) async fn run(context: &CliContext, verb: MoveVolumeArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    let keep_ms = u64::try_from(verb.keep.as_millis()).unwrap_or(u64::MAX);
+    if let Some(from) = &verb.from {
+        redundancy::warn(client, &verb.name, VolumeChange::Move(from, &verb.to)).await;
+    }
+    let request = MoveVolume { to: verb.to, from: verb.from, keep_ms, bandwidth: verb.bandwidth };
+    let started = match client.move_volume(&verb.name, &request).await {
+        Ok(operation) => operation,
+        Err(error) if error.kind == ErrorKind::NotFound && client.volume(&verb.name).await.is_ok() => {
+            return Err(suggest::for_pools(client, &[request.to], error).await);
+        }
+        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
+    };
+    let end = if verb.detach {
+        started
+    } else {
+        let interrupted = || {
+            let why = format!("no longer following the migration of volume {}, which continues", verb.name);
+            CliError::new(CliExit::Interrupted, why)
+                .todo(format!("see its progress with `pollux volume show {}`", verb.name))
+        };
+        unless_interrupted(follow(client, &verb.name, started), interrupted).await?
+    };
+    if let Some(result) = end.result.filter(|result| *result != OperationResult::Succeeded) {
+        let cancelled = result == OperationResult::Cancelled;
+        let (how, exit) = if cancelled { ("was cancelled", CliExit::Cancelled) } else { ("failed", CliExit::Failed) };
+        let why = end.reason.as_deref().map(|why| format!(": {why}")).unwrap_or_default();
+        return Err(CliError::new(exit, format!("migrating volume {} {how}{why}", verb.name))
+            .todo("its replicas have not moved"));
+    }
+    show(context.format, &end, |end| {
+        let (from, to) = (&end.from, &end.to);
+        match end.ended {
+            Some(at) => format!(
+                "volume {} has migrated from {from} to {to} in {}{}\n",
+                end.vm,
+                format_ms(at.saturating_sub(end.started)),
+                cost(end)
+            ),
+            None if keep_ms > 0 => format!(
+                "volume {} is copied to {to} and compared; {from} stays in sync for {}, and `pollux op cancel {}` \
+                 undoes the migration until then\n",
+                end.vm,
+                format_ms(keep_ms),
+                short(&end.id)
+            ),
+            None => {
+                format!("volume {} is migrating from {from} to {to}; see `pollux op show {}`\n", end.vm, short(&end.id))
+            }
+        }
+    })
+}
+
+fn cost(end: &OperationView) -> String {
+    let report = |it: &CopyView| {
+        let (copied, copying, comparing) = (bytes(it.copied_bytes), format_ms(it.copy_ms), format_ms(it.compare_ms));
+        format!(": {copied} copied in {copying}, compared in {comparing}")
+    };
+    end.copy.as_ref().map(report).unwrap_or_default()
+}
+
+/// Waits until the migration has ended, or is only retaining the old replica.
+async fn follow(client: &Client, name: &str, started: OperationView) -> Result<OperationView, CliError> {
+    let (id, mut report) = (started.id.clone(), String::new());
+    let mut first = true;
+    let poll = async |_: Duration| {
+        // The amount left to copy changes constantly, and the operation does not report it.
+        if !std::mem::take(&mut first) {
+            tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
+        }
+        let operation = client.operation(&id).await?;
+        let volume = if operation.ended.is_some() { None } else { client.volume(name).await.ok() };
+        Ok::<_, ApiError>((operation, volume))
+    };
+    let check = |(operation, volume): &(OperationView, Option<VolumeView>)| {
+        if operation.ended.is_some() {
+            return Some(operation.clone());
+        }
+        let volume = volume.as_ref()?;
+        let line = progress(volume, operation);
+        if line != report {
+            note(&line);
+            report = line;
+        }
+        let kept = volume.moving.as_ref().is_some_and(|moving| moving.phase == "kept");
+        (kept && keeps_old_replica(volume)).then(|| operation.clone())
+    };
+    poll_until((started, None), WaitLimit::Unlimited, poll, check).await.map_err(|error| {
+        let ((last, _), why) = error.into_parts();
+        // Whatever the error claims, the migration was accepted.
+        let what = format!("can no longer follow the migration of volume {}; it continues", last.vm);
+        CliError::wrap(CliExit::TimedOut, what, why)
+            .todo(format!("try again with `pollux op watch {}`", short(&last.id)))
+    })
+}
+
+/// The old replica is still in the set: it is being kept, and not on its way out.
+fn keeps_old_replica(volume: &VolumeView) -> bool {
+    let Some(moving) = &volume.moving else { return false };
+    moving.keep_ms > 0 && volume.replicas.iter().any(|replica| replica.place == moving.from && replica.in_sync)
+}
+
+fn progress(volume: &VolumeView, operation: &OperationView) -> String {
+    let (from, to) = (&operation.from, &operation.to);
+    let phase = volume.moving.as_ref().map_or("ending", |moving| moving.phase.as_str());
+    let new = volume.replicas.iter().find(|replica| replica.place == *to);
+    let left = new.and_then(|replica| replica.lacks_bytes).filter(|left| phase == "copying" && *left > 0);
+    let left = left.map(|left| format!(", {} left", bytes(left))).unwrap_or_default();
+    format!("{} {from} -> {to}: {phase}{left}", volume.name)
+}

@@ -1,0 +1,75 @@
+//! Follows a volume job that one daemon runs and tracks: a transfer or a comparison. Shows a progress bar on a
+//! terminal, otherwise one line per phase.
+
+use std::{io::IsTerminal, time::Duration};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use pollux_api::ApiError;
+use pollux_http::client::{Client, ETagged};
+
+use super::super::{
+    exit::CliError,
+    output::note,
+    polling::{WaitLimit, poll_until, record_view},
+};
+
+/// The API view of such a job.
+pub(super) trait VolumeJob: Clone {
+    /// True once the job has ended.
+    fn is_finished(&self) -> bool;
+    /// Current phase.
+    fn phase(&self) -> &str;
+    /// Bytes done, and bytes in total.
+    fn progress(&self) -> (u64, u64);
+    /// A one-line summary.
+    fn status_line(&self) -> String;
+    /// Its next state: once it has changed, or after `wait`.
+    async fn poll_status(
+        &self,
+        client: &Client,
+        seen: Option<&ETagged<Self>>,
+        wait: Duration,
+    ) -> Result<ETagged<Self>, ApiError>;
+    /// The error for a job that can no longer be followed.
+    fn lost_error(&self, error: ApiError) -> CliError;
+}
+
+/// Waits for the job to end. An unresponsive daemon is retried for a while.
+pub(super) async fn wait_for_job<W: VolumeJob>(client: &Client, first: W) -> Result<W, CliError> {
+    let bar = std::io::stderr().is_terminal().then(bar);
+    let (job, mut phase, mut seen) = (first.clone(), String::new(), None);
+    let poll = async |wait| {
+        let tagged = job.poll_status(client, seen.as_ref(), wait).await;
+        tagged.map(|tagged| record_view(&mut seen, tagged))
+    };
+    let check = |now: &W| {
+        match &bar {
+            Some(bar) => {
+                let (done, all) = now.progress();
+                bar.set_length(all);
+                bar.set_position(done);
+                bar.set_message(now.status_line());
+            }
+            None if now.phase() != phase && !now.is_finished() => note(&now.status_line()),
+            None => {}
+        }
+        now.phase().clone_into(&mut phase);
+        now.is_finished().then(|| now.clone())
+    };
+    let end = poll_until(first, WaitLimit::Unlimited, poll, check).await;
+    if let Some(bar) = &bar {
+        bar.finish_and_clear();
+    }
+    end.map_err(|failure| {
+        let (last, error) = failure.into_parts();
+        last.lost_error(error)
+    })
+}
+
+fn bar() -> ProgressBar {
+    let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+    if let Ok(style) = ProgressStyle::with_template("[{bar:24}] {wide_msg}") {
+        bar.set_style(style.progress_chars("=> "));
+    }
+    bar
+}

@@ -1,0 +1,112 @@
+//! The safety check before a fault: the user must accept every existing or resulting problem.
+
+use pollux_api::{ApiError, ErrorCode, FaultForecast, InjectFault, Problem, ProblemCode, VmFate, VmForecast};
+use pollux_http::Cluster as _;
+use pollux_state::{
+    ClusterState,
+    node::Node,
+    vm::{Protection, Vm},
+};
+
+use super::{forecast, target::FaultTarget};
+use crate::api::{Api, down_from_views};
+
+impl Api {
+    /// Refuses a fault for the first problem that the request does not accept.
+    pub(super) async fn check_fault_safety(
+        &self,
+        state: &ClusterState,
+        target: FaultTarget<'_>,
+        request: &InjectFault,
+    ) -> Result<(), ApiError> {
+        let problems = self.assess_fault(state, target, request).await?.problems;
+        let Some(first) = problems.first() else { return Ok(()) };
+        let more = match problems.len() - 1 {
+            0 => String::new(),
+            more => format!(" (and {more} more)"),
+        };
+        Err(ApiError::new(ErrorCode::FaultRejected, format!("no fault was injected: {}{more}", first.what))
+            .about(first.subjects.clone())
+            .node(&target.node.name)
+            .todo(first.advice_or_accept()))
+    }
+
+    /// The outcome for each VM, and the blocking problems that the request does not accept.
+    pub(super) async fn assess_fault(
+        &self,
+        state: &ClusterState,
+        target: FaultTarget<'_>,
+        request: &InjectFault,
+    ) -> Result<FaultForecast, ApiError> {
+        let cluster = self.cluster().await?;
+        let vms = forecast::vms(state, down_from_views(&cluster.nodes), target, request);
+        let (node, mut problems) = (target.node, cluster.problems);
+        // Killing a VM does not cost its node's vote.
+        if target.vm.is_none() && cluster.may_lose == Some(0) && cluster.voters.contains(&node.name) {
+            let what = format!("without {}, changes are impossible: the cluster has no vote to spare", node.name);
+            problems.push(
+                Problem::new(ProblemCode::NoSpareVoter, what, "add a node: three can lose one").nodes([&node.name]),
+            );
+        }
+        problems.extend(vms.iter().filter_map(|vm| outage_problem(state, node, vm)));
+        problems.retain(|problem| !is_accepted(problem, &request.accept));
+        Ok(FaultForecast { node: node.name.clone(), fault: request.fault, vms, problems, impossible: None })
+    }
+}
+
+/// The problem for a VM that would be down throughout the fault, if this one would.
+fn outage_problem(state: &ClusterState, node: &Node, prediction: &VmForecast) -> Option<Problem> {
+    let vm = state.vms.values().find(|vm| prediction.fate == VmFate::Down && vm.spec.name == prediction.vm)?;
+    let (cause, todo) = outage_cause(state, node, vm);
+    Some(
+        Problem::new(ProblemCode::FaultStopsVm, format!("{}, as {cause}", prediction.outage_message()), todo)
+            .vms([&prediction.vm]),
+    )
+}
+
+fn outage_cause(state: &ClusterState, node: &Node, vm: &Vm) -> (String, &'static str) {
+    if forecast::needs_disks_of(state, vm, node.id) {
+        let cause = format!("only {} has all of its disks", node.name);
+        return (cause, "give its volumes a replica on another node: `pollux volume replica add`");
+    }
+    match vm.protection {
+        Protection::None => ("it has no protection".to_owned(), "protect it, or migrate it away"),
+        Protection::Lockstep | Protection::Restart => {
+            ("no other node could start it".to_owned(), "see `pollux cluster status` for the reason")
+        }
+    }
+}
+
+/// A problem of VMs is accepted by all their names, and any other by a word of its description.
+fn is_accepted(problem: &Problem, accepted: &[String]) -> bool {
+    let vms = &problem.subjects.vms;
+    if !vms.is_empty() {
+        return vms.iter().all(|vm| accepted.contains(vm));
+    }
+    let mut words = problem.what.split(|letter: char| !letter.is_alphanumeric() && letter != '-');
+    words.any(|word| !word.is_empty() && accepted.iter().any(|accepted| accepted == word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepts(problem: &Problem, words: &str) -> bool {
+        is_accepted(problem, &words.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_problem_without_vms_is_accepted_by_a_whole_word_of_it() {
+        let problem = Problem::new(ProblemCode::NodeSuspect, "node rack-2 is overdue: no heartbeat", "");
+        assert!(accepts(&problem, "rack-2") && accepts(&problem, "overdue"));
+        assert!(!accepts(&problem, "rack") && !accepts(&problem, ""));
+    }
+
+    #[test]
+    fn accepting_one_vm_does_not_accept_the_others() {
+        let what = "VMs cron and 1 more would not survive the loss of their hosts";
+        let problem = Problem::new(ProblemCode::VmUnprotected, what, "").vms(["cron", "web"]);
+        assert!(accepts(&problem, "web cron"));
+        assert!(!accepts(&problem, "cron") && !accepts(&problem, "cron survive"));
+    }
+}

@@ -1,0 +1,166 @@
+//! Counts migrations from this node by the cluster state, so that each counts exactly once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, OpId},
+    operation::{MigrationReport, OperationKind, OperationResult},
+};
+
+use super::{MOVE_BLACKOUT, MOVE_BYTES, MOVE_PAUSE, MOVE_ROUNDS, MOVE_TIME, MOVES_ENDED, MOVES_STARTED};
+
+const RESULTS: [&str; 3] = ["succeeded", "failed", "cancelled"];
+
+pub(super) fn register() {
+    ::metrics::counter!(MOVES_STARTED).absolute(0);
+    ::metrics::counter!(MOVE_BYTES).absolute(0);
+    RESULTS.iter().for_each(|result| ::metrics::counter!(MOVES_ENDED, "result" => *result).absolute(0));
+    for histogram in [MOVE_PAUSE, MOVE_BLACKOUT, MOVE_TIME, MOVE_ROUNDS] {
+        drop(::metrics::histogram!(histogram));
+    }
+}
+
+/// The migrations counted so far; `None` before the first poll.
+#[derive(Debug, Default)]
+pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, CountedState>>);
+
+/// What has been counted of a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct CountedState {
+    ended: bool,
+    /// Downtime; known only once the guest sends a frame, after the migration has ended.
+    silence_ms: Option<u32>,
+}
+
+impl CountedState {
+    fn new(ended: Option<&OperationResult>) -> Self {
+        let silence_ms = match ended {
+            Some(OperationResult::Succeeded(report)) => report.silence_ms,
+            Some(
+                OperationResult::Failed { .. }
+                | OperationResult::Cancelled
+                | OperationResult::VolumeMoved(_)
+                | OperationResult::Relocated
+                | OperationResult::Emptied,
+            )
+            | None => None,
+        };
+        Self { ended: ended.is_some(), silence_ms }
+    }
+}
+
+/// A migration and its result, if it has finished.
+type MigrationEntry<'a> = (OpId, Option<&'a OperationResult>);
+
+/// The migrations from `node` in the cluster state.
+pub(crate) fn from(state: &ClusterState, node: NodeId) -> impl Iterator<Item = MigrationEntry<'_>> {
+    state.operations.values().filter_map(move |operation| {
+        let OperationKind::Migrate { from, .. } = operation.kind else { return None };
+        (from == node).then(|| (operation.id, operation.ended.as_ref().map(|(_, result)| result)))
+    })
+}
+
+/// Counts what is new. Whatever exists at the first poll belongs to an earlier incarnation.
+pub(crate) fn count<'a>(known: &mut CountedMigrations, migrations: impl Iterator<Item = MigrationEntry<'a>>) {
+    let Some(before) = known.0.take() else {
+        known.0 = Some(migrations.map(|(id, ended)| (id, CountedState::new(ended))).collect());
+        return;
+    };
+    let now = migrations.map(|(id, ended)| {
+        let (previous, current) = (before.get(&id), CountedState::new(ended));
+        if previous.is_none() {
+            ::metrics::counter!(MOVES_STARTED).increment(1);
+        }
+        if let Some(result) = ended.filter(|_| previous.is_none_or(|previous| !previous.ended)) {
+            record_result(result);
+        }
+        if let Some(silence_ms) =
+            current.silence_ms.filter(|_| previous.is_none_or(|previous| previous.silence_ms.is_none()))
+        {
+            ::metrics::histogram!(MOVE_BLACKOUT).record(Duration::from_millis(silence_ms.into()).as_secs_f64());
+        }
+        (id, current)
+    });
+    known.0 = Some(now.collect());
+}
+
+fn record_result(result: &OperationResult) {
+    let label = match result {
+        OperationResult::Succeeded(report) => {
+            record_report(report);
+            RESULTS[0]
+        }
+        OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied => RESULTS[0],
+        OperationResult::Failed { .. } => RESULTS[1],
+        OperationResult::Cancelled => RESULTS[2],
+    };
+    ::metrics::counter!(MOVES_ENDED, "result" => label).increment(1);
+}
+
+fn record_report(report: &MigrationReport) {
+    ::metrics::histogram!(MOVE_PAUSE).record(Duration::from_millis(report.pause_ms.into()).as_secs_f64());
+    ::metrics::histogram!(MOVE_TIME).record(Duration::from_millis(report.total_ms).as_secs_f64());
+    ::metrics::histogram!(MOVE_ROUNDS).record(f64::from(report.rounds));
+    ::metrics::counter!(MOVE_BYTES).increment(report.wire_bytes);
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    fn id(number: u8) -> OpId {
+        OpId([number; 16])
+    }
+
+    fn succeeded(silence_ms: Option<u32>) -> OperationResult {
+        let report = MigrationReport {
+            silence_ms,
+            rounds: 3,
+            wire_bytes: 1 << 20,
+            pause_ms: 41,
+            total_ms: 2100,
+            ..MigrationReport::default()
+        };
+        OperationResult::Succeeded(report)
+    }
+
+    #[test]
+    fn counts_each_migration_of_this_incarnation_once() {
+        let recorder = super::super::recorder().unwrap();
+        let text = ::metrics::with_local_recorder(&recorder, || {
+            register();
+            let (good, bad) = (succeeded(None), OperationResult::Failed { reason: "no".into() });
+            let mut known = CountedMigrations::default();
+            // At the first poll, one has finished and one is running.
+            count(&mut known, [(id(1), Some(&good)), (id(2), None)].into_iter());
+            // It ends, another begins, and one starts and ends between two polls.
+            let all = [(id(1), Some(&good)), (id(2), Some(&bad)), (id(3), None), (id(4), Some(&good))];
+            count(&mut known, all.into_iter());
+            count(&mut known, all.into_iter());
+            // The last one's downtime arrives only after it has finished.
+            let with_downtime = succeeded(Some(44));
+            let all = [all[0], all[1], all[2], (id(4), Some(&with_downtime))];
+            count(&mut known, all.into_iter());
+            count(&mut known, all.into_iter());
+            // Pruned operations change nothing.
+            count(&mut known, all[2..].iter().copied());
+            recorder.handle().render()
+        });
+        for line in [
+            "pollux_moves_started_total 2",
+            "pollux_moves_ended_total{result=\"succeeded\"} 1",
+            "pollux_moves_ended_total{result=\"failed\"} 1",
+            "pollux_moves_ended_total{result=\"cancelled\"} 0",
+            "pollux_move_pause_seconds_bucket{le=\"0.05\"} 1",
+            "pollux_move_pause_seconds_bucket{le=\"0.02\"} 0",
+            "pollux_move_rounds_sum 3",
+            "pollux_move_blackout_seconds_count 1",
+            "pollux_move_blackout_seconds_bucket{le=\"0.05\"} 1",
+            "pollux_move_blackout_seconds_bucket{le=\"0.02\"} 0",
+            "pollux_move_sent_bytes_total 1048576",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} is not in {text}");
+        }
+    }
+}

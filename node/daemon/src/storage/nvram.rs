@@ -1,0 +1,212 @@
+//! A VM's NVRAM volumes, for UEFI variables and TPM state. They are created with the VM unless the user names existing
+//! ones.
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_state::{
+    ClusterState, Command, Outcome,
+    id::{PoolId, ReplicaId, VolumeId},
+    validation::check_name,
+    vm::{Disk, DiskRole, VmSpec},
+    volume::Volume,
+};
+
+use super::discard_volumes;
+use crate::api::{Api, DownNodes, dry_run_commands};
+
+/// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
+const NVRAM_VOLUME_BYTES: u64 = 1 << 20;
+
+/// The role of an NVRAM volume, and its texts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NvramKind {
+    pub(crate) role: DiskRole,
+    /// The suffix of its default name.
+    suffix: &'static str,
+    /// Description of its content.
+    content: &'static str,
+    /// The option by which a user names one.
+    option: &'static str,
+}
+
+pub(crate) const FIRMWARE: NvramKind = NvramKind {
+    role: DiskRole::Firmware,
+    suffix: "firmware",
+    content: "the firmware variables",
+    option: "--firmware-vars",
+};
+pub(crate) const TPM: NvramKind =
+    NvramKind { role: DiskRole::Tpm, suffix: "tpm", content: "the TPM state", option: "--tpm-state" };
+
+/// An NVRAM volume to be created.
+#[derive(Debug, Clone)]
+pub(crate) struct NvramVolume {
+    pub(crate) kind: NvramKind,
+    pub(crate) name: String,
+    pools: Vec<PoolId>,
+}
+
+impl NvramVolume {
+    /// A VM's first such volume, with the default name.
+    pub(crate) fn new(kind: NvramKind, state: &ClusterState, vm: &VmSpec, down: &DownNodes) -> Result<Self, ApiError> {
+        let NvramKind { suffix, content, option, .. } = kind;
+        let name = format!("{}-{suffix}", vm.name);
+        if state.volumes.values().any(|volume| volume.name == name) {
+            let message =
+                format!("volume {name} already exists, and the new volume for {content} would have the same name");
+            return Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(&name).todo(format!(
+                "if it holds {content} of an earlier VM of this name, use it: {option} {name}; or give another \
+                 volume, such as an empty one of 1 MiB; to start over, delete it: `pollux volume delete {name}`"
+            )));
+        }
+        Self::with_name(kind, name, state, vm, down)
+    }
+
+    /// A replacement for a volume that may still have the default name.
+    pub(crate) fn replacement(
+        kind: NvramKind,
+        state: &ClusterState,
+        vm: &VmSpec,
+        down: &DownNodes,
+    ) -> Result<Self, ApiError> {
+        let default_name = format!("{}-{}", vm.name, kind.suffix);
+        let others = (2_u64..).map(|number| format!("{default_name}-{number}"));
+        let free = |name: &String| state.volumes.values().all(|volume| volume.name != *name);
+        let name = std::iter::once(default_name.clone()).chain(others).find(free).unwrap_or_default();
+        Self::with_name(kind, name, state, vm, down)
+    }
+
+    fn with_name(
+        kind: NvramKind,
+        name: String,
+        state: &ClusterState,
+        vm: &VmSpec,
+        down: &DownNodes,
+    ) -> Result<Self, ApiError> {
+        let NvramKind { content, option, .. } = kind;
+        let todo =
+            format!("give VM {} a volume for {content}: {option} VOLUME (an empty one of 1 MiB is enough)", vm.name);
+        let first = vm.data_disks().next().and_then(|disk| state.volumes.get(&disk.volume));
+        if kind == FIRMWARE && (first.is_none() || !vm.kernel.is_empty()) {
+            return Err(ApiError::invalid("UEFI boots from a volume, and the VM has a kernel, or no volume")
+                .vm(&vm.name)
+                .todo("give --volume and no --kernel, or go without UEFI, Secure Boot and --windows"));
+        }
+        let Some(first) = first else {
+            let message = format!("{content} is kept in the pools of a VM's first volume, and VM {} has none", vm.name);
+            return Err(ApiError::invalid(message).vm(&vm.name).todo(todo));
+        };
+        check_name(&format!("the volume for {content}"), &name)
+            .map_err(|refusal| ApiError::invalid(refusal.to_string()).vm(&vm.name).todo(todo))?;
+        Ok(Self { kind, name, pools: colocated_pools(state, first, down) })
+    }
+
+    /// The volume as a VM's disk, if it exists in `state`.
+    pub(crate) fn disk_in(&self, state: &ClusterState) -> Option<Disk> {
+        let volume = state.volumes.values().find(|volume| volume.name == self.name)?;
+        Some(Disk { volume: volume.id, role: self.kind.role })
+    }
+
+    /// The command that creates it.
+    pub(crate) fn create(&self) -> Command {
+        Command::CreateVolume { name: self.name.clone(), size: NVRAM_VOLUME_BYTES, pools: self.pools.clone() }
+    }
+}
+
+/// Refuses volumes that a user names for a firmware or a TPM that the VM is not to have.
+pub(crate) fn check_nvram_options(
+    vm: &str,
+    (uefi, vars): (bool, Option<&str>),
+    (tpm, state): (bool, Option<&str>),
+) -> Result<(), ApiError> {
+    if let (false, Some(vars)) = (uefi, vars) {
+        let message = format!("VM {vm} uses a BIOS, which has no variables to keep in volume {vars}");
+        return Err(ApiError::invalid(message)
+            .vm(vm)
+            .volume(vars)
+            .todo("add --firmware uefi, or remove --firmware-vars"));
+    }
+    if let (false, Some(state)) = (tpm, state) {
+        let message = format!("VM {vm} would have no TPM, and so no state to keep in volume {state}");
+        return Err(ApiError::invalid(message).vm(vm).volume(state).todo("give it a TPM, or remove --tpm-state"));
+    }
+    Ok(())
+}
+
+impl Api {
+    /// Creates the volumes, then proposes the `command` that gives them to the VM. If a step is refused, they are deleted again.
+    pub(crate) async fn propose_with_nvram(
+        &self,
+        nvram: &[NvramVolume],
+        command: impl FnOnce(Vec<Disk>) -> Command + Send,
+    ) -> Result<(), ApiError> {
+        let mut created = Vec::new();
+        let proposed = async {
+            for volume in nvram {
+                created.push(self.create_nvram(volume).await?);
+            }
+            self.propose(command(created.clone())).await
+        };
+        let Err(refused) = proposed.await else { return Ok(()) };
+        // It may be unknown if the command was refused. If it was not, the volumes have a user, and stay.
+        let ids: Vec<VolumeId> = created.iter().map(|disk| disk.volume).collect();
+        if ids.is_empty() || discard_volumes(&self.0, &ids).await.is_empty() {
+            return Err(refused);
+        }
+        let deletes = nvram.iter().take(ids.len()).map(|volume| format!("`pollux volume delete {}`", volume.name));
+        let todo = format!("delete the volumes that were created for it: {}", deletes.collect::<Vec<_>>().join(", "));
+        Err(ApiError { todo: [&*refused.todo, &*todo].join("; "), ..refused })
+    }
+
+    /// Returns the state that [`Self::propose_with_nvram`] would produce, without proposing anything.
+    pub(crate) fn simulate_with(
+        &self,
+        state: &ClusterState,
+        nvram: &[NvramVolume],
+        command: impl FnOnce(Vec<Disk>) -> Command,
+    ) -> Result<ClusterState, ApiError> {
+        let state = dry_run_commands(&self.0, state, &nvram.iter().map(NvramVolume::create).collect::<Vec<_>>())?;
+        dry_run_commands(
+            &self.0,
+            &state,
+            [&command(nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect())],
+        )
+    }
+
+    async fn create_nvram(&self, nvram: &NvramVolume) -> Result<Disk, ApiError> {
+        let (name, NvramKind { role, option, .. }) = (&nvram.name, nvram.kind);
+        let created = self.propose(nvram.create()).await.map_err(|error| {
+            // It may be unknown if the volume was created.
+            let and = format!(
+                "check with `pollux volume show {name}` whether that volume exists; if so, use it with {option} {name}"
+            );
+            let todo = if error.todo.is_empty() { and } else { format!("{}; {and}", error.todo) };
+            error.todo(todo)
+        })?;
+        let (_, Outcome::VolumeCreated(volume)) = created else {
+            return Err(ApiError::internal("unexpected outcome of creating a volume"));
+        };
+        Ok(Disk { volume, role })
+    }
+}
+
+/// The specification of a VM with these volumes, for checks of its needs before they exist.
+pub(crate) fn with_nvram(spec: &VmSpec, nvram: &[NvramVolume]) -> VmSpec {
+    let mut spec = spec.clone();
+    // The checks do not depend on the ids.
+    let ids = (0..=u64::MAX).rev().map(VolumeId);
+    spec.disks.extend(nvram.iter().zip(ids).map(|(nvram, volume)| Disk { volume, role: nvram.kind.role }));
+    spec
+}
+
+/// Chooses the pools for a volume that belongs next to the in-sync replicas of `volume`. A replica that is behind, or
+/// whose host is down, would make the VM wait.
+fn colocated_pools(state: &ClusterState, volume: &Volume, down: &DownNodes) -> Vec<PoolId> {
+    let of = |id: &ReplicaId| volume.replicas.get(id).map(|replica| replica.pool);
+    let there = |pool: &PoolId| state.pools.get(pool).is_some_and(|pool| !down.contains(&pool.node));
+    let all: Vec<PoolId> = volume.set.iter().filter_map(of).collect();
+    let there: Vec<PoolId> = all.iter().copied().filter(there).collect();
+    let mut pools = if there.is_empty() { all } else { there };
+    // One of the replicas may be about to replace another.
+    pools.truncate(pollux_state::limits::REPLICAS_MAX - 1);
+    pools
+}

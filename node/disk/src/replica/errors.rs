@@ -1,0 +1,227 @@
+//! The errors of pools and replicas: one enum for each operation.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use rustix::io::Errno;
+
+use super::pool::{NAME_BYTES_MAX, VOLUME_BYTES_MAX};
+use crate::disk::BLOCK_BYTES;
+
+/// The directory cannot be a pool.
+#[derive(Debug, thiserror::Error)]
+pub enum PoolError {
+    /// It does not exist, is not a directory, or is a symbolic link.
+    #[error("'{}' cannot be used as a pool: it must be a directory, and not a symbolic link", .path.display())]
+    NoDirectory {
+        /// The path.
+        path: PathBuf,
+        /// The error from the kernel.
+        #[source]
+        source: Errno,
+    },
+    /// The file system does not support holes, so volumes could not stay sparse.
+    #[error("the file system of '{}' does not support hole punching; use ext4, XFS or btrfs", .path.display())]
+    NoHoles {
+        /// The path.
+        path: PathBuf,
+    },
+    /// Any other error.
+    #[error("{what} in the pool '{}' failed", .path.display())]
+    Io {
+        /// The path.
+        path: PathBuf,
+        /// The step that failed.
+        what: &'static str,
+        /// The error from the kernel.
+        #[source]
+        source: Errno,
+    },
+}
+
+/// The replica was not created; nothing relevant of it is left.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    /// The name is not valid for a file.
+    #[error("invalid replica name '{name}': use 1 to {max} letters, digits, '-', '_' or '.', and no leading '.'", max = NAME_BYTES_MAX)]
+    BadName {
+        /// The name.
+        name: String,
+    },
+    /// The size is not valid for a volume.
+    #[error("invalid volume size of {size} bytes: it must be a positive multiple of {block}, at most {max}", block = BLOCK_BYTES, max = VOLUME_BYTES_MAX)]
+    BadSize {
+        /// The size.
+        size: u64,
+    },
+    /// There already is one with that name.
+    #[error("the pool '{}' already has a replica '{name}'", .pool.display())]
+    Exists {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+    },
+    /// The file system does not support files of this size.
+    #[error("{}", too_large(.pool, *.size, *.max))]
+    TooLarge {
+        /// The pool.
+        pool: PathBuf,
+        /// The size.
+        size: u64,
+        /// The maximum size.
+        max: u64,
+    },
+    /// The file system has no space for another file.
+    #[error("a replica '{name}' of {size} bytes does not fit the pool '{}'", .pool.display())]
+    NoSpace {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The size.
+        size: u64,
+    },
+    /// Any other error.
+    #[error("{what} for the replica '{name}' in the pool '{}' failed", .pool.display())]
+    Io {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The step that failed.
+        what: &'static str,
+        /// The error from the kernel.
+        #[source]
+        source: Errno,
+    },
+}
+
+/// The replica was not opened, and is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// It does not exist.
+    #[error("the pool '{}' has no replica '{name}'", .pool.display())]
+    NotFound {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+    },
+    /// It is open, or an old write is still in flight.
+    #[error("the replica '{name}' in the pool '{}' is in use", .pool.display())]
+    Busy {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+    },
+    /// The entry is not a replica.
+    #[error("'{name}' in the pool '{}' is not a replica: {what}", .pool.display())]
+    NotAReplica {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The reason.
+        what: &'static str,
+    },
+    /// It has another size.
+    #[error("the replica '{name}' in the pool '{}' has {found} bytes, but the volume has {size}", .pool.display())]
+    WrongSize {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The volume's size, in bytes.
+        size: u64,
+        /// The replica's size, in bytes.
+        found: u64,
+    },
+    /// It is marked as failed.
+    #[error("the replica '{name}' in the pool '{}' has failed ({reason}); delete it, and copy another replica", .pool.display())]
+    Failed {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The reason.
+        reason: String,
+    },
+    /// Any other error.
+    #[error("{what} for the replica '{name}' in the pool '{}' failed", .pool.display())]
+    Io {
+        /// The pool.
+        pool: PathBuf,
+        /// The name.
+        name: String,
+        /// The step that failed.
+        what: &'static str,
+        /// The error from the kernel.
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// The replica still has its old size.
+#[derive(Debug, thiserror::Error)]
+pub enum GrowError {
+    /// It cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The size is not valid for a volume, or smaller than the current one.
+    #[error("cannot resize the replica '{name}' from {from} to {to} bytes: it can only grow, by multiples of {block}, \
+        to at most {max}", block = BLOCK_BYTES, max = VOLUME_BYTES_MAX)]
+    BadSize {
+        /// The name.
+        name: String,
+        /// Its size, in bytes.
+        from: u64,
+        /// The requested size, in bytes.
+        to: u64,
+    },
+    /// The file system does not support files of this size.
+    #[error("{}", too_large(.pool, *.size, *.max))]
+    TooLarge {
+        /// The pool.
+        pool: PathBuf,
+        /// The requested size, in bytes.
+        size: u64,
+        /// The maximum size, in bytes.
+        max: u64,
+    },
+    /// The file system has no space for a longer file.
+    #[error("the replica '{name}' cannot grow to {to} bytes: the pool is full")]
+    NoSpace {
+        /// The name.
+        name: String,
+        /// The requested size, in bytes.
+        to: u64,
+    },
+}
+
+/// The replica still exists, unless it was removed and that is not on stable storage.
+#[derive(Debug, thiserror::Error)]
+pub enum DeleteError {
+    /// It cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// Any other error.
+    #[error("removing the replica '{name}' failed")]
+    Io {
+        /// The name.
+        name: String,
+        /// The error from the kernel.
+        #[source]
+        source: io::Error,
+    },
+}
+
+fn too_large(pool: &Path, size: u64, max: u64) -> String {
+    let pool = pool.display();
+    format!(
+        "a volume of {size} bytes does not fit the pool '{pool}': its file system supports files of up to {max} bytes"
+    )
+}

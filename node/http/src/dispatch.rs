@@ -1,0 +1,283 @@
+//! Request handling shared by all verbs: consistency, timeouts, long polls and bodies.
+
+use std::{
+    collections::hash_map::DefaultHasher,
+    convert::Infallible,
+    future::Future,
+    hash::{Hash, Hasher},
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    body::Bytes,
+    extract::{FromRequest, FromRequestParts, Query, Request},
+    http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts},
+    response::{IntoResponse, Response},
+};
+use futures::future::BoxFuture;
+use pollux_api::{
+    AGE_HEADER, AGE_UNKNOWN, ApiError, CLONE_MS_MAX, ErrorCode, REQUEST_MS_MAX, WAIT_MS_MAX,
+    request::{self, ReadQuery},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    sync::Semaphore,
+    time::{self, Instant},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{Backend, REREAD_MS};
+
+/// The semantics of a verb.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VerbKind {
+    /// Reads the current state, which needs a quorum; or the node's last known state if the client allows stale reads.
+    Shows,
+    /// The same, with long polling.
+    Waits,
+    /// Reads this node's state, with or without a quorum.
+    Tells,
+    /// Reads one daemon's job, with or without a quorum, and with long polling.
+    Follows,
+    /// A query without side effects.
+    Asks,
+    /// A write. After a timeout its outcome is unknown, because it may still commit.
+    Does,
+    /// A write that creates an object.
+    Creates,
+    /// A write that takes effect after the response.
+    Begins,
+    /// Like [`Self::Creates`], with time to clone volumes.
+    Clones,
+    /// Like [`Self::Does`], with time to clone volumes.
+    Restores,
+}
+
+impl VerbKind {
+    /// The time that it may take beyond [`REQUEST_MS_MAX`].
+    pub(crate) const fn extra_time(self) -> Duration {
+        Duration::from_millis(if matches!(self, Self::Clones | Self::Restores) { CLONE_MS_MAX } else { 0 })
+    }
+
+    /// True if it takes a [`ReadQuery`].
+    pub(crate) const fn reads(self) -> bool {
+        matches!(self, Self::Shows | Self::Waits | Self::Tells | Self::Follows)
+    }
+}
+
+/// The common context of all requests.
+#[derive(Clone)]
+pub(crate) struct ServerContext {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) stop: CancellationToken,
+    /// Consoles outlive the request that asked for them.
+    pub(crate) tasks: TaskTracker,
+    pub(crate) consoles: Arc<Semaphore>,
+}
+
+/// An API error as an HTTP response.
+pub(crate) struct ErrorResponse(pub(crate) ApiError);
+
+pub(crate) type HandlerResult = Result<Response, ErrorResponse>;
+
+/// A call of the backend, with what it returns as JSON.
+pub(crate) type BackendCall<'a> = dyn Fn() -> BoxFuture<'a, Result<Vec<u8>, ApiError>> + Sync + 'a;
+
+/// A request, without its path and its body.
+pub(crate) struct RequestContext {
+    pub(crate) context: ServerContext,
+    headers: HeaderMap,
+    query: Result<ReadQuery, ApiError>,
+}
+
+impl FromRequestParts<ServerContext> for RequestContext {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, context: &ServerContext) -> Result<Self, Infallible> {
+        let query = Query::try_from_uri(&parts.uri).map(|Query(query)| query);
+        let query = query.map_err(|error| ApiError::invalid(error.body_text()));
+        Ok(Self { context: context.clone(), headers: parts.headers.clone(), query })
+    }
+}
+
+impl RequestContext {
+    /// The query of a read.
+    pub(crate) fn query(&self) -> Result<&ReadQuery, ApiError> {
+        self.query.as_ref().map_err(Clone::clone)
+    }
+
+    /// Responds with the result of `call`, according to the verb's kind.
+    pub(crate) async fn respond(&self, kind: VerbKind, call: &BackendCall<'_>) -> HandlerResult {
+        match kind {
+            VerbKind::Tells | VerbKind::Shows => {
+                let query = self.query()?;
+                if kind == VerbKind::Shows {
+                    self.ensure_current(query).await?;
+                }
+                self.with_age(query, json_response(StatusCode::OK, read(call()).await?))
+            }
+            VerbKind::Waits => {
+                let query = self.query()?;
+                let fetch = || async {
+                    self.ensure_current(query).await?;
+                    call().await
+                };
+                self.with_age(query, self.respond_if_changed(query, fetch).await)
+            }
+            VerbKind::Follows => self.respond_if_changed(self.query()?, call).await,
+            VerbKind::Asks => json_response(StatusCode::OK, read(call()).await?),
+            VerbKind::Does | VerbKind::Restores => json_response(StatusCode::OK, write(kind, call()).await?),
+            VerbKind::Creates | VerbKind::Clones => json_response(StatusCode::CREATED, write(kind, call()).await?),
+            VerbKind::Begins => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
+        }
+    }
+
+    /// Ensures that the next read is current, unless the client allows stale reads.
+    async fn ensure_current(&self, query: &ReadQuery) -> Result<(), ApiError> {
+        if query.stale { Ok(()) } else { read(self.context.backend.ensure_current()).await }
+    }
+
+    /// Adds the age header to the response of a stale read.
+    fn with_age(&self, query: &ReadQuery, response: HandlerResult) -> HandlerResult {
+        let mut response = response?;
+        if query.stale {
+            let age = self.context.backend.age_ms().map_or(HeaderValue::from_static(AGE_UNKNOWN), HeaderValue::from);
+            response.headers_mut().insert(AGE_HEADER, age);
+        }
+        Ok(response)
+    }
+
+    /// Rereads until `idle` is false or the query's wait expires, and returns the last value.
+    pub(crate) async fn long_poll<T, F>(
+        &self,
+        query: &ReadQuery,
+        idle: impl Fn(&T) -> bool,
+        fetch: impl Fn() -> F,
+    ) -> Result<T, ApiError>
+    where
+        F: Future<Output = Result<T, ApiError>>,
+    {
+        let ServerContext { backend, stop, .. } = &self.context;
+        let end = Instant::now() + Duration::from_millis(query.wait_ms.min(WAIT_MS_MAX));
+        // Subscribe before the first read, so that no change is missed.
+        let mut changes = backend.changes();
+        loop {
+            changes.borrow_and_update();
+            let found = read(fetch()).await?;
+            if !idle(&found) || Instant::now() >= end || stop.is_cancelled() {
+                return Ok(found);
+            }
+            let next_poll = end.min(Instant::now() + Duration::from_millis(REREAD_MS));
+            tokio::select! {
+                () = stop.cancelled() => {}
+                Ok(()) = changes.changed() => {}
+                () = time::sleep_until(next_poll) => {}
+            }
+        }
+    }
+
+    /// Responds once the result of `fetch` differs from the client's `ETag`, or with `304` when the wait expires.
+    async fn respond_if_changed<F>(&self, query: &ReadQuery, fetch: impl Fn() -> F) -> HandlerResult
+    where
+        F: Future<Output = Result<Vec<u8>, ApiError>>,
+    {
+        let client_tag = self.headers.get(header::IF_NONE_MATCH);
+        let fetch = || async {
+            let body = fetch().await?;
+            let tag = etag(&body)?;
+            Ok((body, tag))
+        };
+        let same = |found: &(Vec<u8>, HeaderValue)| client_tag == Some(&found.1);
+        let found = self.long_poll(query, same, fetch).await?;
+        if same(&found) {
+            return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, found.1)]).into_response());
+        }
+        let headers = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json")), (header::ETAG, found.1)];
+        Ok((headers, found.0).into_response())
+    }
+}
+
+/// Runs a read with a timeout.
+pub(crate) async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    time::timeout(Duration::from_millis(REQUEST_MS_MAX), work).await.unwrap_or_else(|_| {
+        Err(ApiError::new(ErrorCode::Timeout, format!("no response within {} s", REQUEST_MS_MAX / 1000))
+            .todo("see `pollux cluster status` for the cause"))
+    })
+}
+
+/// Runs a write with a timeout, after which its outcome is unknown: it may still commit.
+pub(crate) async fn write<T>(kind: VerbKind, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    let limit = Duration::from_millis(REQUEST_MS_MAX) + kind.extra_time();
+    time::timeout(limit, work).await.unwrap_or_else(|_| {
+        Err(ApiError::unknown(format!(
+            "no response within {} s: the change may or may not have happened",
+            limit.as_secs()
+        ))
+        .todo("check the state (`pollux vm show`, `pollux volume show`, `pollux op list`) before you try again"))
+    })
+}
+
+pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, ApiError> {
+    serde_json::to_vec(value).map_err(|error| ApiError::internal(format!("cannot encode the response: {error}")))
+}
+
+fn etag(body: &[u8]) -> Result<HeaderValue, ApiError> {
+    let mut hasher = DefaultHasher::new();
+    body.hash(&mut hasher);
+    HeaderValue::from_str(&format!("\"{:016x}\"", hasher.finish()))
+        .map_err(|error| ApiError::internal(error.to_string()))
+}
+
+pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> HandlerResult {
+    json_response(status, encode(value)?)
+}
+
+fn json_response(status: StatusCode, body: Vec<u8>) -> HandlerResult {
+    Ok((status, [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+}
+
+impl From<ApiError> for ErrorResponse {
+    fn from(error: ApiError) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for ErrorResponse {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.0.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        json(status, &self.0).unwrap_or_else(|_| status.into_response())
+    }
+}
+
+/// A JSON body, as [`request::body`] reads it.
+pub(crate) struct Body<T>(pub(crate) T);
+
+impl<T: DeserializeOwned> FromRequest<ServerContext> for Body<T> {
+    type Rejection = ErrorResponse;
+
+    async fn from_request(request: Request, context: &ServerContext) -> Result<Self, ErrorResponse> {
+        let read = Bytes::from_request(request, context);
+        let bytes = time::timeout(Duration::from_millis(REQUEST_MS_MAX), read)
+            .await
+            .map_err(|_| ApiError::invalid("the body of the request did not arrive in time"))?
+            .map_err(|error| ApiError::invalid(format!("the request's body: {}", error.body_text())))?;
+        Ok(Self(request::body(&bytes)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_api::ErrorKind;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_timed_out_write_has_an_unknown_outcome() {
+        let hanging = std::future::pending::<Result<(), ApiError>>;
+        let change = write(VerbKind::Does, hanging()).await.unwrap_err();
+        assert_eq!(change.kind, ErrorKind::Unknown);
+        assert!(change.todo.contains("before you try again"), "{change:?}");
+        assert_eq!(read(hanging()).await.unwrap_err().kind, ErrorKind::Unavailable);
+    }
+}

@@ -1,0 +1,210 @@
+//! Detects an image's format from its content.
+//!
+//! A raw disk has no header, so it is accepted only if it has a partition table, a boot sector or a file system.
+//! Anything else, such as a downloaded error page, gets a specific refusal.
+
+use crate::{
+    archive::{self, manifest::Checksum},
+    file_slice::{FileSlice, ImageReadError},
+    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le64},
+};
+
+/// Unsupported file types: magic bytes, name and advice. Users can still declare one as raw.
+const UNSUPPORTED: &[(&[u8], &str, &str)] = &[
+    (b"\x1f\x8b", "compressed (gzip)", "unpack it first (`gunzip FILE`)"),
+    (b"\xfd7zXZ\0", "compressed (xz)", "unpack it first (`unxz FILE`)"),
+    (b"\x28\xb5\x2f\xfd", "compressed (zstd)", "unpack it first (`unzstd FILE`)"),
+    (b"BZh", "compressed (bzip2)", "unpack it first (`bunzip2 FILE`)"),
+    (b"PK\x03\x04", "a ZIP archive", "unpack it first (`unzip FILE`)"),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", "unpack it first (`7z x FILE`)"),
+    (b"vhdxfile", "a VHDX image", CONVERT),
+    (b"conectix", "a dynamic VHD image", CONVERT),
+    (b"QED\0", "a QED image", CONVERT),
+    (b"COWD", "a legacy VMDK image", CONVERT),
+    (b"<<< ", "a VDI image", CONVERT),
+    (b"LUKS\xba\xbe", "encrypted (LUKS)", "decrypt it first, or add `--format raw` if the guest will decrypt it"),
+];
+const CONVERT: &str = "convert it first (`qemu-img convert -O qcow2 FILE FILE.qcow2`)";
+
+/// Signatures of partition tables, boot sectors and file systems: byte offset and magic, as in libblkid.
+const DISK_SIGNATURES: &[(usize, &[u8])] = &[
+    // A master boot record, and the boot sector of FAT, NTFS and exFAT.
+    (510, b"\x55\xaa"),
+    // A GUID partition table, with sectors of 512 and of 4096 bytes.
+    (512, b"EFI PART"),
+    (4096, b"EFI PART"),
+    // ext2 to ext4.
+    (1080, b"\x53\xef"),
+    (0, b"XFSB"),
+    // btrfs.
+    (65_600, b"_BHRfS_M"),
+    // ISO 9660 and UDF.
+    (32_769, b"CD001"),
+    (32_769, b"BEA01"),
+    // squashfs, EROFS and F2FS.
+    (0, b"hsqs"),
+    (1024, b"\xe2\xe1\xf5\xe0"),
+    (1024, b"\x10\x20\xf5\xf2"),
+    // UFS2.
+    (66_908, b"\x19\x01\x54\x19"),
+    // A physical volume of LVM, in any of its first four sectors.
+    (0, b"LABELONE"),
+    (512, b"LABELONE"),
+    (1024, b"LABELONE"),
+    (1536, b"LABELONE"),
+    // A member of a Linux RAID, and swap space.
+    (0, b"\xfc\x4e\x2b\xa9"),
+    (4096, b"\xfc\x4e\x2b\xa9"),
+    (4086, b"SWAPSPACE2"),
+];
+
+/// An image that was recognised.
+#[derive(Debug)]
+pub(crate) struct DetectedImage {
+    pub(crate) format: DiskImageFormat,
+    /// The part of the file that is the image.
+    pub(crate) image: FileSlice,
+    /// The checksums from its manifest, if it came with one.
+    pub(crate) checksums: Vec<Checksum>,
+}
+
+/// The signature of a Linux kernel: byte offset and magic. Documentation/arch/x86/boot.rst of Linux.
+const KERNEL: (usize, &[u8]) = (514, b"HdrS");
+
+/// Recognises a file.
+pub(crate) fn recognise(file: FileSlice) -> Result<DetectedImage, ImageReadError> {
+    let head = file.head(HEAD_BYTES)?;
+    if archive::is_tar(&head) {
+        return archive::find_disk(&file);
+    }
+    let (format, image) = disk_format(file, &head)?;
+    Ok(DetectedImage { format, image, checksums: Vec::new() })
+}
+
+/// The format and image range of a non-archive file that begins with `head`.
+pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageFormat, FileSlice), ImageReadError> {
+    if head.starts_with(b"QFI\xfb") {
+        return Ok((DiskImageFormat::Qcow2, file));
+    }
+    if head.starts_with(b"KDMV") {
+        return Ok((DiskImageFormat::Vmdk, file));
+    }
+    if head.starts_with(b"# Disk DescriptorFile") {
+        return Err(ImageRefusal::ExternalFiles.into());
+    }
+    if let Some((_, what, advice)) = UNSUPPORTED.iter().find(|(magic, _, _)| head.starts_with(magic)) {
+        return Err(ImageRefusal::Unsupported { what, advice }.into());
+    }
+    if let Some(disk) = strip_vhd_footer(&file)? {
+        return Ok((DiskImageFormat::Raw, disk));
+    }
+    if head.is_empty() {
+        return Err(ImageRefusal::Empty.into());
+    }
+    // It begins with a boot sector of its own, from the days of floppy disks.
+    if head.get(KERNEL.0..).is_some_and(|rest| rest.starts_with(KERNEL.1)) {
+        return Err(ImageRefusal::Unsupported {
+            what: "a Linux kernel",
+            advice: "boot a VM from it with `--kernel FILE`",
+        }
+        .into());
+    }
+    if !DISK_SIGNATURES.iter().any(|(at, mark)| head.get(*at..).is_some_and(|rest| rest.starts_with(mark))) {
+        return Err(detect_text(head).unwrap_or(ImageRefusal::NoSignature).into());
+    }
+    match gpt_disk_size(head) {
+        Some(disk) if disk > file.bytes => Err(ImageRefusal::TruncatedDisk { bytes: file.bytes, disk }.into()),
+        _ => Ok((DiskImageFormat::Raw, file)),
+    }
+}
+
+/// Checks that a file is a complete ISO image.
+pub(crate) fn check_iso(file: FileSlice) -> Result<DetectedImage, ImageReadError> {
+    /// Offsets of the first volume descriptor and, for ISO 9660, of its block count and block size (ECMA-119, 8.4).
+    const DESCRIPTOR: usize = 32_768;
+    const BLOCKS: usize = DESCRIPTOR + 84;
+    const BLOCK_BYTES: usize = DESCRIPTOR + 128;
+    let head = file.head(HEAD_BYTES)?;
+    match head.get(DESCRIPTOR..).and_then(<[u8]>::first_chunk) {
+        Some(b"\x01CD001") => {
+            let block = be32(&head, BLOCK_BYTES).map(|both| both & 0xffff);
+            let iso_bytes = be32(&head, BLOCKS).zip(block).map(|(blocks, block)| u64::from(blocks) * u64::from(block));
+            if iso_bytes.is_none_or(|iso_bytes| iso_bytes > file.bytes) {
+                let what = "a truncated ISO image";
+                return Err(ImageRefusal::Unsupported { what, advice: "copy or download it again" }.into());
+            }
+        }
+        Some([_, b'C', b'D', b'0', b'0', b'1'] | b"\0BEA01") => {}
+        Some(_) | None => {
+            return Err(match recognise(file) {
+                Ok(_) => ImageRefusal::Unsupported {
+                    what: "a disk image, not an ISO image",
+                    advice: "boot a VM from it with `--image FILE`",
+                }
+                .into(),
+                Err(ImageReadError::Refused(ImageRefusal::NoSignature)) => {
+                    ImageRefusal::Unsupported { what: "not an ISO image", advice: "use a CD or DVD image" }.into()
+                }
+                Err(other) => other,
+            });
+        }
+    }
+    Ok(DetectedImage { format: DiskImageFormat::Raw, image: file, checksums: Vec::new() })
+}
+
+/// Bytes of a VHD's footer.
+const FOOTER_BYTES: u64 = 512;
+/// The footer's disk type for a fixed-size VHD.
+const FIXED: u32 = 2;
+
+/// The disk before the footer of a VHD of fixed size. Microsoft's "Virtual Hard Disk Image Format Specification", "Hard Disk Footer
+/// Format".
+fn strip_vhd_footer(file: &FileSlice) -> Result<Option<FileSlice>, ImageReadError> {
+    let Some(end) = file.bytes.checked_sub(FOOTER_BYTES) else { return Ok(None) };
+    let mut footer = [0; 512];
+    if file.read_at(&mut footer, end)? < footer.len() || !footer.starts_with(b"conectix") {
+        return Ok(None);
+    }
+    let (size, kind) = (be64(&footer, 48).unwrap_or_default(), be32(&footer, 60));
+    if kind != Some(FIXED) {
+        return Err(ImageRefusal::Unsupported {
+            what: "a VHD image whose header is missing",
+            advice: "copy or download it again",
+        }
+        .into());
+    }
+    if size > end {
+        return Err(ImageRefusal::TruncatedDisk { bytes: file.bytes, disk: size }.into());
+    }
+    Ok(file.slice(0, size))
+}
+
+/// Size of the disk that a GUID partition table was made for, in bytes: its second copy is in the last sector.
+fn gpt_disk_size(head: &[u8]) -> Option<u64> {
+    let sector = [SECTOR, 4096].into_iter().find(|sector| {
+        let at = usize::try_from(*sector).unwrap_or(usize::MAX);
+        head.get(at..).is_some_and(|rest| rest.starts_with(b"EFI PART"))
+    })?;
+    let backup_lba = le64(head, usize::try_from(sector).ok()? + 32)?;
+    backup_lba.checked_add(1)?.checked_mul(sector)
+}
+
+/// Recognises text in place of an image: the answer of a server that does not have the file.
+fn detect_text(head: &[u8]) -> Option<ImageRefusal> {
+    let text = String::from_utf8_lossy(&head[..head.len().min(1024)]);
+    let text = text.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
+    let unsupported = |what, advice| Some(ImageRefusal::Unsupported { what, advice });
+    if text.contains("schemas.dmtf.org/ovf") {
+        return unsupported("an OVF descriptor", "use the disk file next to it (`.vmdk`)");
+    }
+    if text.starts_with("<!doctype html") || text.starts_with("<html") {
+        return unsupported("a web page", "check its content, and download the image again");
+    }
+    if text.starts_with("<?xml") || text.starts_with('{') {
+        return unsupported(
+            "a text file, perhaps a server's error message",
+            "check its content, and download the image again",
+        );
+    }
+    None
+}

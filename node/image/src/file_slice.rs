@@ -1,0 +1,68 @@
+//! The byte range of a file that holds an image: the whole file or, for example, a disk inside an archive.
+
+use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
+
+use crate::header::ImageRefusal;
+
+/// A part of a file. Clones share the file.
+#[derive(Debug, Clone)]
+pub(crate) struct FileSlice {
+    pub(crate) file: Arc<File>,
+    /// First byte in the file.
+    pub(crate) start: u64,
+    /// Length in bytes.
+    pub(crate) bytes: u64,
+}
+
+/// Reason why an image cannot be used.
+#[derive(Debug)]
+pub(crate) enum ImageReadError {
+    /// The storage failed.
+    Read(io::Error),
+    /// Its content is refused.
+    Refused(ImageRefusal),
+}
+
+impl From<io::Error> for ImageReadError {
+    fn from(error: io::Error) -> Self {
+        Self::Read(error)
+    }
+}
+
+impl From<ImageRefusal> for ImageReadError {
+    fn from(refused: ImageRefusal) -> Self {
+        Self::Refused(refused)
+    }
+}
+
+impl FileSlice {
+    /// The `bytes` bytes at `offset`, if they are in range.
+    pub(crate) fn slice(&self, offset: u64, bytes: u64) -> Option<Self> {
+        offset.checked_add(bytes).filter(|end| *end <= self.bytes)?;
+        Some(Self { file: Arc::clone(&self.file), start: self.start + offset, bytes })
+    }
+
+    /// Reads as much of `buffer` as there is from `offset` on.
+    pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let left = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let length = buffer.len().min(left);
+        let mut done = 0;
+        while let Some(rest) = buffer.get_mut(done..length).filter(|rest| !rest.is_empty()) {
+            match self.file.read_at(rest, self.start + offset + done as u64) {
+                Ok(0) => break,
+                Ok(bytes) => done += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(done)
+    }
+
+    /// The first `max` bytes, or as many as there are.
+    pub(crate) fn head(&self, max: usize) -> io::Result<Vec<u8>> {
+        let mut head = vec![0; max];
+        let bytes = self.read_at(&mut head, 0)?;
+        head.truncate(bytes);
+        Ok(head)
+    }
+}

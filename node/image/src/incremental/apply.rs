@@ -1,0 +1,119 @@
+//! Applies incremental images to a disk.
+
+use bytes::Bytes;
+use pollux_disk::{Disk, DiskOp, perform};
+use tokio::sync::watch;
+
+use super::{
+    metadata::Digest,
+    read::IncrementalImage,
+    scan::{CHUNK, DiskHasher, cluster, is_zero, read_chunk, read_data},
+};
+use crate::{
+    convert::{ConvertError, ConvertProgress},
+    header::ImageRefusal,
+    qcow2::CLUSTER,
+    writeback::Writeback,
+};
+
+/// Maximum number of bytes zeroed in one operation.
+const ZEROS_MAX: u64 = 1 << 30;
+
+/// Applies an incremental image to `volume`, which must hold its base; [`verify_restore`] checks that afterwards. At
+/// most `data_max` bytes are newly allocated.
+///
+/// # Errors
+/// See [`ConvertError`].
+pub async fn apply<D: Disk + ?Sized>(
+    changes: &IncrementalImage,
+    volume: &mut D,
+    data_max: u64,
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<(), ConvertError> {
+    let volume_size = volume.size();
+    if changes.size() > volume_size {
+        return Err(ConvertError::TooSmall { volume: volume_size, image: changes.size() });
+    }
+    let (mut left, mut zeros) = (data_max, (0, 0));
+    let mut writeback = Writeback::default();
+    let mut clusters = changes.clusters();
+    while let Some((offset, content)) = clusters.next().await? {
+        let bytes = CLUSTER.min(volume_size - offset);
+        let Some(content) = content.map(|content| truncate(content, bytes)).filter(|content| !is_zero(content)) else {
+            if zeros.0 + zeros.1 != offset || zeros.1 >= ZEROS_MAX {
+                zero_range(volume, zeros).await?;
+                zeros = (offset, 0);
+            }
+            zeros.1 += bytes;
+            continue;
+        };
+        if read_data(volume, offset, bytes).await?.is_none() {
+            left = left.checked_sub(bytes).ok_or(ConvertError::TooMuchData { max: data_max })?;
+        }
+        let durable = writeback.needs_sync(&content);
+        perform(volume, DiskOp::Write { offset, data: content, durable }).await?;
+        progress.send_modify(|now| {
+            now.read_bytes += bytes;
+            now.written_bytes += bytes;
+        });
+    }
+    zero_range(volume, zeros).await?;
+    perform(volume, DiskOp::Flush).await?;
+    Ok(changes.check_unchanged()?)
+}
+
+/// Makes a range read as zeros.
+async fn zero_range<D: Disk + ?Sized>(volume: &mut D, (offset, bytes): (u64, u64)) -> Result<(), ConvertError> {
+    if bytes > 0 {
+        let zeros = DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable: false };
+        perform(volume, zeros).await?;
+    }
+    Ok(())
+}
+
+fn truncate(content: Bytes, bytes: u64) -> Bytes {
+    content.slice(..usize::try_from(bytes).unwrap_or(usize::MAX).min(content.len()))
+}
+
+/// Compares `volume`, to which `all` were applied in this order, with the disk from which the last of them was written.
+///
+/// # Errors
+/// It is another disk: the first of them does not belong to the image to which it was applied, or a file is damaged.
+pub async fn verify_restore<D: Disk + ?Sized>(
+    volume: &mut D,
+    all: &[IncrementalImage],
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<(), ConvertError> {
+    let (Some(first), Some(last)) = (all.first(), all.last()) else { return Ok(()) };
+    progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
+    if digest(volume, progress).await? == *last.after() {
+        Ok(())
+    } else {
+        Err(first.refuse(ImageRefusal::WrongBase { since: first.since().to_owned() }))
+    }
+}
+
+async fn digest<D: Disk + ?Sized>(
+    disk: &mut D,
+    progress: &watch::Sender<ConvertProgress>,
+) -> Result<Digest, ConvertError> {
+    let size = disk.size();
+    let (mut digester, mut at) = (DiskHasher::new(), 0);
+    while at < size {
+        if let Some(chunk) = read_chunk(disk, size, at).await? {
+            // It takes some milliseconds.
+            let added = tokio::task::spawn_blocking(move || {
+                for index in 0..CHUNK / CLUSTER {
+                    let slot = usize::try_from(index).unwrap_or_default();
+                    digester.add(at + index * CLUSTER, cluster(Some(&chunk), slot));
+                }
+                digester
+            });
+            digester =
+                added.await.map_err(|error| ConvertError::Io { what: "computing the digest", source: error.into() })?;
+        }
+        at += CHUNK;
+        progress.send_modify(|now| now.read_bytes = at.min(size));
+    }
+    Ok(digester.finish())
+}

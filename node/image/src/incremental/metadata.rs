@@ -1,0 +1,158 @@
+//! The metadata of an incremental image, stored in its qcow2 header. Pure.
+//!
+//! docs/interop/qcow2.txt of QEMU, "Header extensions": programs ignore and preserve unknown extensions.
+
+use crate::{
+    header::{ImageRefusal, be32, be64, qcow2_features},
+    qcow2::{CLUSTER, CLUSTER_BITS, HEADER_BYTES, Qcow2Header, l1_entries},
+};
+
+/// Type of our header extension.
+const EXTENSION: u32 = 0x504c_5843;
+/// Bytes of a digest.
+const DIGEST_BYTES: usize = 32;
+/// Maximum length of a backing file's name in qcow2.
+const NAME_BYTES_MAX: usize = 1023;
+
+/// Digest of a disk's content, see [`super::scan::DiskHasher`].
+pub(super) type Digest = [u8; DIGEST_BYTES];
+
+/// Identifies the base and the result of an incremental image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct IncrementalHeader {
+    /// Size of the disk, in bytes.
+    pub(super) size: u64,
+    /// Name of the base.
+    pub(super) since: String,
+    /// Digest of the disk's earlier content.
+    pub(super) before: Digest,
+    /// Digest of its content after the changes.
+    pub(super) after: Digest,
+    /// Offset of the L1 table.
+    pub(super) l1_offset: u64,
+}
+
+/// The name of the base, if a file that begins with `head` is an incremental image.
+pub(crate) fn since(head: &[u8]) -> Option<String> {
+    extension(head)?;
+    let (offset, bytes) = (usize::try_from(be64(head, 8)?).ok()?, usize::try_from(be32(head, 16)?).ok()?);
+    let name = head.get(offset..offset.checked_add(bytes.min(NAME_BYTES_MAX))?)?;
+    // It may be any text, and goes into messages.
+    Some(String::from_utf8_lossy(name).chars().map(|c| if c.is_control() { '?' } else { c }).collect())
+}
+
+/// The content of our extension. Other programs may have added theirs before it.
+fn extension(head: &[u8]) -> Option<&[u8]> {
+    if !head.starts_with(b"QFI\xfb") || be32(head, 4)? != 3 {
+        return None;
+    }
+    let mut at = usize::try_from(be32(head, 100)?).ok()?;
+    loop {
+        let (kind, bytes) = (be32(head, at)?, usize::try_from(be32(head, at.checked_add(4)?)?).ok()?);
+        let content = at.checked_add(8)?;
+        match kind {
+            0 => return None,
+            EXTENSION => return head.get(content..content.checked_add(bytes)?),
+            _ => at = content.checked_add(bytes.checked_next_multiple_of(8)?)?,
+        }
+    }
+}
+
+impl IncrementalHeader {
+    /// The first cluster of the file. `refcounts`: offset of the table of reference counts, and its length in clusters.
+    pub(super) fn encode(&self, refcounts: (u64, u32)) -> Vec<u8> {
+        let mut extensions = Vec::new();
+        extensions.extend_from_slice(&EXTENSION.to_be_bytes());
+        extensions.extend_from_slice(&u32::try_from(2 * DIGEST_BYTES).unwrap_or_default().to_be_bytes());
+        extensions.extend_from_slice(&self.before);
+        extensions.extend_from_slice(&self.after);
+        // The end of the extensions.
+        extensions.extend_from_slice(&[0; 8]);
+        let name = self.since.as_bytes();
+        let backing =
+            (u64::from(HEADER_BYTES) + extensions.len() as u64, u32::try_from(name.len()).unwrap_or_default());
+        let mut cluster = Qcow2Header { size: self.size, backing, l1_offset: self.l1_offset, refcounts }.encode();
+        cluster.extend_from_slice(&extensions);
+        cluster.extend_from_slice(name);
+        cluster.resize(usize::try_from(CLUSTER).unwrap_or_default(), 0);
+        cluster
+    }
+
+    /// Reads the beginning of a file of `bytes` bytes.
+    pub(super) fn read(head: &[u8], bytes: u64) -> Result<Self, ImageRefusal> {
+        let none = || ImageRefusal::NotIncremental;
+        let digests = extension(head).filter(|content| content.len() == 2 * DIGEST_BYTES).ok_or_else(none)?;
+        let (before, after) = digests.split_first_chunk().ok_or_else(none)?;
+        let after = after.first_chunk().ok_or_else(none)?;
+        let fields = be64(head, 24).zip(be32(head, 36)).zip(be64(head, 40));
+        let ((size, entries), l1_offset) = fields.ok_or(ImageRefusal::Truncated { bytes })?;
+        let plain =
+            be32(head, 20) == Some(CLUSTER_BITS) && qcow2_features(head) == Some(0) && be32(head, 32) == Some(0);
+        if !plain || size == 0 || u64::from(entries) < l1_entries(size) {
+            return Err(ImageRefusal::Rewritten);
+        }
+        if l1_offset.checked_add(l1_entries(size) * 8).is_none_or(|end| end > bytes) {
+            return Err(ImageRefusal::Truncated { bytes });
+        }
+        let since = since(head).ok_or_else(none)?;
+        Ok(Self { size, since, before: *before, after: *after, l1_offset })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn label() -> IncrementalHeader {
+        IncrementalHeader {
+            size: 10 << 20,
+            since: "data@mon".to_owned(),
+            before: [1; 32],
+            after: [2; 32],
+            l1_offset: 3 * CLUSTER,
+        }
+    }
+
+    #[test]
+    fn header_survives_a_round_trip() {
+        let head = label().encode((CLUSTER, 1));
+        assert_eq!(head.len() as u64, CLUSTER);
+        assert_eq!(IncrementalHeader::read(&head, 4 * CLUSTER), Ok(label()));
+        assert_eq!(
+            IncrementalHeader::read(&head, 3 * CLUSTER),
+            Err(ImageRefusal::Truncated { bytes: 3 * CLUSTER }),
+            "it is cut off"
+        );
+        assert_eq!(since(&head).as_deref(), Some("data@mon"));
+    }
+
+    #[test]
+    fn foreign_images_are_rejected() {
+        assert_eq!(
+            IncrementalHeader::read(&crate::empty_qcow2::qcow2(10 << 20), 4 * CLUSTER),
+            Err(ImageRefusal::NotIncremental)
+        );
+        assert_eq!(IncrementalHeader::read(b"", 0), Err(ImageRefusal::NotIncremental));
+        let changed = |at: usize, to: u8| {
+            let mut head = label().encode((CLUSTER, 1));
+            head[at] = to;
+            IncrementalHeader::read(&head, 4 * CLUSTER)
+        };
+        assert_eq!(changed(23, 17), Err(ImageRefusal::Rewritten), "larger clusters");
+        assert_eq!(changed(79, 4), Err(ImageRefusal::Rewritten), "data in another file");
+        assert_eq!(changed(39, 0), Err(ImageRefusal::Rewritten), "no L1 table");
+    }
+
+    #[test]
+    fn no_header_makes_it_panic() {
+        let head = label().encode((CLUSTER, 1));
+        for at in 0..200 {
+            for byte in [0, 1, 0x7f, 0xff] {
+                let mut head = head.clone();
+                head[at] = byte;
+                let _ = IncrementalHeader::read(&head, 4 * CLUSTER);
+                let _ = IncrementalHeader::read(&head[..at], 4 * CLUSTER);
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Reads the clusters of an incremental image, in disk order. The file may be hostile or damaged.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::{
+    metadata::{Digest, IncrementalHeader},
+    scan::read_data,
+};
+use crate::{
+    convert::ConvertError,
+    file::FileDisk,
+    file_slice::{FileSlice, ImageReadError},
+    header::{HEAD_BYTES, ImageRefusal, be64},
+    qcow2::{CLUSTER, COMPRESSED, L2_ENTRIES, OFFSET, ZERO, l1_entries},
+    source::{SourceError, SourceFile},
+};
+
+/// An incremental backup image.
+#[derive(Debug, Clone)]
+pub struct IncrementalImage {
+    image: FileSlice,
+    header: IncrementalHeader,
+    opened: Option<SourceFile>,
+}
+
+impl IncrementalImage {
+    /// Opens a file that [`super::export_changes`] wrote. Blocks.
+    ///
+    /// # Errors
+    /// See [`SourceError`].
+    pub fn open(path: &Path) -> Result<Self, SourceError> {
+        let opened = SourceFile::open(path)?;
+        let found = Self::from_slice(opened.full_slice()).map_err(|error| opened.source_error(error))?;
+        Ok(Self { opened: Some(opened), ..found })
+    }
+
+    pub(crate) fn from_slice(image: FileSlice) -> Result<Self, ImageReadError> {
+        let header = IncrementalHeader::read(&image.head(HEAD_BYTES)?, image.bytes)?;
+        Ok(Self { image, header, opened: None })
+    }
+
+    /// The size of the disk after the changes, in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.header.size
+    }
+
+    /// The length of the file, in bytes.
+    #[must_use]
+    pub fn file_bytes(&self) -> u64 {
+        self.image.bytes
+    }
+
+    /// The name of its base.
+    #[must_use]
+    pub fn since(&self) -> &str {
+        &self.header.since
+    }
+
+    /// True if these changes begin where `earlier` ends.
+    #[must_use]
+    pub fn follows(&self, earlier: &Self) -> bool {
+        self.header.before == earlier.header.after
+    }
+
+    pub(super) fn after(&self) -> &Digest {
+        &self.header.after
+    }
+
+    /// An error about this file.
+    pub(super) fn refuse(&self, refused: ImageRefusal) -> ConvertError {
+        match &self.opened {
+            Some(opened) => opened.source_error(refused.into()).into(),
+            None => ConvertError::Mismatch,
+        }
+    }
+
+    /// Checks that nobody has written to it since it was opened.
+    pub(super) fn check_unchanged(&self) -> Result<(), SourceError> {
+        self.opened.as_ref().map_or(Ok(()), SourceFile::check_unchanged)
+    }
+
+    pub(super) fn clusters(&self) -> ClusterReader<'_> {
+        ClusterReader {
+            changes: self,
+            disk: FileDisk::new(self.image.clone()),
+            l1_index: 0,
+            l2_index: 0,
+            l2_table: None,
+        }
+    }
+}
+
+/// Iterates over the clusters of an incremental image.
+pub(super) struct ClusterReader<'a> {
+    changes: &'a IncrementalImage,
+    disk: FileDisk,
+    /// Index into the L1 table.
+    l1_index: u64,
+    /// Index into the L2 table.
+    l2_index: u64,
+    l2_table: Option<Vec<u8>>,
+}
+
+impl ClusterReader<'_> {
+    /// The next one: its offset on the disk, and its content, unless that is zeros.
+    pub(super) async fn next(&mut self) -> Result<Option<(u64, Option<Bytes>)>, ConvertError> {
+        let size = self.changes.header.size;
+        loop {
+            let Some(l2_table) = &self.l2_table else {
+                if self.l1_index >= l1_entries(size) {
+                    return Ok(None);
+                }
+                let position = self.changes.header.l1_offset + self.l1_index * 8;
+                let sector = read_data(&mut self.disk, position / 512 * 512, 512).await?.unwrap_or_default();
+                let entry = be64(&sector, usize::try_from(position % 512).unwrap_or_default()).unwrap_or_default();
+                match entry & OFFSET {
+                    0 => self.l1_index += 1,
+                    offset => self.l2_table = Some(self.cluster(offset).await?),
+                }
+                continue;
+            };
+            let offset = (self.l1_index * L2_ENTRIES + self.l2_index) * CLUSTER;
+            if self.l2_index == L2_ENTRIES || offset >= size {
+                (self.l1_index, self.l2_index, self.l2_table) = (self.l1_index + 1, 0, None);
+                continue;
+            }
+            let entry = be64(l2_table, usize::try_from(self.l2_index * 8).unwrap_or_default()).unwrap_or_default();
+            self.l2_index += 1;
+            if entry & COMPRESSED != 0 {
+                return Err(self.changes.refuse(ImageRefusal::Rewritten));
+            }
+            match (entry & ZERO, entry & OFFSET) {
+                (0, 0) => {}
+                (0, position) => return Ok(Some((offset, Some(self.cluster(position).await?.into())))),
+                _ => return Ok(Some((offset, None))),
+            }
+        }
+    }
+
+    async fn cluster(&mut self, offset: u64) -> Result<Vec<u8>, ConvertError> {
+        let bytes = self.changes.image.bytes;
+        if offset.checked_add(CLUSTER).is_none_or(|end| end > bytes) {
+            return Err(self.changes.refuse(ImageRefusal::Truncated { bytes }));
+        }
+        let content = read_data(&mut self.disk, offset, CLUSTER).await?;
+        Ok(content.unwrap_or_else(|| vec![0; usize::try_from(CLUSTER).unwrap_or_default()]))
+    }
+}

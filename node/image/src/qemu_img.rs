@@ -1,0 +1,219 @@
+//! Runs `qemu-img` in a sandbox.
+//!
+//! A chain of programs that every Debian has. Each replaces itself with the next, so that it is one process from first
+//! to last:
+//!
+//! ```text
+//!   prlimit   processor time, memory, no files written, no core
+//!   choom     the first victim of the OOM killer
+//!   unshare   no network, no shared memory of others
+//!   setpriv   a user that owns nothing, no groups, no capabilities, no new privileges
+//!   qemu-img  reads descriptor 0 and writes descriptor 1, both NBD connections
+//! ```
+//!
+//! A daemon that is not root cannot change the user or the network: then only the limits apply.
+//!
+//! It is killed when it takes too long, or when its caller is gone.
+
+use std::{
+    path::PathBuf,
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _},
+    process::Command,
+};
+
+/// Length of its error output that is kept, in bytes; the rest is read and dropped.
+const STDERR_MAX: usize = 4 * 1024;
+/// Maximum length of its description of an image, in bytes.
+const STDOUT_MAX: usize = 256 * 1024;
+/// Maximum number of open descriptors.
+const DESCRIPTORS: u32 = 64;
+
+/// The user that it runs as.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SandboxUser {
+    /// The user ID.
+    pub uid: u32,
+    /// The group ID.
+    pub gid: u32,
+}
+
+/// Resource limits for `qemu-img`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QemuImgLimits {
+    /// CPU time, in seconds.
+    pub cpu_s: u64,
+    /// Address space, in bytes.
+    pub memory_bytes: u64,
+    /// Wall-clock time, in milliseconds.
+    pub time_ms: u64,
+}
+
+impl Default for QemuImgLimits {
+    /// For a disk of some terabytes.
+    fn default() -> Self {
+        Self { cpu_s: 6 * 3600, memory_bytes: 2 << 30, time_ms: 24 * 3_600_000 }
+    }
+}
+
+impl QemuImgLimits {
+    /// For inspecting an image's headers.
+    const INSPECT: Self = Self { cpu_s: 8, memory_bytes: 2 << 30, time_ms: 8_000 };
+}
+
+/// `qemu-img` in its sandbox: a user that owns nothing, no network, and limits on time and memory.
+#[derive(Debug, Clone)]
+pub struct QemuImg {
+    /// The path of `qemu-img`.
+    pub program: PathBuf,
+    /// The user that it runs as; `None`: the daemon's own, and with the daemon's network.
+    pub identity: Option<SandboxUser>,
+    /// Its resource limits for a conversion.
+    pub limits: QemuImgLimits,
+}
+
+/// `qemu-img` did not do its work.
+#[derive(Debug, thiserror::Error)]
+pub enum QemuImgError {
+    /// It, or a program of the sandbox, could not be started.
+    #[error("{} cannot be started; install qemu-utils and util-linux on this node", .program.display())]
+    Start {
+        /// The program.
+        program: PathBuf,
+        /// The cause.
+        #[source]
+        source: std::io::Error,
+    },
+    /// It took too long.
+    #[error("qemu-img did not finish within {seconds} s and was killed")]
+    Timeout {
+        /// The time allowed, in seconds.
+        seconds: u64,
+    },
+    /// It reported an error.
+    #[error("qemu-img failed ({status}): {stderr}")]
+    Failed {
+        /// The status with which it ended.
+        status: ExitStatus,
+        /// Its error output, on one line.
+        stderr: String,
+    },
+    /// Its description of the image exceeds the limit.
+    #[error("the output of qemu-img for this image exceeds {STDOUT_MAX} bytes")]
+    OutputTooLarge,
+}
+
+impl QemuImgError {
+    /// The reason why `qemu-img` could not open or read the image; `None` if the sandbox or the volume failed instead.
+    pub(crate) fn image_error(&self) -> Option<&str> {
+        let Self::Failed { stderr, .. } = self else { return None };
+        let stderr = stderr.strip_prefix("qemu-img: ")?;
+        // The name that we gave the image stands between these two.
+        let unopened = stderr.strip_prefix("Could not open ").and_then(|rest| rest.split_once("': "));
+        unopened.map(|(_, reason)| reason).or_else(|| stderr.starts_with("error while reading").then_some(stderr))
+    }
+}
+
+/// Its exit status and output.
+#[derive(Debug)]
+pub(crate) struct QemuImgExit {
+    pub(crate) status: ExitStatus,
+    pub(crate) output: Vec<u8>,
+    stderr: String,
+}
+
+impl QemuImgExit {
+    /// Its output, if it succeeded.
+    pub(crate) fn into_output(self) -> Result<Vec<u8>, QemuImgError> {
+        if self.status.success() { Ok(self.output) } else { Err(self.into_error()) }
+    }
+
+    pub(crate) fn into_error(self) -> QemuImgError {
+        QemuImgError::Failed { status: self.status, stderr: self.stderr }
+    }
+}
+
+impl QemuImg {
+    /// Runs it for its output.
+    pub(crate) async fn inspect(&self, words: &[&str], input: Stdio) -> Result<Vec<u8>, QemuImgError> {
+        self.run(QemuImgLimits::INSPECT, words, (input, Stdio::piped())).await?.into_output()
+    }
+
+    /// Runs it on two connections.
+    pub(crate) async fn run_connected(
+        &self,
+        words: &[&str],
+        connections: (Stdio, Stdio),
+    ) -> Result<QemuImgExit, QemuImgError> {
+        self.run(self.limits, words, connections).await
+    }
+
+    async fn run(
+        &self,
+        limits: QemuImgLimits,
+        words: &[&str],
+        (input, output): (Stdio, Stdio),
+    ) -> Result<QemuImgExit, QemuImgError> {
+        let mut command = self.command(limits);
+        command.args(words).stdin(input).stdout(output).stderr(Stdio::piped());
+        // Inherit no environment: no search path, locale or preloaded library.
+        command.env_clear().env("LC_ALL", "C").current_dir("/").process_group(0).kill_on_drop(true);
+        let started = command.spawn();
+        // It holds our ends of the connections for as long as it lives.
+        drop(command);
+        let mut child = started.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
+        let (output, words) = (child.stdout.take(), child.stderr.take());
+        let all = async {
+            let (status, output, words) =
+                tokio::join!(child.wait(), read_capped(output, STDOUT_MAX + 1), read_capped(words, STDERR_MAX));
+            (status, output, words)
+        };
+        let ended = tokio::time::timeout(Duration::from_millis(limits.time_ms), all).await;
+        let Ok((status, output, words)) = ended else {
+            // Dropped, and so killed.
+            return Err(QemuImgError::Timeout { seconds: limits.time_ms / 1000 });
+        };
+        let status = status.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
+        if output.len() > STDOUT_MAX {
+            return Err(QemuImgError::OutputTooLarge);
+        }
+        Ok(QemuImgExit { status, output, stderr: one_line(&words) })
+    }
+
+    fn command(&self, limits: QemuImgLimits) -> Command {
+        let mut command = Command::new("/usr/bin/prlimit");
+        command.arg(format!("--cpu={}", limits.cpu_s)).arg(format!("--as={}", limits.memory_bytes));
+        command.args(["--fsize=0", "--core=0"]).arg(format!("--nofile={DESCRIPTORS}")).arg("--");
+        command.args(["/usr/bin/choom", "--adjust=1000", "--"]);
+        if let Some(SandboxUser { uid, gid }) = self.identity {
+            command.args(["/usr/bin/unshare", "--net", "--ipc", "--", "/usr/bin/setpriv"]);
+            command.arg(format!("--reuid={uid}")).arg(format!("--regid={gid}"));
+            command.args(["--clear-groups", "--no-new-privs", "--inh-caps=-all", "--bounding-set=-all", "--"]);
+        }
+        command.arg(&self.program);
+        command
+    }
+}
+
+/// The first `max` bytes of its output. All of it is read: otherwise `qemu-img` would wait for ever.
+async fn read_capped(stream: Option<impl AsyncRead + Unpin>, max: usize) -> Vec<u8> {
+    let Some(mut stream) = stream else { return Vec::new() };
+    let (mut kept, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
+    while let Ok(bytes @ 1..) = stream.read(&mut buffer).await {
+        let capacity = max.saturating_sub(kept.len());
+        kept.extend_from_slice(&buffer[..bytes.min(capacity)]);
+    }
+    kept
+}
+
+/// Puts its output on one line, without control characters: it may contain text from the image.
+fn one_line(words: &[u8]) -> String {
+    let text = String::from_utf8_lossy(words);
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let text: String = lines.join("; ").chars().map(|c| if c.is_control() { '?' } else { c }).collect();
+    if text.is_empty() { "no error message".to_owned() } else { text }
+}

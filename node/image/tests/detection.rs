@@ -1,0 +1,245 @@
+//! Format detection on files from real tools: each yields its disk, or is refused with advice.
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+use pollux_image::{
+    DiskImageFormat, ImageHeader, ImageRefusal, InspectedImage, QemuImg, QemuImgLimits, SandboxUser, SourceError,
+    SourceImage,
+};
+
+const SIZE: u64 = 8 << 20;
+
+pub(crate) struct DetectionFixture(tempfile::TempDir);
+
+impl DetectionFixture {
+    /// A directory with `disk.raw`: a boot sector, and some data.
+    pub(crate) fn new() -> Self {
+        let fixture = Self(tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap());
+        let mut disk = vec![0; usize::try_from(SIZE).unwrap()];
+        disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+        disk[1 << 20..2 << 20].fill(0x5a);
+        fixture.write("disk.raw", &disk);
+        fixture
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
+        fs::write(self.path(name), bytes).unwrap();
+    }
+
+    pub(crate) fn run(&self, args: &str) {
+        let mut args = args.split(' ');
+        let mut command = Command::new(args.next().unwrap());
+        let output = command.args(args).current_dir(self.0.path()).stdin(Stdio::null()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    pub(crate) fn open(&self, name: &str) -> Result<SourceImage, SourceError> {
+        SourceImage::open(&self.path(name), None)
+    }
+
+    pub(crate) fn refused(&self, name: &str) -> ImageRefusal {
+        match self.open(name) {
+            Err(SourceError::Refused { refused, .. }) => refused,
+            other => panic!("{name}: {other:?}"),
+        }
+    }
+}
+
+pub(crate) const RAW: ImageHeader = ImageHeader { format: DiskImageFormat::Raw, size: SIZE };
+pub(crate) const VMDK: ImageHeader = ImageHeader { format: DiskImageFormat::Vmdk, size: SIZE };
+
+#[test]
+fn raw_disk_is_detected_by_signature() {
+    let fixture = DetectionFixture::new();
+    for (at, make) in ["mkfs.ext4 -q", "mkfs.vfat", "mkswap -q", "mkfs.xfs -q"].into_iter().enumerate() {
+        let name = format!("{at}.img");
+        File::create(fixture.path(&name)).unwrap().set_len(512 << 20).unwrap();
+        fixture.run(&format!("{make} {name}"));
+        assert_eq!(
+            fixture.open(&name).unwrap().header(),
+            ImageHeader { format: DiskImageFormat::Raw, size: 512 << 20 },
+            "{make}"
+        );
+    }
+    for table in ["gpt", "dos"] {
+        let disk = File::create(fixture.path(table)).unwrap();
+        disk.set_len(SIZE + 512).unwrap();
+        let mut child = Command::new("/usr/sbin/sfdisk");
+        let mut child = child.args(["-q", table]).current_dir(fixture.0.path()).stdin(Stdio::piped()).spawn().unwrap();
+        write!(child.stdin.take().unwrap(), "label: {table}\n2048 2048\n").unwrap();
+        assert!(child.wait().unwrap().success());
+        assert_eq!(fixture.open(table).unwrap().header().size, SIZE + 512, "{table}");
+    }
+
+    // An aborted download: the partition table records the original size.
+    File::options().write(true).open(fixture.path("gpt")).unwrap().set_len(4 << 20).unwrap();
+    assert_eq!(fixture.refused("gpt"), ImageRefusal::TruncatedDisk { bytes: 4 << 20, disk: SIZE + 512 });
+    assert_eq!(SourceImage::open(&fixture.path("gpt"), Some(DiskImageFormat::Raw)).unwrap().header().size, 4 << 20);
+}
+
+#[test]
+fn file_without_signature_needs_explicit_raw_format() {
+    let fixture = DetectionFixture::new();
+    fixture.write("zeros", &[0; 1 << 20]);
+    fixture.write("letters", "lorem ipsum ".repeat(9_000).as_bytes());
+    for name in ["zeros", "letters"] {
+        let error = fixture.refused(name).to_string();
+        assert!(error.contains("no partition table") && error.contains("--format raw"), "{error}");
+        assert_eq!(
+            SourceImage::open(&fixture.path(name), Some(DiskImageFormat::Raw)).unwrap().header().format,
+            DiskImageFormat::Raw
+        );
+    }
+}
+
+#[test]
+fn server_error_pages_are_rejected() {
+    let fixture = DetectionFixture::new();
+    for (text, what) in [
+        ("<html><head><title>404 Not Found</title></head></html>", "a web page"),
+        ("\u{feff}\r\n<!DOCTYPE HTML>\n<p>Sign in", "a web page"),
+        ("<?xml version=\"1.0\"?><Error><Code>AccessDenied</Code></Error>", "error message"),
+        ("{\"message\": \"Bad credentials\"}", "error message"),
+        ("<?xml version=\"1.0\"?><Envelope xmlns=\"http://schemas.dmtf.org/ovf/envelope/1\"/>", "OVF descriptor"),
+    ] {
+        fixture.write("page.qcow2", text.as_bytes());
+        let error = fixture.refused("page.qcow2").to_string();
+        assert!(error.contains(what), "{text}: {error}");
+    }
+}
+
+#[test]
+fn unsupported_formats_get_conversion_advice() {
+    let fixture = DetectionFixture::new();
+    for (format, what) in [("vhdx", "VHDX"), ("vpc", "VHD"), ("vdi", "VDI"), ("qed", "QED")] {
+        fixture.run(&format!("qemu-img convert -O {format} disk.raw {format}"));
+        let error = fixture.refused(format).to_string();
+        assert!(error.contains(what) && error.contains("qemu-img convert -O qcow2"), "{error}");
+    }
+    let mut kernel = fs::read(fixture.path("disk.raw")).unwrap();
+    kernel[514..518].copy_from_slice(b"HdrS");
+    fixture.write("vmlinuz", &kernel);
+    assert!(fixture.refused("vmlinuz").to_string().contains("--kernel"));
+    fixture.run("gzip -k disk.raw");
+    assert!(fixture.refused("disk.raw.gz").to_string().contains("gunzip"));
+}
+
+#[test]
+fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
+    let fixture = DetectionFixture::new();
+    fixture.run("qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw fixed.vhd");
+    assert_eq!(fs::metadata(fixture.path("fixed.vhd")).unwrap().len(), SIZE + 512);
+    assert_eq!(fixture.open("fixed.vhd").unwrap().header(), RAW);
+
+    // Its end is there, and a part of its middle is not.
+    let vhd = fs::read(fixture.path("fixed.vhd")).unwrap();
+    fixture.write("short.vhd", &[&vhd[..1 << 20], &vhd[vhd.len() - 512..]].concat());
+    assert_eq!(fixture.refused("short.vhd"), ImageRefusal::TruncatedDisk { bytes: (1 << 20) + 512, disk: SIZE });
+}
+
+/// An appliance as VMware exports it, with a manifest.
+fn appliance(fixture: &DetectionFixture) {
+    fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk-1.vmdk");
+    fixture.write("a.ovf", b"<?xml version=\"1.0\"?><Envelope/>");
+    let digests =
+        Command::new("sha256sum").args(["a.ovf", "disk-1.vmdk"]).current_dir(fixture.0.path()).output().unwrap();
+    let digests = String::from_utf8(digests.stdout).unwrap();
+    let line = |line: &str| line.split_once("  ").map(|(digest, name)| format!("SHA256({name})= {digest}\n"));
+    fixture.write("a.mf", digests.lines().filter_map(line).collect::<String>().as_bytes());
+}
+
+pub(crate) fn tool() -> QemuImg {
+    let identity = rustix::process::geteuid().is_root().then_some(SandboxUser { uid: 0x7000_0000, gid: 0x7000_0000 });
+    let limits = QemuImgLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
+    QemuImg { program: "/usr/bin/qemu-img".into(), identity, limits }
+}
+
+#[tokio::test]
+async fn ova_disk_is_read_in_place() {
+    let fixture = DetectionFixture::new();
+    appliance(&fixture);
+    fixture.run("tar --format=ustar -cf a.ova a.ovf a.mf disk-1.vmdk");
+
+    let image = fixture.open("a.ova").unwrap();
+
+    assert_eq!(image.header(), VMDK);
+    assert_eq!(image.bytes(), fs::metadata(fixture.path("disk-1.vmdk")).unwrap().len());
+    InspectedImage::inspect(&tool(), image, 1 << 30).await.unwrap().check_complete().await.unwrap();
+
+    // Corrupt one byte of the disk.
+    let ova = File::options().read(true).write(true).open(fixture.path("a.ova")).unwrap();
+    let end = ova.metadata().unwrap().len();
+    let packed = fs::read(fixture.path("disk-1.vmdk")).unwrap();
+    let all = fs::read(fixture.path("a.ova")).unwrap();
+    let disk = all.windows(512).position(|part| part == &packed[..512]).unwrap();
+    ova.write_all_at(b"!", disk as u64 + 400).unwrap();
+    let error =
+        InspectedImage::inspect(&tool(), fixture.open("a.ova").unwrap(), 1 << 30).await.unwrap().check_complete().await;
+    assert!(error.unwrap_err().to_string().contains("digest in its manifest"));
+
+    ova.set_len(end / 2).unwrap();
+    assert_eq!(fixture.refused("a.ova"), ImageRefusal::Truncated { bytes: end / 2 });
+}
+
+#[test]
+fn archive_must_hold_exactly_one_disk() {
+    let fixture = DetectionFixture::new();
+    appliance(&fixture);
+    fixture.run("tar -cf one.tar disk.raw");
+    assert_eq!(fixture.open("one.tar").unwrap().header(), RAW);
+
+    // A sparse archive member cannot be read in place.
+    fixture.run("fallocate --dig-holes disk.raw");
+    for format in ["gnu", "pax --sparse-version=0.0", "pax --sparse-version=0.1", "pax --sparse-version=1.0"] {
+        fixture.run(&format!("tar --sparse --format={format} -cf holes.tar disk.raw"));
+        let refused = fixture.refused("holes.tar").to_string();
+        assert!(refused.contains("sparse files; unpack it (`tar -xf"), "{format}: {refused}");
+    }
+
+    // An appliance's installation ISO is not one of its disks.
+    fixture.run("cp disk.raw tools.iso");
+    fixture.run("tar -cf both.ova a.ovf disk-1.vmdk tools.iso");
+    assert_eq!(fixture.open("both.ova").unwrap().header(), VMDK);
+
+    fixture.run("cp disk-1.vmdk disk-2.vmdk");
+    fixture.run("tar -cf two.ova a.ovf disk-1.vmdk disk-2.vmdk");
+    assert_eq!(
+        fixture.refused("two.ova"),
+        ImageRefusal::MultipleDisks { names: "disk-1.vmdk, disk-2.vmdk".to_owned() }
+    );
+
+    fixture.run("gzip -k disk-1.vmdk");
+    fixture.run("tar -cf packed.ova a.ovf disk-1.vmdk.gz");
+    assert!(fixture.refused("packed.ova").to_string().contains("gzip"));
+
+    fixture.run("tar -cf none.tar a.ovf");
+    assert_eq!(fixture.refused("none.tar"), ImageRefusal::NoDisk);
+}
+
+#[test]
+fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
+    let fixture = DetectionFixture::new();
+    fixture.run("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw split.vmdk");
+    assert_eq!(fixture.refused("split-s001.vmdk"), ImageRefusal::SplitVmdk);
+    assert_eq!(fixture.refused("split.vmdk"), ImageRefusal::ExternalFiles);
+}
+
+#[test]
+fn a_symbolic_link_is_followed_to_an_iso_image_only() {
+    let fixture = DetectionFixture::new();
+    fixture.write("tools-1.2.iso", &[&[0; 32_768][..], b"\0BEA01", &[0; 2042]].concat());
+    fixture.run("ln -s tools-1.2.iso tools.iso");
+    fixture.run("ln -s disk.raw disk.iso");
+    assert_eq!(SourceImage::open_iso(&fixture.path("tools.iso")).unwrap().bytes(), 34_816);
+    assert!(matches!(SourceImage::open_iso(&fixture.path("disk.iso")), Err(SourceError::Refused { .. })));
+}

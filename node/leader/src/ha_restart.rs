@@ -1,0 +1,298 @@
+//! HA restart: starts VMs on other nodes if their host is unresponsive or their home fails to start them.
+//!
+//! The leader chooses a node and proposes one entry for each VM. The log accepts the entry once the old guest can no
+//! longer act ([safety rule 7](pollux_raft)); the chosen node sees it and starts the VM.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use pollux_raft::{LivenessVerdict, NodeHealth};
+use pollux_state::{
+    ClusterState, UnixMs, VmCommand,
+    failover::RestartTiming,
+    ha::HaSuspension,
+    id::{Incarnation, NodeId, VmId},
+    limits::LEASE_MS,
+    placement::{Scheduler, by_priority},
+    vm::{DesiredState, Phase, Protection, StopCause, Vm},
+};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::{Instant, MissedTickBehavior},
+};
+
+use crate::{LeaderContext, last_contact::LastLeader};
+
+/// Interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time limit for the leader to report the health of the nodes.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for an unresponsive host's leases to expire and the entry to commit.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(2 * LEASE_MS);
+/// Pause before the next attempt for a VM that no node could start.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Failed starts at home before another node tries.
+const STARTS_MAX: u32 = 2;
+/// Maximum number of VMs with concurrent host checks, and with concurrent proposals.
+const CONCURRENCY: usize = 16;
+/// Timeout for placing higher-priority VMs. Those still undecided by then keep the capacity reserved for them.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Nodes on which a VM did not start, until it does.
+type FailedNodes = BTreeMap<VmId, BTreeSet<NodeId>>;
+/// The time of this node's last contact with each of the others.
+type LastContacts = BTreeMap<NodeId, Instant>;
+
+/// Restarts VMs for as long as the daemon lives.
+pub(crate) async fn run(daemon: &dyn LeaderContext) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut tried, mut suspended) = (FailedNodes::new(), None);
+    // VMs that no node could start, with the time of the next attempt.
+    let mut retry_at = BTreeMap::<VmId, Instant>::new();
+    let mut last_leader = LastLeader::default();
+    loop {
+        ticks.tick().await;
+        let me = daemon.node();
+        let state = daemon.consensus().watch().borrow().state.clone();
+        let leader = *daemon.consensus().leader().borrow();
+        if let Some(other) = leader.filter(|leader| *leader != me) {
+            last_leader.record(other, daemon.consensus().since_leader_contact().unwrap_or_default());
+        }
+        if leader != Some(me) || !state.vms.values().any(is_eligible) {
+            tried.clear();
+            continue;
+        }
+        let Ok(health) = daemon.consensus().liveness(HEALTH_TIMEOUT).await else { continue };
+        let down = down_nodes(&health);
+        tried.retain(|vm, _| state.vms.get(vm).is_some_and(|vm| vm.failed_starts > 0));
+        retry_at.retain(|vm, at| state.vms.contains_key(vm) && *at > Instant::now());
+        let lost = state.vms.values().filter(|vm| is_eligible(vm) && needs_new_host(vm, &down, &tried));
+        let lost = lost.filter(|vm| !is_in_grace_period(vm, &health));
+        let lost = by_priority(lost.filter(|vm| !retry_at.contains_key(&vm.id)));
+        let halt = if lost.is_empty() { None } else { suspension(&state, &down, daemon.now()) };
+        if halt != suspended {
+            if let Some(halt) = halt {
+                tracing::warn!(?halt, vms = lost.len(), "HA restarts of VMs on unresponsive hosts are suspended");
+            }
+            suspended = halt;
+        }
+        if halt.is_none() && !lost.is_empty() {
+            let now = Instant::now();
+            let last_contact = |node: &NodeHealth| Some((node.node, now.checked_sub(last_leader.since_contact(node))?));
+            let last_contact: LastContacts = health.iter().filter_map(last_contact).collect();
+            let restarted = restart(daemon, &state, &down, &last_contact, &lost, &tried).await;
+            for RestartAttempt { vm, from, to } in restarted {
+                if to.is_some() {
+                    tried.entry(vm).or_default().insert(from);
+                } else {
+                    retry_at.insert(vm, Instant::now() + RETRY_DELAY);
+                }
+            }
+        }
+    }
+}
+
+/// Nodes that have been unresponsive long enough to count as down.
+#[must_use]
+pub fn down_nodes<'a>(health: impl IntoIterator<Item = &'a NodeHealth>) -> BTreeSet<NodeId> {
+    health.into_iter().filter(|node| node.verdict == LivenessVerdict::Down).map(|node| node.node).collect()
+}
+
+/// The reason why HA restarts are suspended at `now`, if any.
+#[must_use]
+pub fn suspension(state: &ClusterState, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
+    // An unresponsive drained host is being upgraded, not dead.
+    let started =
+        state.nodes.values().filter(|node| node.incarnation != Incarnation::default() && node.drain.is_none());
+    let started: Vec<NodeId> = started.map(|node| node.id).collect();
+    let down = started.iter().filter(|node| down.contains(node)).count();
+    state.healing.suspension(now, down, started.len())
+}
+
+fn is_eligible(vm: &Vm) -> bool {
+    vm.protection != Protection::None && vm.desired == DesiredState::Running && !vm.has_synced_secondary()
+}
+
+/// True if the VM's host is down, or its home failed to start it.
+fn needs_new_host(vm: &Vm, down: &BTreeSet<NodeId>, tried: &FailedNodes) -> bool {
+    match &vm.phase {
+        Phase::Stopped { cause: StopCause::StartFailed(_) } if vm.failed_starts >= STARTS_MAX => {
+            down.contains(&vm.home) || !tried.get(&vm.id).is_some_and(|tried| tried.contains(&vm.home))
+        }
+        Phase::Stopped { .. } => down.contains(&vm.home),
+        Phase::Running { owner } | Phase::Moving { from: owner, .. } | Phase::Arriving { to: owner, .. } => {
+            vm.leased && down.contains(&owner.node)
+        }
+    }
+}
+
+/// True if the VM's owner has been unresponsive for less than the VM's timeout.
+fn is_in_grace_period(vm: &Vm, health: &[NodeHealth]) -> bool {
+    let owner = vm.phase.owner().map(|owner| owner.node);
+    health.iter().any(|node| Some(node.node) == owner && node.silent_ms < vm.lost_after_ms())
+}
+
+/// The outcome of an attempt to restart a VM.
+struct RestartAttempt {
+    vm: VmId,
+    /// Its old home.
+    from: NodeId,
+    /// Its new home, if it has one.
+    to: Option<NodeId>,
+}
+
+/// Concurrency limits for host checks and for proposals. They are separate, so that neither blocks the other.
+struct RestartPermits {
+    checks: Semaphore,
+    proposals: Semaphore,
+}
+
+/// Proposes a new home for each of `lost`, concurrently within one priority. The next priority follows once these are
+/// placed, because a host may refuse a VM, which then needs capacity elsewhere. No VM waits for another's entry, which
+/// takes as long as its lease.
+async fn restart(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    down: &BTreeSet<NodeId>,
+    last_contact: &LastContacts,
+    lost: &[&Vm],
+    tried: &FailedNodes,
+) -> Vec<RestartAttempt> {
+    let mut scheduler = Scheduler::new(state, down.clone());
+    let permits = RestartPermits { checks: Semaphore::new(CONCURRENCY), proposals: Semaphore::new(CONCURRENCY) };
+    let (notify, mut placed) = mpsc::channel(lost.len().max(1));
+    let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
+    for group in lost.chunk_by(|one, next| one.spec.priority == next.spec.priority) {
+        let chosen = choose(&mut scheduler, group, tried);
+        restarts.extend(chosen.into_iter().map(|(vm, candidates)| {
+            restart_one(daemon, state, vm, candidates, last_contact, &permits, notify.clone())
+        }));
+        let mut without: BTreeSet<VmId> = group.iter().map(|vm| vm.id).collect();
+        let until = Instant::now() + PLACEMENT_TIMEOUT;
+        while !without.is_empty() {
+            tokio::select! {
+                Some(ended) = restarts.next() => restarted.push(ended),
+                Some((vm, to)) = placed.recv() => {
+                    without.remove(&vm);
+                    // It may not be the node that was the best choice.
+                    if let (Some(vm), Some(to)) = (state.vms.get(&vm), to) {
+                        scheduler.assign(vm, to);
+                    }
+                }
+                () = tokio::time::sleep_until(until) => break,
+            }
+        }
+    }
+    while let Some(ended) = restarts.next().await {
+        restarted.push(ended);
+    }
+    restarted
+}
+
+/// Ranks the nodes that could start each of these VMs, and reserves capacity on the best.
+fn choose<'a>(scheduler: &mut Scheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes) -> Vec<(&'a Vm, Vec<NodeId>)> {
+    let mut chosen = Vec::new();
+    for vm in vms.iter().copied() {
+        let from = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+        let mut candidates = scheduler.ranked(vm.into(), Some(from));
+        // Nodes on which it has not failed yet come first.
+        let failed = tried.get(&vm.id);
+        candidates.sort_by_key(|node| failed.is_some_and(|failed| failed.contains(node)));
+        match candidates.first() {
+            Some(first) => scheduler.assign(vm, *first),
+            None => tracing::warn!(
+                vm = vm.spec.name,
+                why = scheduler.explain_no_fit(vm.into(), Some(from)),
+                "no node can start the VM"
+            ),
+        }
+        chosen.push((vm, candidates));
+    }
+    chosen
+}
+
+/// Restarts a VM on the first of these nodes that can start it. Reports the choice, or that there is none, as soon as
+/// it is known.
+async fn restart_one(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    candidates: Vec<NodeId>,
+    last_contact: &LastContacts,
+    permits: &RestartPermits,
+    placed: mpsc::Sender<(VmId, Option<NodeId>)>,
+) -> RestartAttempt {
+    let permit = permits.checks.acquire().await;
+    let target = first_fit(daemon, state, vm, candidates).await;
+    drop(permit);
+    // The channel has capacity for every VM, and a closed receiver no longer needs the result.
+    let _ = placed.send((vm.id, target)).await;
+    let without = RestartAttempt { vm: vm.id, from: vm.home, to: None };
+    let Some(to) = target else { return without };
+    let _permit = permits.proposals.acquire().await;
+    if propose_restart(daemon, state, vm, last_contact, to).await {
+        RestartAttempt { to: target, ..without }
+    } else {
+        without
+    }
+}
+
+/// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
+async fn first_fit(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    candidates: Vec<NodeId>,
+) -> Option<NodeId> {
+    // If this many hosts are isolated, the VM's network is probably meant to be.
+    const CUT_OFF_MAX: usize = 8;
+    let mut cut_off = Vec::new();
+    for to in candidates {
+        if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
+            tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
+        } else if daemon.is_isolated(to, &vm.spec).await {
+            cut_off.push(to);
+            if cut_off.len() == CUT_OFF_MAX {
+                break;
+            }
+        } else {
+            return Some(to);
+        }
+    }
+    cut_off.first().copied()
+}
+
+/// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.
+async fn propose_restart(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    last_contact: &LastContacts,
+    to: NodeId,
+) -> bool {
+    tracing::info!(
+        vm = vm.spec.name,
+        to = state.name_of(to),
+        "the VM's host is unresponsive or cannot start it; restarting it on another node"
+    );
+    let last_seen = vm.phase.owner().and_then(|owner| last_contact.get(&owner.node));
+    let noticed_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
+    let silence = RestartTiming { noticed_ms, ..RestartTiming::default() };
+    let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
+    let why = match daemon
+        .consensus()
+        .propose(daemon.proposal(command), RESTART_TIMEOUT)
+        .await
+        .map(|it| it.outcome.into_result())
+    {
+        Ok(Ok(_)) => return true,
+        Ok(Err(refusal)) => refusal.to_string(),
+        Err(error) => error.to_string(),
+    };
+    tracing::info!(vm = vm.spec.name, why, "the VM could not restart on another node yet");
+    false
+}

@@ -1,0 +1,262 @@
+//! A replica's persistent dirty bitmaps: the extents that may differ from other replicas, and the data that out-of-sync
+//! replicas lack (safety rule 14).
+//!
+//! The store keeps a log of [`DirtyRecord`]s. A record from [`DirtyMap::before_write`] or [`DirtyMap::record_leave`] is
+//! on stable storage before the data is touched or the reply sent; the others may follow later, in order. Losing those
+//! costs resync, never data. After any crash or shutdown [`DirtyMap::replay`] returns a superset of the true state.
+//!
+//! A replica's missing data is recorded only when its extent settles: until then the extent is active, and all of it
+//! counts as missing.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::ops::Range;
+
+use pollux_wire::id::ReplicaId;
+use serde::{Deserialize, Serialize};
+
+use crate::bitmap::{ChunkSet, ExtentSet};
+
+/// Maximum number of tracked out-of-sync replicas: a volume has at most four replicas (during a storage migration),
+/// including this one.
+const MISSING_MAX: usize = 3;
+
+/// The dirty bitmaps of one replica.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct DirtyMap {
+    active: ExtentSet,
+    missing: BTreeMap<ReplicaId, ChunkSet>,
+}
+
+/// An update to the dirty map.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum DirtyRecord {
+    /// A full snapshot, which starts a log.
+    Whole(DirtyMap),
+    /// These extents may differ from here on.
+    Active(ExtentSet),
+    /// These extents no longer differ; other replicas lack this data in them.
+    Settled(ExtentSet, Vec<(ReplicaId, ChunkSet)>),
+    /// That replica leaves the set and lacks this data.
+    Missing(ReplicaId, ChunkSet),
+    /// That replica no longer lacks this range.
+    Regained(ReplicaId, Range<u64>),
+    /// That replica is in the set again, or has been removed from the volume: nothing needs to be recorded for it.
+    Returned(ReplicaId),
+    /// This replica has joined the set: only these extents may differ, and it knows of no missing replica.
+    Welcome(ExtentSet),
+}
+
+/// The reason why a record cannot be made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DirtyMapError {
+    /// More replicas are missing than a volume can have.
+    #[error("{0} replicas are missing already, and a volume cannot have more besides this one")]
+    TooMany(usize),
+}
+
+impl DirtyMap {
+    /// The record that must be on stable storage before a byte of `range` is changed; `None`: no record is necessary.
+    #[must_use]
+    pub fn before_write(&self, range: &Range<u64>) -> Option<DirtyRecord> {
+        let cold = ExtentSet::covering(range).without(&self.active);
+        (!cold.is_empty()).then_some(DirtyRecord::Active(cold))
+    }
+
+    /// A change of `range` begins: all missing replicas lack it from now on. Its extents must be active.
+    ///
+    /// # Panics
+    /// If they are not: after a crash nothing would show that the range may differ.
+    pub fn begin_write(&mut self, range: &Range<u64>) {
+        assert!(self.before_write(range).is_none(), "a write to {range:?} begins before it is marked (rule 14)");
+        self.missing.values_mut().for_each(|lacks| lacks.insert(range));
+    }
+
+    /// The record for extents that have settled.
+    #[must_use]
+    pub fn settle(&self, extents: &ExtentSet) -> DirtyRecord {
+        let lacks = self.missing.iter().map(|(id, lacks)| (*id, lacks.within(extents)));
+        DirtyRecord::Settled(extents.clone(), lacks.filter(|(_, lacks)| !lacks.is_empty()).collect())
+    }
+
+    /// The record for a replica that is about to leave the set.
+    ///
+    /// # Errors
+    /// [`DirtyMapError::TooMany`].
+    pub fn record_leave(&self, replica: ReplicaId) -> Result<DirtyRecord, DirtyMapError> {
+        self.check_capacity(replica)?;
+        Ok(DirtyRecord::Missing(replica, ChunkSet::from(&self.active)))
+    }
+
+    fn check_capacity(&self, replica: ReplicaId) -> Result<(), DirtyMapError> {
+        if !self.missing.contains_key(&replica) && self.missing.len() >= MISSING_MAX {
+            return Err(DirtyMapError::TooMany(self.missing.len()));
+        }
+        Ok(())
+    }
+
+    /// The record for a replica outside the set that lacks `lacks`, according to the members' logs. It includes the
+    /// active extents, since current writes may be in neither.
+    ///
+    /// # Errors
+    /// [`DirtyMapError::TooMany`].
+    pub fn record_missing(&self, replica: ReplicaId, lacks: &ChunkSet) -> Result<DirtyRecord, DirtyMapError> {
+        self.check_capacity(replica)?;
+        let mut all = ChunkSet::from(&self.active);
+        all.union(lacks);
+        Ok(DirtyRecord::Missing(replica, all))
+    }
+
+    /// Applies a record that is on stable storage, or will be.
+    pub fn apply(&mut self, record: &DirtyRecord) {
+        match record {
+            DirtyRecord::Whole(marks) => *self = marks.clone(),
+            DirtyRecord::Active(extents) => self.active.union(extents),
+            DirtyRecord::Settled(extents, lacks) => {
+                self.active.subtract(extents);
+                for (replica, lacks) in lacks {
+                    if let Some(known) = self.missing.get_mut(replica) {
+                        known.union(lacks);
+                    }
+                }
+            }
+            DirtyRecord::Missing(replica, lacks) => self.missing.entry(*replica).or_default().union(lacks),
+            DirtyRecord::Regained(replica, range) => {
+                if let Some(known) = self.missing.get_mut(replica) {
+                    known.remove(range);
+                }
+            }
+            DirtyRecord::Returned(replica) => drop(self.missing.remove(replica)),
+            DirtyRecord::Welcome(extents) => {
+                self.active = extents.clone();
+                self.missing.clear();
+            }
+        }
+    }
+
+    /// Rebuilds the dirty map from a log, whose end may have been truncated.
+    #[must_use]
+    pub fn replay<'a>(records: impl IntoIterator<Item = &'a DirtyRecord>) -> Self {
+        let mut marks = Self::default();
+        records.into_iter().for_each(|record| marks.apply(record));
+        let active = ChunkSet::from(&marks.active);
+        marks.missing.values_mut().for_each(|lacks| lacks.union(&active));
+        marks
+    }
+
+    /// The extents that may differ from other replicas.
+    #[must_use]
+    pub fn active(&self) -> &ExtentSet {
+        &self.active
+    }
+
+    /// The data that each missing replica lacks.
+    #[must_use]
+    pub fn missing(&self) -> &BTreeMap<ReplicaId, ChunkSet> {
+        &self.missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::vec;
+
+    use super::*;
+    use crate::bitmap::{DIRTY_CHUNK_BYTES, EXTENT_BYTES};
+
+    const R2: ReplicaId = ReplicaId(2);
+
+    /// A simulated store: the marks and their log.
+    #[derive(Default)]
+    struct Store {
+        marks: DirtyMap,
+        log: Vec<DirtyRecord>,
+    }
+
+    impl Store {
+        fn write(&mut self, record: DirtyRecord) {
+            self.marks.apply(&record);
+            self.log.push(record);
+        }
+
+        fn change(&mut self, range: &Range<u64>) {
+            if let Some(record) = self.marks.before_write(range) {
+                self.write(record);
+            }
+            self.marks.begin_write(range);
+        }
+    }
+
+    #[test]
+    fn an_extent_is_marked_once_until_it_has_settled() {
+        let mut store = Store::default();
+        store.change(&(0..512));
+        store.change(&(4_096..8_192));
+        assert_eq!(store.log.len(), 1, "one mark lasts for many writes");
+        store.write(store.marks.settle(&ExtentSet::covering(&(0..1))));
+        assert!(store.marks.active().is_empty());
+        store.change(&(0..512));
+        assert_eq!(store.log.len(), 3);
+    }
+
+    #[test]
+    #[should_panic(expected = "before it is marked")]
+    fn write_to_unmarked_extent_panics() {
+        DirtyMap::default().begin_write(&(0..512));
+    }
+
+    /// Whatever prefix of the log survives, it shows that a missing replica lacks the writes made since.
+    #[test]
+    fn missing_chunks_survive_log_truncation() {
+        let mut store = Store::default();
+        store.change(&(0..512)); // before it left, and perhaps lost on its way there
+        store.write(store.marks.record_leave(R2).unwrap());
+        let mut wanted = vec![(store.log.len(), 0..512)];
+        for number in 0..6 {
+            let range = number * EXTENT_BYTES / 2..number * EXTENT_BYTES / 2 + 512;
+            store.change(&range);
+            wanted.push((store.log.len(), range.clone()));
+            if number % 2 == 1 {
+                store.write(store.marks.settle(&ExtentSet::covering(&range)));
+            }
+        }
+        for kept in 2..=store.log.len() {
+            let after = DirtyMap::replay(&store.log[..kept]);
+            for (_, range) in wanted.iter().filter(|(written, _)| *written <= kept) {
+                assert!(after.missing()[&R2].overlaps(range), "{range:?} of {kept} records");
+            }
+        }
+        assert!(store.marks.missing()[&R2].bytes() < EXTENT_BYTES * 2, "but not everything");
+
+        store.write(DirtyRecord::Regained(R2, 0..DIRTY_CHUNK_BYTES));
+        assert!(!store.marks.missing()[&R2].overlaps(&(0..DIRTY_CHUNK_BYTES)));
+        store.change(&(0..512));
+        assert!(store.marks.missing()[&R2].overlaps(&(0..512)), "written again");
+        store.write(DirtyRecord::Returned(R2));
+        assert!(DirtyMap::replay(&store.log).missing().is_empty());
+    }
+
+    #[test]
+    fn added_replica_record_includes_active_extents() {
+        let mut store = Store::default();
+        store.change(&(EXTENT_BYTES..EXTENT_BYTES + 512));
+        let lacks = ChunkSet::covering(&(5 * EXTENT_BYTES..7 * EXTENT_BYTES));
+        store.write(store.marks.record_missing(R2, &lacks).unwrap());
+        let mut wanted = lacks;
+        wanted.union(&ChunkSet::from(&ExtentSet::covering(&(EXTENT_BYTES..EXTENT_BYTES + 1))));
+        assert_eq!(DirtyMap::replay(&store.log).missing()[&R2], wanted);
+    }
+
+    #[test]
+    fn too_many_missing_replicas_are_rejected() {
+        let mut store = Store::default();
+        store.write(store.marks.record_leave(ReplicaId(2)).unwrap());
+        store.write(store.marks.record_leave(ReplicaId(3)).unwrap());
+        store.marks.record_leave(ReplicaId(3)).expect("it is already tracked");
+        store.write(store.marks.record_leave(ReplicaId(4)).unwrap());
+        assert_eq!(store.marks.record_leave(ReplicaId(5)), Err(DirtyMapError::TooMany(3)));
+        store.write(DirtyRecord::Returned(ReplicaId(4)));
+        store.marks.record_leave(ReplicaId(5)).expect("a slot is free again");
+        store.write(DirtyRecord::Welcome(ExtentSet::default()));
+        assert!(store.marks.missing().is_empty());
+    }
+}

@@ -1,0 +1,171 @@
+//! Tracks the extents that may differ between in-sync replicas (safety rule 14).
+//!
+//! An extent becomes hot with its first write, and settles when every in-sync replica has all of its writes on stable
+//! storage: none is in flight, and a flush that began after the last one has reached all replicas.
+
+use alloc::{collections::BTreeMap, vec::Vec};
+use core::ops::Range;
+
+use crate::bitmap::ExtentSet;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HotExtents {
+    hot: BTreeMap<u32, HotExtent>,
+    /// Number of changes that have ended so far.
+    clock: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct HotExtent {
+    in_flight: u32,
+    /// The clock at the end of its last change.
+    changed: u64,
+}
+
+impl HotExtents {
+    /// The number of hot extents.
+    pub(crate) fn len(&self) -> usize {
+        self.hot.len()
+    }
+
+    /// The number of extents in `range` that are not hot.
+    pub(crate) fn count_cold(&self, range: &Range<u64>) -> usize {
+        ExtentSet::indices(range).filter(|extent| !self.hot.contains_key(extent)).count()
+    }
+
+    /// A change begins.
+    pub(crate) fn begin(&mut self, range: &Range<u64>) {
+        for extent in ExtentSet::indices(range) {
+            self.hot.entry(extent).or_default().in_flight += 1;
+        }
+    }
+
+    /// A change has ended on all replicas.
+    pub(crate) fn end(&mut self, range: &Range<u64>) {
+        for extent in ExtentSet::indices(range) {
+            if let Some(hot) = self.hot.get_mut(&extent) {
+                hot.in_flight = hot.in_flight.saturating_sub(1);
+            }
+        }
+        self.mark_unflushed(range);
+    }
+
+    /// Some data in the range is not on stable storage everywhere.
+    pub(crate) fn mark_unflushed(&mut self, range: &Range<u64>) {
+        self.clock += 1;
+        for extent in ExtentSet::indices(range) {
+            if let Some(hot) = self.hot.get_mut(&extent) {
+                hot.changed = self.clock;
+            }
+        }
+    }
+
+    /// The initial state after a restart: earlier changes, which may or may not be on stable storage.
+    pub(crate) fn from_previous_run(active: &ExtentSet) -> Self {
+        let mut heat = Self::default();
+        heat.inherit(active);
+        heat.clock = u64::from(!active.is_empty());
+        heat.hot.values_mut().for_each(|hot| hot.changed = heat.clock);
+        heat
+    }
+
+    /// Adds extents that may differ although nothing was changed in them here.
+    pub(crate) fn inherit(&mut self, extents: &ExtentSet) {
+        for extent in extents.iter() {
+            self.hot.entry(extent).or_default();
+        }
+    }
+
+    /// Adds extents that are marked although they do not differ. They settle with the next flush.
+    pub(crate) fn adopt(&mut self, extents: &ExtentSet) {
+        for extent in extents.iter() {
+            if !self.hot.contains_key(&extent) {
+                self.clock += 1;
+                self.hot.insert(extent, HotExtent { in_flight: 0, changed: self.clock });
+            }
+        }
+    }
+
+    /// The clock that a flush covers if it begins now.
+    pub(crate) fn now(&self) -> u64 {
+        self.clock
+    }
+
+    /// The extents that settle once a flush that began at `covers` has reached every replica of the set, except
+    /// `unequal` ones: the least recently changed first, until at most `keep` are hot.
+    pub(crate) fn settleable(&self, covers: u64, keep: usize, unequal: impl Fn(u32) -> bool) -> ExtentSet {
+        let mut candidates: Vec<(u64, u32)> = Vec::new();
+        for (extent, hot) in &self.hot {
+            if hot.in_flight == 0 && hot.changed <= covers && !unequal(*extent) {
+                candidates.push((hot.changed, *extent));
+            }
+        }
+        let most = self.hot.len().saturating_sub(keep);
+        if candidates.len() > most {
+            candidates.sort_unstable();
+            candidates.truncate(most);
+        }
+        let mut settling = ExtentSet::default();
+        candidates.into_iter().for_each(|(_, extent)| settling.insert(extent));
+        settling
+    }
+
+    /// True if a flush that begins now would settle an extent.
+    pub(crate) fn may_settle(&self, unequal: impl Fn(u32) -> bool) -> bool {
+        self.hot.iter().any(|(extent, hot)| hot.in_flight == 0 && !unequal(*extent))
+    }
+
+    /// These extents have settled.
+    pub(crate) fn settle(&mut self, extents: &ExtentSet) {
+        for extent in extents.iter() {
+            self.hot.remove(&extent);
+        }
+    }
+
+    /// All extents that may differ.
+    pub(crate) fn extents(&self) -> ExtentSet {
+        let mut all = ExtentSet::default();
+        self.hot.keys().for_each(|extent| all.insert(*extent));
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bitmap::EXTENT_BYTES as E;
+
+    fn settling(heat: &HotExtents, covers: u64) -> Vec<u32> {
+        heat.settleable(covers, 0, |_| false).iter().collect()
+    }
+
+    #[test]
+    fn extent_settles_with_a_flush_after_its_last_write() {
+        let mut heat = HotExtents::default();
+        heat.begin(&(0..10));
+        heat.begin(&(E..E + 10));
+        heat.end(&(0..10));
+        let flush = heat.now();
+        assert_eq!(settling(&heat, flush), [0], "the other write is in flight");
+
+        heat.end(&(E..E + 10));
+        assert_eq!(settling(&heat, flush), [0], "it ended after the flush began");
+        assert_eq!(heat.settleable(heat.now(), 0, |extent| extent == 1).iter().collect::<Vec<_>>(), [0]);
+        assert_eq!(settling(&heat, heat.now()), [0, 1]);
+        heat.settle(&ExtentSet::covering(&(0..1)));
+        assert_eq!((heat.len(), heat.count_cold(&(0..2 * E))), (1, 1));
+    }
+
+    #[test]
+    fn least_recently_written_extent_settles_first() {
+        let mut heat = HotExtents::default();
+        for extent in [2, 0, 3, 1, 2] {
+            heat.begin(&(extent * E..extent * E + 10));
+            heat.end(&(extent * E..extent * E + 10));
+        }
+        let settling = |keep| heat.settleable(heat.now(), keep, |_| false).iter().collect::<Vec<_>>();
+        assert_eq!((settling(4), settling(2), settling(1)), (Vec::new(), [0, 3].into(), [0, 1, 3].into()));
+        let but_the_oldest = heat.settleable(heat.now(), 3, |extent| extent == 0);
+        assert_eq!(but_the_oldest.iter().collect::<Vec<_>>(), [3], "an extent that cannot settle is skipped");
+    }
+}

@@ -1,0 +1,362 @@
+//! Online verification: compares the in-sync replicas by a digest of each piece while the guest runs.
+//!
+//! A few consecutive pieces are compared concurrently, and reported in order. As with a copy, a piece is not written
+//! meanwhile. Guest writes do not wait long: the comparison yields and retries with half the size. If the guest writes
+//! there constantly, its writes are eventually blocked briefly, one chunk at a time; otherwise the comparison would
+//! never finish. With `repair`, a member that differs counts as lacking the piece, which is then copied to it.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    vec::Vec,
+};
+use core::ops::Range;
+
+use pollux_wire::id::ReplicaId;
+
+use super::{Mirror, OpPurpose, PendingOp};
+use crate::{
+    Millis,
+    bitmap::{DIRTY_CHUNK_BYTES, ExtentSet},
+    event::{CompareError, MirrorEffect},
+    range_locks::overlap,
+    request::{Digest, HashAlgorithm, OpTag, ReplicaOp},
+};
+
+/// Time without progress after which writes to a busy chunk are blocked, in milliseconds.
+const BUSY_MS: Millis = 1_000;
+/// Maximum time for which they are held back, in milliseconds, counted from the request for the digests: as long as a
+/// guest may wait for anything else here. If it was too short, it doubles for the next attempt.
+const WRITE_BLOCK_MS: Millis = 20;
+/// Limit for that doubling, in milliseconds. A slow disk between two seeks, or a link around half of the world, sends
+/// the digest of 64 KiB sooner. A guest's own disk may take as long without being noticed; anything longer would look
+/// like a stall.
+const WRITE_BLOCK_MS_MAX: Millis = 8 * WRITE_BLOCK_MS;
+/// Number of attempts after which the chunk is skipped. Occasional disk delays do not affect every attempt.
+const WRITE_BLOCK_ATTEMPTS: u32 = 8;
+
+/// A comparison in progress.
+#[derive(Debug)]
+pub(super) struct CompareState {
+    /// The remaining range.
+    remaining: Range<u64>,
+    authority: ReplicaId,
+    repair: bool,
+    /// The time since which its first piece has waited, or at which writes to it were last held back.
+    since: Millis,
+    /// Maximum size of that piece, in bytes.
+    piece_bytes: u64,
+    /// True if its first chunk can only be compared by blocking writes.
+    must_block: bool,
+    blocked: Option<BlockedRange>,
+    /// Maximum time for which changes are held back once the digests are requested, and the number of failed attempts.
+    block_ms: Millis,
+    block_attempts: u32,
+    /// The pieces with which `rest` begins, as far as their digests were requested.
+    rounds: VecDeque<DigestRound>,
+}
+
+/// The range in which changes are held back.
+#[derive(Debug, Clone)]
+struct BlockedRange {
+    piece: Range<u64>,
+    since: Millis,
+    /// The time at which earlier requests there had ended and the digests were requested.
+    requested_at: Option<Millis>,
+}
+
+/// A piece, and the answers for it.
+#[derive(Debug)]
+struct DigestRound {
+    range: Range<u64>,
+    /// Once this is empty, the piece may be written again.
+    pending: BTreeSet<OpTag>,
+    digests: BTreeMap<ReplicaId, Digest>,
+}
+
+impl Mirror {
+    /// Begins another comparison, or only stops the current one.
+    pub(super) fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
+        self.stop_comparing();
+        // Align to chunks, the unit of missing data.
+        let end = range.end.min(self.size).next_multiple_of(DIRTY_CHUNK_BYTES).min(self.size);
+        let remaining = range.start - range.start % DIRTY_CHUNK_BYTES..end;
+        if !remaining.is_empty() {
+            self.comparison = Some(CompareState {
+                remaining,
+                authority,
+                repair,
+                since: self.now,
+                piece_bytes: self.piece_bytes_max(),
+                must_block: false,
+                blocked: None,
+                block_ms: WRITE_BLOCK_MS,
+                block_attempts: 0,
+                rounds: VecDeque::new(),
+            });
+        }
+    }
+
+    fn piece_bytes_max(&self) -> u64 {
+        (self.piece_bytes - self.piece_bytes % DIRTY_CHUNK_BYTES).max(DIRTY_CHUNK_BYTES)
+    }
+
+    /// Stops the comparison. Answers to its requests are ignored.
+    pub(super) fn stop_comparing(&mut self) {
+        self.abandon_rounds(0);
+        self.comparison = None;
+    }
+
+    /// Digests that are requested from here on are of this kind.
+    pub fn set_hash(&mut self, hash: HashAlgorithm) {
+        self.hash = hash;
+    }
+
+    /// True if a piece is being compared.
+    pub(super) fn is_comparing_a_piece(&self) -> bool {
+        self.comparison.as_ref().is_some_and(|comparison| !comparison.rounds.is_empty())
+    }
+
+    /// True if changes of this range are held back for a comparison.
+    pub(super) fn is_write_blocked(&self, range: &Range<u64>) -> bool {
+        let blocked = self.comparison.as_ref().and_then(|comparison| comparison.blocked.as_ref());
+        blocked.is_some_and(|blocked| overlap(&blocked.piece, range))
+    }
+
+    /// A request of the guest has waited for a comparison for too long.
+    pub(super) fn yield_to_guest(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+        let now = self.now;
+        let Some(comparison) = &mut self.comparison else { return false };
+        if let Some(BlockedRange { piece, since, requested_at }) = comparison.blocked.clone() {
+            let late = |since: Millis, ms| now.saturating_sub(since) >= ms;
+            let too_long = late(since, WRITE_BLOCK_MS_MAX)
+                || requested_at.is_some_and(|requested_at| late(requested_at, comparison.block_ms));
+            if !overlap(&piece, range) || !too_long {
+                return false;
+            }
+            // If no digest was requested, the guest's own requests took too long, and the limit is not at fault.
+            if requested_at.is_some() {
+                comparison.block_ms = (comparison.block_ms * 2).min(WRITE_BLOCK_MS_MAX);
+            }
+            comparison.block_attempts += 1;
+            let exhausted = comparison.block_attempts >= WRITE_BLOCK_ATTEMPTS;
+            (comparison.blocked, comparison.since) = (None, now);
+            self.abandon_rounds(0);
+            if exhausted {
+                let reason = match requested_at {
+                    Some(_) => CompareError::DigestTimeout,
+                    None => CompareError::GuestBusy,
+                };
+                self.finish_piece(piece, Err(reason), None, fx);
+            }
+            return true;
+        }
+        let conflicts = |round: &DigestRound| !round.pending.is_empty() && overlap(&round.range, range);
+        let Some(first) = comparison.rounds.iter().position(conflicts) else { return false };
+        if first == 0 {
+            let bytes = comparison.rounds[0].range.end - comparison.rounds[0].range.start;
+            comparison.must_block |= bytes <= DIRTY_CHUNK_BYTES;
+            comparison.piece_bytes = (bytes / 2).next_multiple_of(DIRTY_CHUNK_BYTES);
+        }
+        self.abandon_rounds(first);
+        true
+    }
+
+    /// Abandons the pieces from the `first` on; they are compared again if they still have to be.
+    fn abandon_rounds(&mut self, first: usize) {
+        let Some(comparison) = &mut self.comparison else { return };
+        self.freed = true;
+        for round in comparison.rounds.drain(first..).filter(|round| !round.pending.is_empty()) {
+            self.ranges.unlock(&round.range, false);
+            for tag in &round.pending {
+                if let Some(asked) = self.pending.get_mut(tag) {
+                    asked.purpose = OpPurpose::Detached;
+                }
+            }
+        }
+    }
+
+    /// Stops holding back writes.
+    fn unblock_writes(&mut self) {
+        if let Some(comparison) = &mut self.comparison {
+            self.freed |= comparison.blocked.take().is_some();
+        }
+    }
+
+    /// Begins with as many pieces as is possible now.
+    pub(super) fn compare_next(&mut self, fx: &mut Vec<MirrorEffect>) {
+        self.compare_first(fx);
+        while let Some(range) = self.next_piece() {
+            self.begin_round(range, fx);
+        }
+    }
+
+    /// The piece after those in flight. It never blocks writes: a busy piece waits until it is the first.
+    fn next_piece(&self) -> Option<Range<u64>> {
+        let comparison = self.comparison.as_ref()?;
+        let start = comparison.rounds.back()?.range.end;
+        let range = start..comparison.remaining.end.min(start + comparison.piece_bytes.min(self.piece_bytes_max()));
+        let uncontended = !comparison.must_block && comparison.piece_bytes >= self.limits.copy_bytes;
+        let may = self.credit > 0 && self.finishing.is_none() && comparison.rounds.len() < self.pieces_max();
+        let is_free = || !self.ranges.conflicts(&range, false) && self.members_missing(&range).is_empty();
+        (uncontended && may && !range.is_empty() && is_free()).then_some(range)
+    }
+
+    /// Begins with the first piece, unless it is under way or that is impossible now.
+    fn compare_first(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let Some(comparison) = self.comparison.as_mut().filter(|comparison| comparison.rounds.is_empty()) else {
+            return;
+        };
+        if self.credit <= 0 || self.finishing.is_some() {
+            comparison.since = self.now;
+            // The comparison may not resume soon, so do not keep writes blocked.
+            return self.unblock_writes();
+        }
+        comparison.must_block |= self.now.saturating_sub(comparison.since) >= BUSY_MS;
+        let first =
+            comparison.remaining.start..comparison.remaining.end.min(comparison.remaining.start + DIRTY_CHUNK_BYTES);
+        // Requests in flight there end, and no new ones begin. Between two attempts the waiting requests get as much
+        // time.
+        let may = comparison.blocked.is_none() && self.now.saturating_sub(comparison.since) >= comparison.block_ms;
+        if comparison.must_block && may {
+            comparison.blocked = Some(BlockedRange { piece: first.clone(), since: self.now, requested_at: None });
+        }
+        let (rest, bytes) = if comparison.must_block {
+            (first, DIRTY_CHUNK_BYTES)
+        } else {
+            (comparison.remaining.clone(), comparison.piece_bytes)
+        };
+        let Some(range) = self.idle_prefix(&rest, bytes.min(self.piece_bytes_max())) else { return };
+        let lacking = self.members_missing(&range);
+        if !lacking.is_empty() {
+            lacking.into_iter().for_each(|id| self.copy_now(id, &range, fx));
+            return self.unblock_writes();
+        }
+        self.begin_round(range, fx);
+    }
+
+    /// The members that lack data in this range.
+    fn members_missing(&self, range: &Range<u64>) -> Vec<ReplicaId> {
+        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.overlaps(range));
+        self.healthy_replicas().into_iter().filter(lacks).collect()
+    }
+
+    /// Asks every member for the digest of a piece.
+    fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<MirrorEffect>) {
+        self.charge(range.end - range.start);
+        let (members, part) = (self.healthy_replicas(), ReplicaOp::Digest(self.hash));
+        let ask = |id| self.submit(id, OpPurpose::Digest, None, part.clone(), range.clone(), fx);
+        let pending: BTreeSet<OpTag> = members.into_iter().map(ask).collect();
+        if !pending.is_empty() {
+            self.ranges.lock(&range, false);
+        }
+        if let Some(comparison) = &mut self.comparison {
+            comparison.rounds.push_back(DigestRound { range, pending, digests: BTreeMap::new() });
+            if let Some(blocked) = &mut comparison.blocked {
+                blocked.requested_at = Some(self.now);
+            }
+        }
+    }
+
+    /// The longest chunk-aligned prefix of `rest` without writes in flight, at most `bytes` long.
+    fn idle_prefix(&self, rest: &Range<u64>, mut bytes: u64) -> Option<Range<u64>> {
+        loop {
+            let range = rest.start..rest.end.min(rest.start + bytes);
+            if !self.ranges.conflicts(&range, false) {
+                return Some(range);
+            }
+            if bytes <= DIRTY_CHUNK_BYTES {
+                return None;
+            }
+            bytes = (bytes / 2).next_multiple_of(DIRTY_CHUNK_BYTES);
+        }
+    }
+
+    /// A replica has sent a digest.
+    pub(super) fn on_digest(&mut self, tag: OpTag, digest: Digest, fx: &mut Vec<MirrorEffect>) {
+        let Some(PendingOp { replica, purpose: OpPurpose::Digest | OpPurpose::Detached, .. }) =
+            self.pending.get(&tag).copied()
+        else {
+            return;
+        };
+        self.pending.remove(&tag);
+        self.finish_digest(replica, tag, Some(digest), fx);
+    }
+
+    /// A digest has arrived, or will not.
+    pub(super) fn finish_digest(
+        &mut self,
+        replica: ReplicaId,
+        tag: OpTag,
+        digest: Option<Digest>,
+        fx: &mut Vec<MirrorEffect>,
+    ) {
+        let mut rounds = self.comparison.iter_mut().flat_map(|comparison| &mut comparison.rounds);
+        let Some(round) = rounds.find(|round| round.pending.contains(&tag)) else { return };
+        round.pending.remove(&tag);
+        round.digests.extend(digest.map(|digest| (replica, digest)));
+        if round.pending.is_empty() {
+            self.freed = true;
+            self.ranges.unlock(&round.range, false);
+        }
+        let is_done = |round: &mut DigestRound| round.pending.is_empty();
+        while let Some(round) = self.comparison.as_mut().and_then(|comparison| comparison.rounds.pop_front_if(is_done))
+        {
+            self.evaluate_round(round, fx);
+        }
+    }
+
+    fn evaluate_round(&mut self, DigestRound { range, mut digests, .. }: DigestRound, fx: &mut Vec<MirrorEffect>) {
+        // Ignore replicas that have left meanwhile.
+        digests.retain(|id, _| self.is_healthy(*id));
+        let Some((authority, repair)) = self.comparison.as_ref().map(|it| (it.authority, it.repair)) else { return };
+        let reference = digests.get(&authority).or(digests.values().next()).copied();
+        let Some(reference) = reference else {
+            return self.finish_piece(range, Err(CompareError::NoDigest), None, fx);
+        };
+        let differs = digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id);
+        let differs: BTreeSet<ReplicaId> = differs.collect();
+        // Without the authority nobody knows which replica is wrong.
+        if repair && digests.contains_key(&authority) {
+            // Mark all of them first, so that no differing replica becomes the source of a copy.
+            for id in &differs {
+                if let Some(peer) = self.peers.get_mut(id) {
+                    peer.missing.insert(&range);
+                }
+            }
+            // The extent becomes active there with the first copy, and settles after a flush.
+            if !differs.is_empty() {
+                self.hot_extents.inherit(&ExtentSet::covering(&range));
+            }
+            differs.iter().for_each(|id| self.copy_now(*id, &range, fx));
+        }
+        self.finish_piece(range, Ok(differs), Some(reference), fx);
+    }
+
+    /// A piece is complete, or skipped.
+    fn finish_piece(
+        &mut self,
+        range: Range<u64>,
+        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
+        digest: Option<Digest>,
+        fx: &mut Vec<MirrorEffect>,
+    ) {
+        self.unblock_writes();
+        let max = self.piece_bytes_max();
+        if let Some(comparison) = &mut self.comparison {
+            comparison.remaining.start = range.end;
+            comparison.since = self.now;
+            (comparison.must_block, comparison.block_ms, comparison.block_attempts) = (false, WRITE_BLOCK_MS, 0);
+            comparison.piece_bytes = (comparison.piece_bytes * 2).min(max);
+            if comparison.remaining.is_empty() {
+                self.comparison = None;
+            }
+        }
+        fx.push(MirrorEffect::Compared { range, outcome, digest });
+    }
+
+    /// True if another member has answered and this one has not.
+    pub(super) fn is_digest_late(&self, tag: OpTag) -> bool {
+        let mut rounds = self.comparison.iter().flat_map(|comparison| &comparison.rounds);
+        rounds.any(|round| round.pending.contains(&tag) && !round.digests.is_empty())
+    }
+}

@@ -1,0 +1,161 @@
+//! Clean shutdown of a mirror: either seals it for the mirror that takes over elsewhere (docs/adr/0017), or settles all
+//! extents for the next start.
+
+use alloc::{string::ToString as _, vec::Vec};
+
+use pollux_wire::id::{Generation, ReplicaId};
+
+use super::{
+    Mirror,
+    io::FLUSH_INTERVAL_MS,
+    membership::{JoinStep, MirrorPeer, SyncState},
+};
+use crate::{
+    event::{MirrorEffect, MirrorEvent},
+    request::ReplicaFailure,
+    seal::Seal,
+};
+
+impl Mirror {
+    /// Confirms that all members are equal, if they are. From then on no replica gets a request.
+    pub(super) fn seal(&mut self, generation: Generation, fx: &mut Vec<MirrorEffect>) {
+        if let Some(reason) = self.seal_blocker() {
+            fx.push(MirrorEffect::NotSealed { reason });
+            return;
+        }
+        self.stop_comparing();
+        self.drop_non_members(fx);
+        self.abort_all_ops(fx);
+        self.poll_requests(fx);
+        assert!(self.in_flight.is_empty() && self.pending.is_empty(), "sealed with requests in flight");
+        self.finishing = None;
+        self.sealed = true;
+        let (version, members, active) = (self.version, self.members.clone(), self.hot_extents.extents());
+        fx.push(MirrorEffect::Sealed(Seal { generation, version, members, active }));
+    }
+
+    /// The reason why two members may differ, or come to differ.
+    fn seal_blocker(&self) -> Option<&'static str> {
+        if !self.waiting.is_empty() || self.in_flight.values().any(|open| open.result.is_none()) {
+            return Some("requests are outstanding");
+        }
+        // Until it has ended everywhere, it is unknown which replicas have it.
+        if self.in_flight.values().any(|open| open.result.as_ref().is_some_and(Result::is_err)) {
+            return Some("a failed request is still in flight");
+        }
+        let needed = self.required_replicas();
+        if self.in_flight.values().any(|open| open.is_pending_on(&needed)) {
+            return Some("an abandoned write may still reach a replica");
+        }
+        let in_transition =
+            |peer: &SyncState| matches!(peer, SyncState::Failing { .. } | SyncState::Joining(JoinStep::Proposed));
+        let recording = !self.leave_records.is_empty() || !self.leave_record_retries.is_empty();
+        if self.proposed.is_some() || recording || self.peers.values().any(|peer| in_transition(&peer.state)) {
+            return Some("the in-sync set is changing");
+        }
+        let complete = |id: &ReplicaId| {
+            self.peers.get(id).is_some_and(|peer| peer.state == SyncState::Member && peer.missing.is_empty())
+        };
+        (!self.members.iter().all(complete)).then_some("a replica in the in-sync set is missing data")
+    }
+
+    /// Stops writes and resync to replicas outside the set. The next mirror learns what they lack from the members'
+    /// bitmaps.
+    fn drop_non_members(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let outside = |state: &SyncState| {
+            matches!(
+                state,
+                SyncState::Recording { .. }
+                    | SyncState::Resyncing
+                    | SyncState::Joining(JoinStep::Draining(_) | JoinStep::Flushing(_))
+            )
+        };
+        let going = self.peers.iter().filter(|(_, peer)| outside(&peer.state)).map(|(id, _)| *id);
+        for replica in going.collect::<Vec<_>>() {
+            if let Some(peer) = self.peers.get_mut(&replica) {
+                peer.state = SyncState::Out;
+            }
+            fx.push(MirrorEffect::Disconnect { replica });
+            self.abort_ops(replica, &ReplicaFailure::Io("the guest is stopping on this node".to_string()), fx);
+        }
+    }
+
+    /// All other requests to members count as failed. If the mirror is sealed, none of them changes data.
+    fn abort_all_ops(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let ended = ReplicaFailure::Io("the guest was about to resume on another node".to_string());
+        let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
+        all.into_iter().for_each(|replica| self.abort_ops(replica, &ended, fx));
+    }
+
+    /// All sessions are new. Changes of the set that were proposed under an earlier generation may never be decided:
+    /// they are proposed again, and the version shows whether they took effect.
+    pub(super) fn unseal(&mut self, fx: &mut Vec<MirrorEffect>) {
+        self.proposed = None;
+        self.finishing = None;
+        self.stop_comparing();
+        self.drop_non_members(fx);
+        let joining =
+            |(id, peer): (&ReplicaId, &MirrorPeer)| matches!(peer.state, SyncState::Joining(_)).then_some(*id);
+        for replica in self.peers.iter().filter_map(joining).collect::<Vec<_>>() {
+            self.fail_replica(
+                replica,
+                &ReplicaFailure::Io("its session ended while it was joining the in-sync set".to_string()),
+                fx,
+            );
+        }
+        self.abort_all_ops(fx);
+    }
+
+    /// The guest is elsewhere, or will be. Only decisions of the log and the guest's return matter.
+    pub(super) fn on_while_sealed(&mut self, event: MirrorEvent, fx: &mut Vec<MirrorEffect>) {
+        match event {
+            MirrorEvent::Seal { generation } => self.seal(generation, fx),
+            MirrorEvent::Unseal => {
+                self.sealed = false;
+                self.unseal(fx);
+                self.advance(fx);
+            }
+            MirrorEvent::Request(request) => self.request(request, fx),
+            MirrorEvent::SetCommitted { version, members } => self.on_set_committed(version, members, fx),
+            // From sessions that have ended, or from another mirror.
+            MirrorEvent::Done { .. }
+            | MirrorEvent::Digest { .. }
+            | MirrorEvent::Disconnected { .. }
+            | MirrorEvent::Rebooted { .. }
+            | MirrorEvent::Active(_)
+            | MirrorEvent::StartResync { .. } => {}
+            MirrorEvent::Compare { .. } | MirrorEvent::Fenced => {}
+            MirrorEvent::Credit(_)
+            | MirrorEvent::Holes { .. }
+            | MirrorEvent::Tick
+            | MirrorEvent::Finish
+            | MirrorEvent::Release { .. } => {}
+            MirrorEvent::Added { replica } => self.add_replica(replica),
+            MirrorEvent::Removed { replica } => self.remove_replica(replica, fx),
+            MirrorEvent::Prefer(prefer) => self.prefer = prefer,
+            MirrorEvent::Grown(size) => self.size = self.size.max(size),
+        }
+    }
+
+    /// Prepares for the next start, so that it has nothing to copy.
+    pub(super) fn finish(&mut self, fx: &mut Vec<MirrorEffect>) {
+        self.stop_comparing();
+        self.drop_non_members(fx);
+        self.finishing = Some(self.now);
+    }
+
+    /// Flushes until every extent has settled, or the time is up.
+    pub(super) fn advance_finish(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let Some(since) = self.finishing else { return };
+        let notifying =
+            !self.settling.is_empty() || !self.join_notices.is_empty() || !self.join_notice_retries.is_empty();
+        let idle = self.seal_blocker().is_none() && !notifying;
+        let settled = idle && self.hot_extents.len() == 0;
+        if settled || self.now.saturating_sub(since) >= self.limits.io_timeout_ms {
+            self.finishing = None;
+            fx.push(MirrorEffect::Finished { settled });
+        } else if idle && self.flush_may_settle(if self.flush_failed { FLUSH_INTERVAL_MS } else { 0 }, 0) {
+            self.start_flush(0, fx);
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Determines the data to resync between replicas that may have diverged (safety rules 14 and 15).
+
+use alloc::collections::{BTreeMap, BTreeSet};
+
+use pollux_wire::id::ReplicaId;
+
+use crate::{
+    bitmap::{ChunkSet, ExtentSet},
+    dirty_map::DirtyMap,
+};
+
+/// The dirty map from a replica's activity log.
+pub type ReplicaDirtyMap = DirtyMap;
+
+/// The initial state of a [`crate::Mirror`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct ResyncPlan {
+    /// The missing data of each replica.
+    pub missing: BTreeMap<ReplicaId, ChunkSet>,
+    /// Extents in which replicas of the set may differ.
+    pub active: ExtentSet,
+    /// Removed replicas for which members still have bitmaps: send [`crate::MirrorEvent::Removed`] for each.
+    pub removed: BTreeSet<ReplicaId>,
+}
+
+/// Determines the missing data of each of `replicas`, for a volume of `size` bytes. `members` is the in-sync set, in
+/// which `authority` wins. `reports` has the dirty maps of all reachable replicas, including the authority.
+///
+/// Members differ in extents that are active on any of them, where requests were in flight at the crash. An unreachable
+/// member is assumed to lack the same; the mirror will evict it. A non-member lacks the data in the members' bitmaps,
+/// and all active extents. Without a bitmap it lacks everything.
+#[must_use]
+pub fn plan_resync(
+    size: u64,
+    replicas: &BTreeSet<ReplicaId>,
+    members: &BTreeSet<ReplicaId>,
+    authority: ReplicaId,
+    reports: &BTreeMap<ReplicaId, ReplicaDirtyMap>,
+) -> ResyncPlan {
+    let of_members = || reports.iter().filter(|(id, _)| members.contains(id)).map(|(_, report)| report);
+    let mut active = ExtentSet::default();
+    of_members().for_each(|report| active.union(report.active()));
+    let mut differing = ChunkSet::from(&active);
+    differing.clip(size);
+    let missing = |id: &ReplicaId| {
+        if *id == authority {
+            return ChunkSet::default();
+        }
+        let mut missing = differing.clone();
+        if !members.contains(id) {
+            let bitmaps = of_members().filter_map(|report| report.missing().get(id));
+            match (bitmaps.clone().next(), reports.get(id)) {
+                (Some(_), Some(own)) => {
+                    bitmaps.for_each(|bitmap| missing.union(bitmap));
+                    missing.union(&ChunkSet::from(own.active()));
+                    missing.clip(size);
+                }
+                // The bitmap is absent or incomplete.
+                (None, _) | (_, None) => missing.insert(&(0..size)),
+            }
+        }
+        missing
+    };
+    let removed = of_members().flat_map(|report| report.missing().keys()).filter(|id| !replicas.contains(id)).copied();
+    ResyncPlan { missing: replicas.iter().map(|id| (*id, missing(id))).collect(), removed: removed.collect(), active }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{bitmap::EXTENT_BYTES, dirty_map::DirtyRecord};
+
+    const SIZE: u64 = 16 * EXTENT_BYTES;
+    const R1: ReplicaId = ReplicaId(1);
+    const R2: ReplicaId = ReplicaId(2);
+    const R3: ReplicaId = ReplicaId(3);
+
+    fn extent(number: u64) -> ExtentSet {
+        ExtentSet::covering(&(number * EXTENT_BYTES..number * EXTENT_BYTES + 1))
+    }
+
+    fn marks(records: &[DirtyRecord]) -> DirtyMap {
+        DirtyMap::replay(records)
+    }
+
+    fn plan(members: &[ReplicaId], reports: &[(ReplicaId, DirtyMap)]) -> ResyncPlan {
+        let all = [R1, R2, R3].into();
+        plan_resync(SIZE, &all, &members.iter().copied().collect(), R1, &reports.iter().cloned().collect())
+    }
+
+    #[test]
+    fn members_differ_only_in_active_extents() {
+        let reports = [
+            (R1, marks(&[DirtyRecord::Active(extent(1))])),
+            (R2, marks(&[DirtyRecord::Active(extent(2))])),
+            (R3, marks(&[])),
+        ];
+        let plan = plan(&[R1, R2, R3], &reports);
+        assert!(plan.missing[&R1].is_empty(), "it is the authority");
+        let mut both = extent(1);
+        both.union(&extent(2));
+        assert_eq!((&plan.missing[&R2], &plan.missing[&R3]), (&ChunkSet::from(&both), &ChunkSet::from(&both)));
+        assert_eq!(plan.active, both);
+    }
+
+    #[test]
+    fn non_member_lacks_recorded_chunks_and_active_extents() {
+        let noted = ChunkSet::covering(&(5 * EXTENT_BYTES..5 * EXTENT_BYTES + 1));
+        let first = marks(&[DirtyRecord::Missing(R2, noted.clone()), DirtyRecord::Active(extent(1))]);
+        let second = marks(&[DirtyRecord::Active(extent(7))]);
+        let plan = plan(&[R1], &[(R1, first), (R2, second)]);
+        let mut wanted = noted;
+        wanted.union(&ChunkSet::from(&extent(1)));
+        wanted.union(&ChunkSet::from(&extent(7)));
+        assert_eq!(plan.missing[&R2], wanted);
+        assert_eq!(plan.missing[&R3].bytes(), SIZE, "no member has a bitmap for it");
+    }
+
+    #[test]
+    fn bitmap_of_removed_replica_is_reported() {
+        let first = marks(&[
+            DirtyRecord::Missing(R2, ChunkSet::default()),
+            DirtyRecord::Missing(ReplicaId(9), ChunkSet::default()),
+        ]);
+        assert_eq!(plan(&[R1], &[(R1, first)]).removed, [ReplicaId(9)].into());
+    }
+
+    #[test]
+    fn unreachable_replica_needs_full_resync_unless_member() {
+        let first = marks(&[DirtyRecord::Missing(R2, ChunkSet::default()), DirtyRecord::Active(extent(1))]);
+        let plan = plan(&[R1, R3], &[(R1, first)]);
+        assert_eq!(plan.missing[&R2].bytes(), SIZE);
+        assert_eq!(plan.missing[&R3], ChunkSet::from(&extent(1)));
+    }
+}

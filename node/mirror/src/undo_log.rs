@@ -1,0 +1,326 @@
+//! Undo log for replica writes that may have to be rolled back (safety rule 13).
+//!
+//! A lockstep guest writes to the replica on its secondary immediately. If the owner dies, the guest resumes there from
+//! the end of an epoch, and must find the volume as it was then. So that replica keeps the data that each write
+//! replaces until the secondary has the write's epoch.
+//!
+//! ```text
+//!   end(3)  write  write  flush  write  end(4)  write  write
+//!                                               '-----------  undone, last first, to resume from epoch 4
+//! ```
+//! Writes are undone in reverse order. Before rollback continues past a flush, everything after that flush has been
+//! undone on stable storage. So whenever power fails, the volume is in a state that the guest could have left behind.
+
+use alloc::collections::VecDeque;
+use core::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum size of the kept data, in bytes.
+pub const UNDO_BYTES_MAX: u64 = 256 << 20;
+
+/// The end of an epoch of a guest in lockstep, as the owner reports it to a replica: later requests belong to the next
+/// one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochBoundary {
+    /// The number of the secondary, counted by the owner: each has its own sequence of epochs.
+    pub pair: u64,
+    /// The epoch that has ended, from 1.
+    pub ended: u64,
+    /// The last epoch that the secondary has completely; 0: none yet.
+    pub safe: u64,
+}
+
+/// Overwritten data, grouped by epoch. `D` is the type of the saved data.
+#[derive(Debug)]
+pub struct UndoLog<D> {
+    /// The last epoch that ended. `None`: nothing is kept.
+    epoch: Option<EpochBoundary>,
+    steps: VecDeque<UndoEntry<D>>,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+enum UndoEntry<D> {
+    EpochEnd(u64),
+    Flushed,
+    Overwritten { range: Range<u64>, old_data: D, bytes: u64 },
+}
+
+/// The next step of undoing writes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum UndoStep<'a, D> {
+    /// Put everything on stable storage.
+    Flush,
+    /// Write this data back.
+    Restore(&'a Range<u64>, &'a D),
+}
+
+/// The reason why writes cannot be undone, or their old data cannot be kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UndoLogError {
+    /// The writes within the epochs exceed the limit.
+    #[error("more than {} MiB were overwritten within one lockstep epoch", UNDO_BYTES_MAX >> 20)]
+    Full,
+    /// The epoch is older than the kept data.
+    #[error("the writes after epoch {0} can no longer be undone")]
+    Expired(u64),
+}
+
+impl<D> Default for UndoLog<D> {
+    fn default() -> Self {
+        Self { epoch: None, steps: VecDeque::new(), bytes: 0 }
+    }
+}
+
+impl<D> UndoLog<D> {
+    /// True if the old data of writes has to be kept.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.epoch.is_some()
+    }
+
+    /// An epoch has ended. `None`: lockstep has ended, and nothing will be undone. A repeated report, as after a lost
+    /// connection, changes nothing.
+    pub fn end_epoch(&mut self, epoch: Option<EpochBoundary>) {
+        let Some(epoch) = epoch else { return *self = Self::default() };
+        if self.epoch.is_some_and(|last| last.pair != epoch.pair) {
+            *self = Self::default();
+        }
+        if let Some(last) = self.epoch.filter(|last| last.ended + 1 < epoch.ended) {
+            // Nothing was written since the first missed boundary: a replica receives the latest one before any write.
+            self.steps.push_back(UndoEntry::EpochEnd(last.ended + 1));
+        }
+        if self.epoch.is_none_or(|last| last.ended < epoch.ended) {
+            self.steps.push_back(UndoEntry::EpochEnd(epoch.ended));
+            self.epoch = Some(epoch);
+        }
+        let is_safe = |step: &UndoEntry<D>| matches!(step, UndoEntry::EpochEnd(ended) if *ended <= epoch.safe);
+        let safe = self.steps.iter().rposition(is_safe).map_or(0, |last| last + 1);
+        for step in self.steps.drain(..safe) {
+            if let UndoEntry::Overwritten { bytes, .. } = step {
+                self.bytes -= bytes;
+            }
+        }
+    }
+
+    /// Keeps the old data of `range` before a write replaces it. `bytes` is the memory that the data takes.
+    ///
+    /// # Errors
+    /// [`UndoLogError::Full`]: the write must not happen.
+    pub fn record(&mut self, range: Range<u64>, old_data: D, bytes: u64) -> Result<(), UndoLogError> {
+        if self.bytes + bytes > UNDO_BYTES_MAX {
+            return Err(UndoLogError::Full);
+        }
+        self.bytes += bytes;
+        self.steps.push_back(UndoEntry::Overwritten { range, old_data, bytes });
+        Ok(())
+    }
+
+    /// Everything that had ended is on stable storage, and the requester is about to be told.
+    pub fn record_flush(&mut self) {
+        if !matches!(self.steps.back(), None | Some(UndoEntry::Flushed)) {
+            self.steps.push_back(UndoEntry::Flushed);
+        }
+    }
+
+    /// The next step back towards the end of epoch `to`, to be confirmed by [`UndoLog::confirm_undo`]; `None`: everything is
+    /// undone.
+    ///
+    /// # Errors
+    /// [`UndoLogError::Expired`].
+    pub fn undo(&mut self, to: u64) -> Result<Option<UndoStep<'_, D>>, UndoLogError> {
+        // If the end of an epoch was not reported, no write followed it.
+        let Some(last) = self.epoch.filter(|last| last.ended >= to) else { return Ok(None) };
+        if last.safe > to {
+            return Err(UndoLogError::Expired(to));
+        }
+        while matches!(self.steps.back(), Some(UndoEntry::EpochEnd(ended)) if *ended > to) {
+            self.steps.pop_back();
+        }
+        Ok(match self.steps.back() {
+            None | Some(UndoEntry::EpochEnd(_)) => None,
+            Some(UndoEntry::Flushed) => Some(UndoStep::Flush),
+            Some(UndoEntry::Overwritten { range, old_data, .. }) => Some(UndoStep::Restore(range, old_data)),
+        })
+    }
+
+    /// All data that [`UndoLog::undo`] would write back for epoch `to`, in the same order.
+    ///
+    /// # Errors
+    /// [`UndoLogError::Expired`].
+    pub fn since(&self, to: u64) -> Result<impl Iterator<Item = (&Range<u64>, &D)>, UndoLogError> {
+        let last = self.epoch.filter(|last| last.ended >= to);
+        if last.is_some_and(|last| last.safe > to) {
+            return Err(UndoLogError::Expired(to));
+        }
+        let is_later =
+            move |step: &&UndoEntry<D>| last.is_some() && !matches!(step, UndoEntry::EpochEnd(ended) if *ended <= to);
+        Ok(self.steps.iter().rev().take_while(is_later).filter_map(|step| match step {
+            UndoEntry::Overwritten { range, old_data, .. } => Some((range, old_data)),
+            UndoEntry::EpochEnd(_) | UndoEntry::Flushed => None,
+        }))
+    }
+
+    /// The last step has been done.
+    pub fn confirm_undo(&mut self) {
+        if let Some(UndoEntry::Overwritten { bytes, .. }) = self.steps.pop_back() {
+            self.bytes -= bytes;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, vec, vec::Vec};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const fn end(ended: u64, safe: u64) -> Option<EpochBoundary> {
+        Some(EpochBoundary { pair: 1, ended, safe })
+    }
+
+    /// Undoes writes back to the end of an epoch. Returns the data written back.
+    fn undo(log: &mut UndoLog<u8>, to: u64) -> Vec<(u64, u8)> {
+        let mut restored = Vec::new();
+        while let Some(next) = log.undo(to).unwrap() {
+            if let UndoStep::Restore(range, old_data) = next {
+                restored.push((range.start, *old_data));
+            }
+            log.confirm_undo();
+        }
+        restored
+    }
+
+    #[test]
+    fn only_later_writes_are_undone_in_reverse_order() {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 10, 1).unwrap();
+        log.end_epoch(end(2, 0));
+        log.record(0..1, 11, 1).unwrap();
+        log.record(1..2, 20, 1).unwrap();
+        assert_eq!(undo(&mut log, 2), [(1, 20), (0, 11)]);
+        assert_eq!(undo(&mut log, 1), [(0, 10)]);
+    }
+
+    #[test]
+    fn unreported_epoch_has_nothing_to_undo() {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 10, 1).unwrap();
+        assert_eq!(undo(&mut log, 2), []);
+    }
+
+    #[test]
+    fn writes_before_missed_boundaries_are_kept() {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 10, 1).unwrap();
+        // The connection broke, and epochs 2 to 4 ended meanwhile.
+        log.end_epoch(end(4, 1));
+        log.record(1..2, 20, 1).unwrap();
+        assert_eq!(undo(&mut log, 3), [(1, 20)], "the first write is a part of epoch 2");
+        assert_eq!(undo(&mut log, 2), []);
+    }
+
+    #[test]
+    fn repeated_boundary_and_new_pair_are_handled() {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 10, 1).unwrap();
+        log.end_epoch(end(1, 0));
+        assert_eq!(undo(&mut log, 1), [(0, 10)], "the write came after the repeated boundary");
+
+        log.record(0..1, 10, 1).unwrap();
+        log.end_epoch(Some(EpochBoundary { pair: 2, ended: 1, safe: 0 }));
+        assert_eq!(undo(&mut log, 1), [], "that write belonged to another secondary");
+    }
+
+    #[test]
+    fn safe_epochs_are_pruned_and_overflow_is_rejected() {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 0, UNDO_BYTES_MAX).unwrap();
+        assert_eq!(log.record(0..1, 0, 1), Err(UndoLogError::Full));
+        log.end_epoch(end(2, 1));
+        assert_eq!(log.record(0..1, 0, 1), Err(UndoLogError::Full), "epoch 2 is not safe yet");
+        log.end_epoch(end(3, 2));
+        log.record(0..1, 0, 1).expect("there is room again");
+        assert_eq!(log.undo(1), Err(UndoLogError::Expired(1)));
+    }
+
+    #[derive(Debug, Clone)]
+    enum GuestAction {
+        Write,
+        Flush,
+        End { safe: bool },
+    }
+
+    fn any_action() -> impl Strategy<Value = GuestAction> {
+        prop_oneof![4 => Just(GuestAction::Write), 2 => Just(GuestAction::Flush), 1 => any::<bool>().prop_map(|safe| GuestAction::End { safe })]
+    }
+
+    proptest! {
+        /// Every write goes to its own block, so that the content shows which writes are present.
+        #[test]
+        fn power_loss_during_rollback_is_crash_consistent(
+            story in prop::collection::vec(any_action(), 1..60), back in 0..3_u64, steps in 0..60_usize, lost in any::<u64>(),
+        ) {
+            let mut tail = UndoLog::default();
+            let (mut ended, mut safe) = (1, 0);
+            tail.end_epoch(end(ended, safe));
+            let (mut written, mut flushes, mut ends) = (0_u64, Vec::new(), vec![(1, 0)]);
+            for did in story {
+                match did {
+                    GuestAction::Write => {
+                        tail.record(written..written + 1, (), 1).unwrap();
+                        written += 1;
+                    }
+                    GuestAction::Flush => {
+                        tail.record_flush();
+                        flushes.push(written);
+                    }
+                    GuestAction::End { safe: all } => {
+                        safe = if all { ended } else { safe };
+                        ended += 1;
+                        tail.end_epoch(end(ended, safe));
+                        ends.push((ended, written));
+                    }
+                }
+            }
+            let to = ended.saturating_sub(back).max(safe).max(1);
+            let until = ends.iter().find(|(epoch, _)| *epoch == to).unwrap().1;
+
+            // The blocks as they read, and those of which the storage may have the older or the newer content.
+            let mut there: BTreeSet<u64> = (0..written).collect();
+            let mut unsure = BTreeSet::new();
+            let mut done = 0;
+            while let Some(next) = tail.undo(to).unwrap() {
+                if done == steps {
+                    break;
+                }
+                match next {
+                    UndoStep::Flush => unsure.clear(),
+                    UndoStep::Restore(range, ()) => {
+                        prop_assert!(there.remove(&range.start), "nothing is undone twice");
+                        unsure.insert(range.start);
+                    }
+                }
+                tail.confirm_undo();
+                done += 1;
+            }
+            if done < steps {
+                prop_assert_eq!(&there, &(0..until).collect(), "all of it is undone, and nothing else");
+            }
+            // Power fails: blocks that were not flushed may have their old content.
+            there.extend(unsure.iter().filter(|block| lost >> (*block % 64) & 1 == 1));
+            for flushed in flushes {
+                let later = there.iter().any(|block| *block >= flushed);
+                prop_assert!(!later || (0..flushed).all(|block| there.contains(&block)), "{there:?}, {flushed}");
+            }
+        }
+    }
+}

@@ -1,0 +1,449 @@
+//! Comparison and repair of the members' content.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use pollux_mirror::{
+    ChunkSet, CompareError, DIRTY_CHUNK_BYTES, Digest, EXTENT_BYTES, HashAlgorithm, MirrorEffect, MirrorEvent,
+    MirrorLimits, OpTag, ReplicaOp, RequestId, RequestKind,
+};
+use pollux_wire::id::ReplicaId;
+
+use crate::harness::{MirrorHarness, R1, R2, R3, SIZE, io_failure};
+
+const COPY: u64 = 512 * 1024;
+const DIGEST: ReplicaOp = ReplicaOp::Digest(HashAlgorithm::Blake3);
+
+type CompareResult = Result<BTreeSet<ReplicaId>, CompareError>;
+
+impl MirrorHarness {
+    fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
+        self.send(MirrorEvent::Compare { range, authority, repair });
+        self.send(MirrorEvent::Credit(u64::MAX));
+    }
+
+    /// Replies to a replica's pending digest request, and returns its range.
+    fn send_digest(&mut self, replica: ReplicaId, what: u8) -> Range<u64> {
+        let asked = self.pending.iter().position(|(target, _, op, _)| *target == replica && *op == DIGEST);
+        let (_, tag, _, range) = self.pending.remove(asked.expect("it is asked for a digest"));
+        self.send(MirrorEvent::Digest { tag, digest: Digest([what; 32]) });
+        range
+    }
+
+    fn take_results(&mut self) -> Vec<(Range<u64>, CompareResult)> {
+        let mut compared = Vec::new();
+        self.effects.retain(|effect| {
+            let MirrorEffect::Compared { range, outcome, .. } = effect else { return true };
+            compared.push((range.clone(), outcome.clone()));
+            false
+        });
+        compared
+    }
+}
+
+#[test]
+fn all_members_are_compared_piece_by_piece() {
+    let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
+    harness.compare(1..COPY + 1, R1, false);
+    assert_eq!(
+        [R1, R2, R3].map(|id| harness.send_digest(id, 7)),
+        [(); 3].map(|()| 0..COPY),
+        "starts at a chunk boundary"
+    );
+    assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new()))]);
+    for (id, what) in [(R1, 7), (R2, 8), (R3, 7)] {
+        harness.send_digest(id, what);
+    }
+    assert_eq!(harness.take_results(), [(COPY..COPY + DIRTY_CHUNK_BYTES, Ok([R2].into()))]);
+    harness.send(MirrorEvent::Credit(u64::MAX));
+    assert!(harness.pending.is_empty(), "finished without repair: {:?}", harness.pending);
+}
+
+/// The pieces of which a replica's digest is awaited, by their numbers.
+fn pieces(harness: &MirrorHarness) -> Vec<u64> {
+    harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|asked| asked.3.start / COPY).collect()
+}
+
+#[test]
+fn several_pieces_are_compared_at_once_and_reported_in_order() {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.compare(0..SIZE, R1, false);
+    assert_eq!(pieces(&harness), [0, 1, 2, 3]);
+
+    harness.pending.swap(0, 1);
+    assert_eq!(harness.send_digest(R1, 7), COPY..2 * COPY);
+    assert!(harness.take_results().is_empty(), "the first one is not over");
+    harness.write(COPY..COPY + 4_096);
+    assert!(
+        harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })),
+        "the second one may be written again"
+    );
+
+    harness.send_digest(R1, 7);
+    assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new())), (COPY..2 * COPY, Ok(BTreeSet::new()))]);
+    assert_eq!(pieces(&harness), [2, 3, 4, 5]);
+}
+
+#[test]
+fn later_piece_yields_to_guest_and_earlier_ones_complete() {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.compare(0..4 * COPY, R1, false);
+    harness.write(2 * COPY..2 * COPY + 4_096);
+    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    harness.now += 50;
+    harness.send(MirrorEvent::Tick);
+    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+
+    for _ in 0..4 {
+        harness.send_digest(R1, 7);
+    }
+    assert_eq!(harness.take_results().last().map(|(range, _)| range.end), Some(2 * COPY), "the others came too late");
+}
+
+#[test]
+fn pieces_grow_in_a_hole_and_cost_little_there() {
+    let mut harness = MirrorHarness::with_hot_max(&[R1], 8);
+    harness.send(MirrorEvent::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
+    harness.send(MirrorEvent::Credit(4 * COPY));
+    let mut next = |is_hole| {
+        let piece = harness.send_digest(R1, 0);
+        let total_bytes = piece.end - piece.start;
+        harness.send(MirrorEvent::Holes { total_bytes, bytes: if is_hole { total_bytes } else { 0 } });
+        total_bytes / COPY
+    };
+    let lengths: Vec<u64> = (0..10).map(|_| next(true)).collect();
+    assert_eq!((lengths[0], lengths[9]), (1, 8), "{lengths:?}");
+    assert!(lengths.iter().sum::<u64>() > 8 * 4, "on credit for four: {lengths:?}");
+
+    next(false);
+    harness.send(MirrorEvent::Credit(u64::MAX));
+    let last = harness.pending.last().map(|asked| asked.3.end - asked.3.start);
+    assert_eq!(last, Some(COPY), "data comes in small pieces again");
+}
+
+#[test]
+fn comparison_is_rate_limited_by_credit() {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.send(MirrorEvent::Compare { range: 0..SIZE, authority: R1, repair: false });
+    assert!(harness.pending.is_empty());
+    harness.send(MirrorEvent::Credit(1));
+    assert_eq!(harness.send_digest(R1, 7), 0..COPY);
+    // A tick of 20 ms at 1 MB/s, again and again.
+    for ticks in 1..=60 {
+        harness.send(MirrorEvent::Credit(20_000));
+        let paid_for = 1 + ticks * 20_000;
+        if harness.has_pending(R1, |op| *op == DIGEST) {
+            let compared = harness.send_digest(R1, 7).start;
+            assert!((paid_for - 20_000..paid_for).contains(&compared), "{compared} of {paid_for} bytes");
+        }
+    }
+    let reached = harness.take_results().last().map(|(range, _)| range.end);
+    assert_eq!(reached, Some(3 * COPY), "of 1.2 million bytes");
+    assert!(harness.pending.is_empty());
+}
+
+#[test]
+fn comparison_blocks_writes_only_briefly() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.compare(0..COPY, R1, false);
+    harness.write(0..4_096);
+    let read = harness.request(RequestKind::Read, 4_096..8_192);
+    assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "reads are not blocked");
+    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    harness.now += 50;
+    harness.send(MirrorEvent::Tick);
+    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })), "{:?}", harness.pending);
+    for id in [R1, R2] {
+        harness.send_digest(id, 7);
+    }
+    assert!(harness.take_results().is_empty(), "the digests came too late");
+
+    for id in [R1, R2] {
+        harness.complete(id, |op| *op == ReplicaOp::Read || matches!(op, ReplicaOp::Modify { .. }));
+    }
+    assert_eq!(harness.replies[&read], Ok(()));
+    for id in [R1, R2] {
+        harness.send_digest(id, 7);
+    }
+    assert_eq!(harness.take_results(), [(0..COPY / 2, Ok(BTreeSet::new()))], "the piece is halved");
+}
+
+/// A guest that always has writes to one range outstanding.
+struct BusyGuest {
+    world: MirrorHarness,
+    outstanding: Vec<RequestId>,
+    waited_ms_max: u64,
+    /// Submission time of each request.
+    submitted_at: BTreeMap<RequestId, u64>,
+    /// Write latency on any replica; effectively at least ten milliseconds.
+    write_ms: u64,
+    /// Start time of each replica operation.
+    parts: BTreeMap<OpTag, u64>,
+}
+
+impl BusyGuest {
+    const RANGE: Range<u64> = 4_096..8_192;
+
+    fn new() -> Self {
+        let harness = MirrorHarness::new(&[R1, R2], &[]);
+        let (submitted_at, parts) = (BTreeMap::new(), BTreeMap::new());
+        Self { world: harness, outstanding: Vec::new(), waited_ms_max: 0, submitted_at, write_ms: 0, parts }
+    }
+
+    /// Advances ten milliseconds. Digests arrive after `digest_ms`, or never.
+    fn step(&mut self, digest_ms: Option<u64>, digests: &mut BTreeMap<OpTag, u64>) {
+        while self.outstanding.len() < 2 {
+            let id = self.world.write(Self::RANGE);
+            self.submitted_at.insert(id, self.world.now);
+            self.outstanding.push(id);
+        }
+        self.world.now += 10;
+        self.world.send(MirrorEvent::Tick);
+        self.world.send(MirrorEvent::Credit(u64::MAX));
+        let changes =
+            |op: &ReplicaOp| matches!(op, ReplicaOp::Modify { .. } | ReplicaOp::Flush | ReplicaOp::Settled(_));
+        let now = self.world.now;
+        while let Some(at) =
+            self.world.pending.iter().position(|(_, tag, op, _)| {
+                changes(op) && now - *self.parts.entry(*tag).or_insert(now) >= self.write_ms
+            })
+        {
+            let (_, tag, ..) = self.world.pending.remove(at);
+            self.world.send(MirrorEvent::Done { tag, outcome: Ok(()) });
+        }
+        let tags: Vec<OpTag> = self.world.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
+        for tag in tags {
+            let since = *digests.entry(tag).or_insert(self.world.now);
+            if digest_ms.is_some_and(|takes| self.world.now - since >= takes) {
+                self.world.pending.retain(|asked| asked.1 != tag);
+                self.world.send(MirrorEvent::Digest { tag, digest: Digest([7; 32]) });
+            }
+        }
+        for id in self.outstanding.extract_if(.., |id| self.world.replies.contains_key(&*id)) {
+            assert_eq!(self.world.replies[&id], Ok(()));
+            self.waited_ms_max = self.waited_ms_max.max(self.world.now - self.submitted_at[&id]);
+        }
+    }
+
+    /// Compares one piece while the guest runs. Returns the results and the duration.
+    fn compare(&mut self, digest_ms: Option<u64>) -> (Vec<(Range<u64>, CompareResult)>, u64) {
+        let (mut found, mut digests, since) = (Vec::new(), BTreeMap::new(), self.world.now);
+        self.step(digest_ms, &mut digests);
+        self.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+        while found.last().is_none_or(|(range, _): &(Range<u64>, CompareResult)| range.end < COPY) {
+            assert!(self.world.now - since < 60_000, "it does not end: {found:?}");
+            self.step(digest_ms, &mut digests);
+            found.extend(self.world.take_results());
+        }
+        (found, self.world.now - since)
+    }
+
+    /// The first findings of a comparison in which no replica sends a digest.
+    fn compare_without_digests(&mut self) -> Vec<(Range<u64>, CompareResult)> {
+        let (mut found, mut digests) = (Vec::new(), BTreeMap::new());
+        self.step(None, &mut digests);
+        self.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+        while found.is_empty() {
+            assert!(self.world.now < 10_000, "it does not end");
+            self.step(None, &mut digests);
+            found = self.world.take_results();
+        }
+        found
+    }
+}
+
+#[test]
+fn comparison_finishes_under_constant_writes() {
+    let mut guest = BusyGuest::new();
+    // Longer than a write normally waits, so every attempt is interrupted.
+    let (found, took_ms) = guest.compare(Some(60));
+    assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
+    assert_eq!(found[0].0, 0..DIRTY_CHUNK_BYTES, "only one chunk is blocked");
+    assert!(
+        took_ms < 3_000 && guest.waited_ms_max < 200,
+        "{took_ms} ms, the guest waited for {} ms",
+        guest.waited_ms_max
+    );
+}
+
+#[test]
+fn slow_digests_extend_the_write_block() {
+    let mut guest = BusyGuest::new();
+    let (found, _) = guest.compare(Some(130));
+    assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
+    assert!((130..250).contains(&guest.waited_ms_max), "the guest waited for {} ms", guest.waited_ms_max);
+}
+
+#[test]
+fn slow_guest_io_does_not_extend_the_write_block() {
+    let mut guest = BusyGuest::new();
+    guest.write_ms = 100;
+    let (found, _) = guest.compare(Some(10));
+    assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
+
+    // Writes outlast any block, so several attempts request no digest.
+    let (mut guest, mut digests) = (BusyGuest::new(), BTreeMap::new());
+    guest.write_ms = 20_000;
+    guest.step(None, &mut digests);
+    guest.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+    while guest.world.now < 2_000 {
+        guest.step(None, &mut digests);
+        assert!(digests.is_empty() && guest.world.take_results().is_empty());
+    }
+    // When a digest is finally requested, under constant writes, the block is no longer than at first.
+    guest.write_ms = 10;
+    while digests.is_empty() {
+        assert!(guest.world.now < 10_000, "it is never asked for a digest");
+        guest.step(None, &mut digests);
+    }
+    let (asked, answered) = (guest.world.now, guest.world.replies.len());
+    while guest.world.replies.len() == answered {
+        assert!(guest.world.now < 10_000, "the guest is blocked forever");
+        guest.step(None, &mut digests);
+    }
+    assert!(guest.world.now - asked <= 60, "the guest was blocked for {} ms", guest.world.now - asked);
+
+    // The comparison ends even if no digest is ever requested.
+    let mut guest = BusyGuest::new();
+    guest.write_ms = 20_000;
+    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(CompareError::GuestBusy))]);
+}
+
+#[test]
+fn pieces_are_chunk_aligned() {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.compare(0..5 * DIRTY_CHUNK_BYTES, R1, false);
+    harness.write(2 * DIRTY_CHUNK_BYTES..2 * DIRTY_CHUNK_BYTES + 4_096);
+    harness.now += 50;
+    // Half of five chunks is unaligned. Three would overlap the write, and half of that is unaligned too.
+    harness.send(MirrorEvent::Tick);
+    harness.pending.retain(|(_, _, op, range)| *op != DIGEST || range.end < 5 * DIRTY_CHUNK_BYTES);
+    assert_eq!(harness.send_digest(R1, 7), 0..2 * DIRTY_CHUNK_BYTES);
+    assert_eq!(harness.take_results(), [(0..2 * DIRTY_CHUNK_BYTES, Ok(BTreeSet::new()))]);
+}
+
+#[test]
+fn digest_timeout_skips_the_chunk() {
+    let mut guest = BusyGuest::new();
+    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(CompareError::DigestTimeout))]);
+    assert!(guest.waited_ms_max < 250, "the guest waited for {} ms", guest.waited_ms_max);
+}
+
+#[test]
+fn cancelled_comparison_unblocks_writes() {
+    let mut guest = BusyGuest::new();
+    let mut digests = BTreeMap::new();
+    guest.step(None, &mut digests);
+    guest.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+    while !guest.world.has_pending(R1, |op| *op == DIGEST) {
+        assert!(guest.world.now < 3_000, "it is never asked for a digest");
+        guest.step(None, &mut digests);
+    }
+    // Cancelling releases blocked writes immediately.
+    guest.world.send(MirrorEvent::Compare { range: 0..0, authority: R1, repair: false });
+    guest.step(None, &mut digests);
+    guest.step(None, &mut digests);
+    assert!(
+        guest.outstanding.iter().all(|id| guest.world.now - guest.submitted_at[id] <= 20),
+        "{:?} at {}",
+        guest.submitted_at,
+        guest.world.now
+    );
+}
+
+#[test]
+fn mismatch_is_repaired_from_the_authority() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.compare(0..COPY, R2, true);
+    harness.send_digest(R1, 1);
+    harness.send_digest(R2, 2);
+    assert_eq!(harness.take_results(), [(0..COPY, Ok([R1].into()))]);
+    assert_eq!(harness.mirror.status().hot, 1, "it differs on stable storage until it was flushed");
+    let read = harness.request(RequestKind::Read, 0..4_096);
+    assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "it is not read before the repair");
+    harness.complete_all(R2, &Ok(()));
+    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));
+    harness.complete_all(R1, &Ok(()));
+    harness.complete_all(R2, &Ok(()));
+    assert_eq!(harness.replies[&read], Ok(()));
+    assert!(harness.mirror.is_healthy(R1) && harness.mirror.status().replicas.iter().all(|it| it.missing == 0));
+}
+
+#[test]
+fn mismatched_replica_is_never_a_copy_source() {
+    for authority in [R1, R2, R3] {
+        let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
+        harness.compare(0..COPY, authority, true);
+        for id in [R1, R2, R3] {
+            harness.send_digest(id, if id == authority { 1 } else { 2 });
+        }
+        let read_from: BTreeSet<ReplicaId> =
+            harness.pending.iter().filter(|(_, _, op, _)| *op == ReplicaOp::Read).map(|(id, ..)| *id).collect();
+        assert_eq!(read_from, [authority].into(), "{:?}", harness.pending);
+    }
+}
+
+#[test]
+fn no_repair_without_the_authority() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.compare(0..COPY, R3, true);
+    harness.send_digest(R1, 1);
+    harness.send_digest(R2, 2);
+    assert_eq!(harness.take_results(), [(0..COPY, Ok([R2].into()))]);
+    assert!(harness.pending.is_empty(), "{:?}", harness.pending);
+}
+
+#[test]
+fn failed_digest_evicts_only_that_replica() {
+    let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
+    harness.compare(0..COPY, R1, false);
+    harness.send_digest(R1, 7);
+    harness.complete_all(R2, &io_failure());
+    harness.send_digest(R3, 7);
+    assert!(!harness.mirror.is_healthy(R2));
+    assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new()))]);
+
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.compare(0..COPY, R1, false);
+    harness.complete_all(R1, &io_failure());
+    assert_eq!(harness.take_results(), [(0..COPY, Err(CompareError::NoDigest))]);
+}
+
+#[test]
+fn replica_with_late_digest_is_evicted() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.compare(0..COPY, R1, false);
+    harness.send_digest(R1, 7);
+    for _ in 0..MirrorLimits::default().lag_ms / 1_000 {
+        harness.now += 1_000;
+        harness.send(MirrorEvent::Tick);
+    }
+    assert!(!harness.mirror.is_healthy(R2));
+}
+
+#[test]
+fn missing_data_is_copied_before_comparing() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    let write = harness.write(0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    // It stays in the set, since its session was only replaced; whether it has the write is unknown.
+    harness.send(MirrorEvent::Unseal);
+    assert!(harness.replies[&write].is_err());
+    harness.pending.clear();
+    harness.compare(0..EXTENT_BYTES, R1, true);
+    assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read) && !harness.has_pending(R1, |op| *op == DIGEST));
+}
+
+#[test]
+fn comparison_does_not_delay_a_seal() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[(R3, ChunkSet::default())]);
+    harness.compare(0..SIZE, R1, true);
+    harness.send(MirrorEvent::Seal { generation: pollux_wire::id::Generation(1) });
+    assert!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Sealed(_))), "{:?}", harness.effects);
+    harness.send(MirrorEvent::Unseal);
+    harness.pending.clear();
+    harness.send(MirrorEvent::Credit(u64::MAX));
+    assert!(harness.pending.is_empty());
+}

@@ -1,0 +1,118 @@
+//! Test harness: a mirror with scripted replicas and log.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use pollux_mirror::{
+    ChunkSet, EXTENT_BYTES, ExtentSet, GuestRequest, Mirror, MirrorEffect, MirrorEvent, MirrorLimits, OpTag,
+    ReplicaFailure, ReplicaOp, RequestId, RequestKind, RequestResult, WriteKind,
+};
+use pollux_wire::id::ReplicaId;
+
+pub(crate) const SIZE: u64 = 4 * EXTENT_BYTES;
+pub(crate) const R1: ReplicaId = ReplicaId(1);
+pub(crate) const R2: ReplicaId = ReplicaId(2);
+pub(crate) const R3: ReplicaId = ReplicaId(3);
+
+/// A mirror and its unprocessed effects.
+pub(crate) struct MirrorHarness {
+    pub(crate) mirror: Mirror,
+    pub(crate) now: u64,
+    requests: u64,
+    pub(crate) pending: Vec<(ReplicaId, OpTag, ReplicaOp, Range<u64>)>,
+    pub(crate) replies: BTreeMap<RequestId, RequestResult>,
+    pub(crate) effects: Vec<MirrorEffect>,
+}
+
+impl MirrorHarness {
+    pub(crate) fn new(members: &[ReplicaId], missing: &[(ReplicaId, ChunkSet)]) -> Self {
+        Self::build(SIZE, MirrorLimits::default(), members, missing, &ExtentSet::default())
+    }
+
+    /// A volume that was in use when its last mirror stopped.
+    pub(crate) fn with_active(members: &[ReplicaId], active: &ExtentSet) -> Self {
+        Self::build(SIZE, MirrorLimits::default(), members, &[], active)
+    }
+
+    /// A large volume with a low limit on hot extents.
+    pub(crate) fn with_hot_max(members: &[ReplicaId], hot_max: usize) -> Self {
+        let limits = MirrorLimits { hot_max, ..MirrorLimits::default() };
+        Self::build(64 * EXTENT_BYTES, limits, members, &[], &ExtentSet::default())
+    }
+
+    fn build(
+        size: u64,
+        limits: MirrorLimits,
+        members: &[ReplicaId],
+        missing: &[(ReplicaId, ChunkSet)],
+        active: &ExtentSet,
+    ) -> Self {
+        let mut all: BTreeMap<ReplicaId, ChunkSet> = members.iter().map(|id| (*id, ChunkSet::default())).collect();
+        all.extend(missing.iter().cloned());
+        let set = (1, members.iter().copied().collect());
+        let mirror = Mirror::new(size, limits, set, all, active, Vec::new());
+        let (pending, replies, effects) = (Vec::new(), BTreeMap::new(), Vec::new());
+        Self { mirror, now: 0, requests: 0, pending, replies, effects }
+    }
+
+    pub(crate) fn send(&mut self, event: MirrorEvent) {
+        for effect in self.mirror.on(self.now, event) {
+            match effect {
+                MirrorEffect::Submit { replica, tag, op, range, .. } => self.pending.push((replica, tag, op, range)),
+                MirrorEffect::Reply { request, result } => {
+                    assert!(self.replies.insert(request, result).is_none(), "{request:?} is answered twice");
+                }
+                MirrorEffect::Disconnect { .. }
+                | MirrorEffect::Leave { .. }
+                | MirrorEffect::Join { .. }
+                | MirrorEffect::ResyncFailed { .. }
+                | MirrorEffect::Sealed(_)
+                | MirrorEffect::NotSealed { .. }
+                | MirrorEffect::Finished { .. }
+                | MirrorEffect::Compared { .. }
+                | MirrorEffect::Stopped { .. } => self.effects.push(effect),
+            }
+        }
+    }
+
+    pub(crate) fn request(&mut self, kind: RequestKind, range: Range<u64>) -> RequestId {
+        self.requests += 1;
+        let id = RequestId(self.requests);
+        self.send(MirrorEvent::Request(GuestRequest { id, kind, range }));
+        id
+    }
+
+    pub(crate) fn write(&mut self, range: Range<u64>) -> RequestId {
+        self.request(RequestKind::Modify { change: WriteKind::Write, durable: false }, range)
+    }
+
+    /// Completes all requests to `replica` with this outcome, including follow-up requests.
+    pub(crate) fn complete_all(&mut self, replica: ReplicaId, outcome: &Result<(), ReplicaFailure>) {
+        while let Some(at) = self.pending.iter().position(|(target, ..)| *target == replica) {
+            let (_, tag, ..) = self.pending.remove(at);
+            self.send(MirrorEvent::Done { tag, outcome: outcome.clone() });
+        }
+    }
+
+    /// Completes the outstanding requests to `replica` for which `filter` is true.
+    pub(crate) fn complete(&mut self, replica: ReplicaId, filter: impl Fn(&ReplicaOp) -> bool) {
+        while let Some(at) = self.pending.iter().position(|(target, _, op, _)| *target == replica && filter(op)) {
+            let (_, tag, ..) = self.pending.remove(at);
+            self.send(MirrorEvent::Done { tag, outcome: Ok(()) });
+        }
+    }
+
+    pub(crate) fn has_pending(&self, replica: ReplicaId, filter: impl Fn(&ReplicaOp) -> bool) -> bool {
+        self.pending.iter().any(|(target, _, op, _)| *target == replica && filter(op))
+    }
+
+    pub(crate) fn commit_set(&mut self, version: u64, members: &[ReplicaId]) {
+        self.send(MirrorEvent::SetCommitted { version, members: members.iter().copied().collect::<BTreeSet<_>>() });
+    }
+}
+
+pub(crate) fn io_failure() -> Result<(), ReplicaFailure> {
+    Err(ReplicaFailure::Io("the disk is broken".into()))
+}

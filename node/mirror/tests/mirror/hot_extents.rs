@@ -1,0 +1,90 @@
+//! The number of active extents, and their settling.
+
+use pollux_mirror::{EXTENT_BYTES, ExtentSet, MirrorEvent, ReplicaOp, RequestKind};
+
+use crate::harness::{MirrorHarness, R1, R2};
+
+const HOT_MAX: usize = 8;
+
+impl MirrorHarness {
+    /// Writes to each extent in turn, to completion.
+    fn write_extents(&mut self, extents: impl IntoIterator<Item = u64>) {
+        for extent in extents {
+            let write = self.write(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 4_096);
+            for replica in [R1, R2] {
+                self.complete(replica, |op| matches!(op, ReplicaOp::Modify { .. }));
+            }
+            assert_eq!(self.replies[&write], Ok(()), "{extent}");
+        }
+    }
+
+    /// Extents that the first replica is told have settled.
+    fn settled(&self) -> Vec<u32> {
+        let mut settled = Vec::new();
+        for (target, _, op, _) in &self.pending {
+            if let ReplicaOp::Settled(extents) = op
+                && *target == R1
+            {
+                settled.extend(extents.iter());
+            }
+        }
+        settled
+    }
+}
+
+#[test]
+fn scattered_writes_do_not_wait_and_recent_extents_stay_hot() {
+    let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
+    harness.write_extents([3, 0, 1, 2, 4, 5, 6, 7, 3]);
+    assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush), "the limit is not reached");
+    harness.write_extents([8]);
+    assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Flush));
+    // The guest continues while the disks flush.
+    harness.write_extents([9, 10]);
+    assert_eq!(harness.mirror.status().hot, 11);
+    harness.complete(R1, |op| *op == ReplicaOp::Flush);
+    harness.complete(R2, |op| *op == ReplicaOp::Flush);
+    assert_eq!(harness.settled(), [0, 1, 2, 4, 5], "a quarter more than necessary, oldest first");
+    assert_eq!(harness.mirror.status().hot, HOT_MAX - HOT_MAX / 4);
+    harness.write_extents([3, 10]);
+    assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush));
+}
+
+#[test]
+fn guest_flush_also_settles_extents() {
+    let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
+    harness.write_extents(0..8);
+    harness.request(RequestKind::Flush, 0..0);
+    harness.complete(R1, |op| *op == ReplicaOp::Flush);
+    assert!(harness.settled().is_empty(), "the other has not flushed");
+    harness.complete(R2, |op| *op == ReplicaOp::Flush);
+    assert_eq!(harness.settled(), [0, 1]);
+}
+
+#[test]
+fn settling_extents_block_writes_until_acknowledged() {
+    let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
+    harness.write_extents(0..8);
+    harness.request(RequestKind::Flush, 0..0);
+    harness.complete(R1, |op| *op == ReplicaOp::Flush);
+    harness.complete(R2, |op| *op == ReplicaOp::Flush);
+    let settled = ReplicaOp::Settled(ExtentSet::covering(&(0..EXTENT_BYTES + 1)));
+    assert!(harness.has_pending(R2, |op| *op == settled));
+    harness.write(0..4_096);
+    harness.complete(R1, |op| *op == settled);
+    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    harness.complete(R2, |op| *op == settled);
+    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+}
+
+#[test]
+fn an_idle_guest_has_nothing_active() {
+    let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
+    harness.write_extents(0..9);
+    for _ in 0..40 {
+        harness.now += 1_000;
+        harness.send(MirrorEvent::Tick);
+        [R1, R2].iter().for_each(|id| harness.complete_all(*id, &Ok(())));
+    }
+    assert_eq!(harness.mirror.status().hot, 0);
+}

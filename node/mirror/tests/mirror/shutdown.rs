@@ -1,0 +1,211 @@
+//! Clean shutdown: sealing for another mirror, or settling all extents.
+
+use pollux_mirror::{
+    ChunkSet, EXTENT_BYTES, ExtentSet, MirrorEffect, MirrorEvent, MirrorLimits, ReplicaOp, RequestKind, Seal, WriteKind,
+};
+use pollux_wire::id::Generation;
+
+use crate::harness::{MirrorHarness, R1, R2, R3, io_failure};
+
+const G7: Generation = Generation(7);
+
+impl MirrorHarness {
+    /// Requests a seal and returns the result.
+    fn seal(&mut self) -> Result<Seal, &'static str> {
+        self.send(MirrorEvent::Seal { generation: G7 });
+        match self.effects.pop() {
+            Some(MirrorEffect::Sealed(seal)) => Ok(seal),
+            Some(MirrorEffect::NotSealed { reason }) => Err(reason),
+            other => panic!("expected a seal result: {other:?}"),
+        }
+    }
+
+    fn is_finished(&self) -> Option<bool> {
+        self.effects
+            .iter()
+            .find_map(|effect| if let MirrorEffect::Finished { settled } = effect { Some(*settled) } else { None })
+    }
+}
+
+#[test]
+fn seal_requires_completion_on_all_members() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.write(0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    assert_eq!(harness.seal(), Err("requests are outstanding"));
+    harness.complete_all(R2, &Ok(()));
+    let seal = harness.seal().unwrap();
+    assert_eq!((seal.generation, seal.version, seal.members.len()), (G7, 1, 2));
+    assert_eq!(seal.active, ExtentSet::covering(&(0..1)), "it was not flushed");
+}
+
+#[test]
+fn abandoned_write_in_flight_blocks_seal() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    let write = harness.write(0..4_096);
+    for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
+        harness.now += 1_000;
+        harness.send(MirrorEvent::Tick);
+    }
+    assert!(harness.replies[&write].is_err());
+    assert_eq!(harness.seal(), Err("a failed request is still in flight"));
+    harness.complete_all(R1, &Ok(()));
+    harness.complete_all(R2, &Ok(()));
+    assert!(harness.seal().is_ok());
+}
+
+#[test]
+fn diverged_members_block_the_seal() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.write(0..4_096);
+    harness.complete_all(R2, &io_failure());
+    assert_eq!(harness.seal(), Err("requests are outstanding"));
+    harness.complete_all(R1, &Ok(()));
+    harness.effects.clear();
+    assert_eq!(harness.seal(), Err("requests are outstanding"), "its removal is not committed");
+    harness.commit_set(2, &[R1]);
+    assert_eq!(harness.seal().unwrap().members, [R1].into());
+
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.request(RequestKind::Read, 0..4_096);
+    harness.send(MirrorEvent::Disconnected { replica: R2, reason: "gone".into() });
+    harness.complete_all(R1, &Ok(()));
+    assert_eq!(harness.seal(), Err("the in-sync set is changing"));
+}
+
+#[test]
+fn seal_drops_non_members_without_waiting() {
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
+    harness.send(MirrorEvent::StartResync { replica: R2, missing: ChunkSet::covering(&(0..EXTENT_BYTES)) });
+    harness.complete_all(R1, &Ok(()));
+    harness.send(MirrorEvent::Credit(u64::MAX));
+    let write = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
+    harness.complete_all(R1, &Ok(()));
+    assert_eq!(harness.replies[&write], Ok(()));
+    harness.seal().expect("all members are synced");
+    assert!(harness.effects.contains(&MirrorEffect::Disconnect { replica: R2 }) && harness.mirror.can_resync(R2));
+}
+
+#[test]
+fn sealed_mirror_is_idle_until_unsealed() {
+    let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
+    harness.write(0..4_096);
+    [R1, R2, R3].iter().for_each(|id| harness.complete_all(*id, &Ok(())));
+    harness.seal().unwrap();
+    harness.now += 60_000;
+    let lost = |replica| MirrorEvent::Disconnected { replica, reason: "the other mirror has its session".into() };
+    for event in [
+        MirrorEvent::Tick,
+        lost(R1),
+        MirrorEvent::Rebooted { replica: R1 },
+        MirrorEvent::Credit(1),
+        MirrorEvent::Finish,
+    ] {
+        harness.send(event);
+    }
+    harness.commit_set(2, &[R1, R2]);
+    assert!(harness.pending.is_empty(), "{:?}", harness.pending);
+    assert_eq!(harness.effects, [MirrorEffect::Disconnect { replica: R3 }], "the other mirror had it taken out");
+
+    let write = harness.write(4_096..8_192);
+    assert!(harness.pending.is_empty());
+    harness.send(MirrorEvent::Unseal);
+    harness.complete_all(R1, &Ok(()));
+    harness.complete_all(R2, &Ok(()));
+    assert_eq!(harness.replies[&write], Ok(()));
+}
+
+/// A proposal from a stale generation is never committed.
+#[test]
+fn unseal_without_seal_proposes_again() {
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
+    harness.send(MirrorEvent::StartResync { replica: R2, missing: ChunkSet::default() });
+    for _ in 0..4 {
+        harness.complete_all(R1, &Ok(()));
+        harness.complete_all(R2, &Ok(()));
+    }
+    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
+    let write = harness.write(0..4_096);
+    assert_eq!(harness.seal(), Err("requests are outstanding"));
+    harness.send(MirrorEvent::Unseal);
+    assert!(harness.replies[&write].is_err(), "nobody knows whether it arrived");
+    harness.pending.clear();
+    assert!(matches!(
+        harness.effects[1..],
+        [MirrorEffect::Disconnect { .. }, MirrorEffect::Leave { replica: R2, version: 1, .. }]
+    ));
+    harness.commit_set(2, &[R1]);
+    let next = harness.write(0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    assert_eq!(harness.replies[&next], Ok(()));
+}
+
+#[test]
+fn replica_unreachable_after_unseal_is_evicted() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.seal().unwrap();
+    harness.send(MirrorEvent::Unseal);
+    harness.send(MirrorEvent::Disconnected { replica: R2, reason: "its host has rebooted".into() });
+    harness.complete_all(R1, &Ok(()));
+    assert!(
+        harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == R2))
+    );
+}
+
+#[test]
+fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
+    for flushed in [true, false] {
+        let mut harness = MirrorHarness::new(&[R1], &[]);
+        harness.request(RequestKind::Modify { change: WriteKind::Write, durable: false }, 0..4_096);
+        harness.complete_all(R1, &Ok(()));
+        if flushed {
+            harness.request(RequestKind::Flush, 0..0);
+            harness.complete_all(R1, &Ok(()));
+        }
+        harness.seal().unwrap();
+        harness.send(MirrorEvent::Unseal);
+        harness.send(MirrorEvent::Disconnected { replica: R1, reason: "its host has rebooted".into() });
+        harness.send(MirrorEvent::Rebooted { replica: R1 });
+        assert_eq!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Stopped { .. })), !flushed);
+    }
+}
+
+/// The guest has read data from before this mirror began.
+#[test]
+fn inherited_unflushed_writes_can_be_lost() {
+    let mut harness = MirrorHarness::with_active(&[R1], &ExtentSet::covering(&(0..1)));
+    harness.request(RequestKind::Read, 0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    harness.send(MirrorEvent::Rebooted { replica: R1 });
+    assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
+}
+
+#[test]
+fn clean_shutdown_leaves_nothing_to_resync() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.write(0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    harness.send(MirrorEvent::Finish);
+    assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush), "a write is in flight");
+    harness.complete_all(R2, &Ok(()));
+    harness.complete_all(R1, &Ok(()));
+    assert_eq!(harness.is_finished(), None, "the other replica has not settled yet");
+    harness.complete_all(R2, &Ok(()));
+    assert_eq!((harness.is_finished(), harness.mirror.status().hot), (Some(true), 0));
+}
+
+#[test]
+fn finish_times_out_when_flushes_fail() {
+    let mut harness = MirrorHarness::new(&[R1], &[]);
+    harness.write(0..4_096);
+    harness.complete_all(R1, &Ok(()));
+    harness.send(MirrorEvent::Finish);
+    for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
+        assert_eq!(harness.is_finished(), None);
+        // At most one failed flush per tick.
+        harness.complete_all(R1, &io_failure());
+        harness.now += 1_000;
+        harness.send(MirrorEvent::Tick);
+    }
+    assert_eq!(harness.is_finished(), Some(false));
+}

@@ -1,0 +1,181 @@
+//! Checks whether, and how soon, frames from a new bridge port would leave the host.
+//!
+//! Operators configure the bridges: one may have lost its uplink, filter VLANs, or block new ports for spanning tree. A
+//! guest migrated there would lose its network without any error. So both hosts of a migration are checked, and any
+//! loss is reported beforehand.
+
+use std::io;
+
+use crate::{
+    bridge::BRIDGE,
+    netlink::{self, BridgeSettings, LinkInfo, PortVlans},
+    tap,
+    vlans::{VlanConfig, format_ranges},
+};
+
+/// The reason why frames of a guest do not leave its host.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UplinkProblem {
+    /// The bridge has guests only.
+    #[error("its bridge {bridge} has no uplink")]
+    NoPort {
+        /// The bridge.
+        bridge: String,
+    },
+    /// No port has a link.
+    #[error("no uplink of its bridge {bridge} is connected ({ports})")]
+    NoLink {
+        /// The bridge.
+        bridge: String,
+        /// Those ports.
+        ports: String,
+    },
+    /// See [`crate::firewall_blocks`].
+    #[error(
+        "its firewall drops traffic on bridge {bridge} (br_netfilter and the FORWARD chain, as with Docker); allow it with \
+         `iptables -I FORWARD -i {bridge} -o {bridge} -j ACCEPT`, or the same in nftables"
+    )]
+    Firewall {
+        /// The bridge.
+        bridge: String,
+    },
+    /// New ports are in no VLAN.
+    #[error("its bridge {bridge} filters VLANs, and new ports are in none (`vlan_default_pvid 0`)")]
+    NoVlan {
+        /// The bridge.
+        bridge: String,
+    },
+    /// No uplink carries the NIC's VLAN, or the default VLAN of new ports.
+    #[error("its bridge {bridge} would put the NIC into VLAN {vlan}, which no uplink carries ({ports})")]
+    Vlan {
+        /// The bridge.
+        bridge: String,
+        /// The VLAN.
+        vlan: u16,
+        /// Those ports.
+        ports: String,
+    },
+}
+
+/// Why a bridge cannot carry a NIC's VLANs.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VlanProblem {
+    /// It would pass all frames to all ports.
+    #[error("its bridge {bridge} does not filter VLANs")]
+    NoFiltering {
+        /// The bridge.
+        bridge: String,
+    },
+    /// No uplink carries some of them.
+    #[error("no uplink of its bridge {bridge} ({ports}) carries VLAN {vlans}")]
+    Uplink {
+        /// The bridge.
+        bridge: String,
+        /// Those VLANs.
+        vlans: String,
+        /// Those ports.
+        ports: String,
+    },
+}
+
+/// The connectivity that a new bridge port would have.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UplinkStatus {
+    /// The reason why its frames do not leave the host, if so.
+    pub problem: Option<UplinkProblem>,
+    /// Time for which the bridge passes no frames of it, in milliseconds.
+    pub forward_delay_ms: u64,
+}
+
+/// The connectivity of a new port of `bridge` in these VLANs; empty if there is no such bridge.
+///
+/// # Errors
+/// If the kernel does not answer.
+pub fn check_uplink(bridge: &str, vlans: &VlanConfig) -> io::Result<UplinkStatus> {
+    let Some((settings, uplinks)) = bridge_uplinks(bridge)? else { return Ok(UplinkStatus::default()) };
+    let forward_delay_ms = if settings.stp { 2 * settings.forward_delay_ms } else { 0 };
+    let members = if settings.vlan.is_some() { netlink::vlans()? } else { Vec::new() };
+    Ok(UplinkStatus { problem: problem(bridge, settings, vlans, &uplinks, &members), forward_delay_ms })
+}
+
+/// Why `bridge`, as configured, cannot carry these VLANs. `None` if it can, or does not exist. A bridge without any
+/// uplink is for guests only, and needs none.
+///
+/// # Errors
+/// If the kernel does not answer.
+pub fn check_vlans(bridge: &str, vlans: &VlanConfig) -> io::Result<Option<VlanProblem>> {
+    if vlans.is_empty() {
+        return Ok(None);
+    }
+    let Some((settings, uplinks)) = bridge_uplinks(bridge)? else { return Ok(None) };
+    let bridge = bridge.to_owned();
+    if settings.vlan.is_none() {
+        return Ok(Some(VlanProblem::NoFiltering { bridge }));
+    }
+    let members = netlink::vlans()?;
+    let vlans = format_ranges(vlans.ids().filter(|vlan| !any_carries(&uplinks, &members, *vlan)));
+    Ok((!uplinks.is_empty() && !vlans.is_empty()).then(|| VlanProblem::Uplink {
+        bridge,
+        vlans,
+        ports: names(&uplinks),
+    }))
+}
+
+/// A bridge's settings and uplinks.
+fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<LinkInfo>)>> {
+    let mut links = netlink::links()?;
+    let itself = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE));
+    let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
+    links.retain(|link| link.master == Some(index) && !tap::is_guest_tap(link));
+    Ok(Some((settings, links)))
+}
+
+fn names(ports: &[LinkInfo]) -> String {
+    ports.iter().map(|port| port.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// True if one of the ports is in the VLAN.
+fn any_carries(ports: &[LinkInfo], members: &[(u32, PortVlans)], vlan: u16) -> bool {
+    ports.iter().any(|port| members.iter().any(|(of, vlans)| *of == port.index && vlans.contains(vlan)))
+}
+
+/// Why a new port of `bridge` would be cut off. `members` has the VLANs of all ports.
+fn problem(
+    bridge: &str,
+    settings: BridgeSettings,
+    own: &VlanConfig,
+    uplinks: &[LinkInfo],
+    members: &[(u32, PortVlans)],
+) -> Option<UplinkProblem> {
+    let bridge = bridge.to_owned();
+    if uplinks.is_empty() {
+        return Some(UplinkProblem::NoPort { bridge });
+    }
+    let linked: Vec<LinkInfo> = uplinks.iter().filter(|port| port.up && port.carrier).cloned().collect();
+    if linked.is_empty() {
+        return Some(UplinkProblem::NoLink { bridge, ports: names(uplinks) });
+    }
+    let default = Some(settings.vlan?).filter(|_| own.is_empty());
+    if default == Some(0) {
+        return Some(UplinkProblem::NoVlan { bridge });
+    }
+    let vlan = default.into_iter().chain(own.ids()).find(|vlan| !any_carries(&linked, members, *vlan))?;
+    Some(UplinkProblem::Vlan { bridge, vlan, ports: names(&linked) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filtering_bridge_must_carry_default_vlan() {
+        let port = LinkInfo { index: 7, name: "eth1".into(), up: true, carrier: true, ..LinkInfo::default() };
+        let filters = |vlan| BridgeSettings { vlan, ..BridgeSettings::default() };
+        let members = [(7, PortVlans(vec![10..=10, 20..=30])), (8, PortVlans(vec![1..=1]))];
+        let why = |vlan| problem("br0", filters(vlan), &VlanConfig::default(), std::slice::from_ref(&port), &members);
+
+        assert_eq!([why(None), why(Some(10)), why(Some(25))], [None, None, None]);
+        assert_eq!(why(Some(0)), Some(UplinkProblem::NoVlan { bridge: "br0".into() }));
+        assert_eq!(why(Some(1)), Some(UplinkProblem::Vlan { bridge: "br0".into(), vlan: 1, ports: "eth1".into() }));
+    }
+}

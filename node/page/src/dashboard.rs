@@ -1,0 +1,70 @@
+//! The dashboard and the events page.
+
+use std::cmp::Reverse;
+
+use maud::{Markup, html};
+use pollux_api::UserRole;
+
+use crate::{
+    actions,
+    charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
+    health, host,
+    overview::{ClusterOverview, RenderContext},
+    tables,
+    widgets::{problems, section, vm_link},
+};
+
+/// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
+const BUSIEST: usize = 3;
+const BUSIEST_FROM: usize = 6;
+
+pub(crate) fn home(ctx: RenderContext<'_>) -> Markup {
+    let (tone, sentence) = health::summary(&ctx);
+    let none = match (ctx.pools.is_empty(), ctx.user.role) {
+        (true, UserRole::Admin) => {
+            "No VMs yet. Their disks need a pool first: a directory or a device on a host. Create one for each host with Add pool, above."
+        }
+        (true, _) => {
+            "No VMs yet. Their disks need a pool first, which an admin adds: `pollux pool add HOST:main DIRECTORY`"
+        }
+        (false, UserRole::Viewer) => "No VMs yet.",
+        (false, _) => "No VMs yet. Use New VM to create one from an installer ISO or a disk image.",
+    };
+    let new_vm = html! { @if !ctx.pools.is_empty() { (actions::new_vm::new_vm(&ctx).primary().button(ctx)) } };
+    let without_pool: Vec<_> =
+        ctx.schedulable_hosts().filter(|node| !ctx.pools.iter().any(|pool| pool.node == node.name)).collect();
+    let add_pool =
+        html! { @if !without_pool.is_empty() { (actions::host::add_pool(&without_pool).primary().button(ctx)) } };
+    html! {
+        .verdict.(tone.class()) { h1 { (sentence) } (problems(&ctx.cluster.problems)) }
+        (health::key_figures(&ctx))
+        (search("Search hosts, VMs and events"))
+        (tables::active_operations(ctx, |_| true))
+        (section("hosts", "Hosts", &add_pool, &host::table(&ctx)))
+        (section("vms", "Virtual machines", &new_vm, &tables::vms(&ctx, ctx.vms.iter(), none)))
+        (busiest(&ctx))
+        (tables::last_events(&ctx, |_| true))
+    }
+}
+
+pub(crate) fn events(ctx: RenderContext<'_>) -> Markup {
+    html! {
+        h1 { "Events" }
+        (search("Search events"))
+        (section("events", "Newest first", &html! { code { "pollux events" } }, &tables::events(&ctx, usize::MAX, |_| true)))
+    }
+}
+
+fn search(label: &str) -> Markup {
+    html! { search #search data-keep { input type="search" aria-label=(label) placeholder=(label); span role="status" {} } }
+}
+
+fn busiest(overview: &ClusterOverview) -> Markup {
+    let list = |metric: &UsageMetric| {
+        let mut vms: Vec<_> = overview.usage.vms.iter().filter(|(_, usage)| (metric.value)(usage) > 0).collect();
+        vms.sort_by_key(|(_, usage)| Reverse((metric.value)(usage)));
+        html! { div { h3 { (metric.title) } ol { @for (name, usage) in vms.iter().take(BUSIEST) { li { (vm_link(name)) " " (metric.display(usage)) } } } } }
+    };
+    let lists = html! { .busiest { @for metric in &[CPU, MEMORY, DISKS, NETWORK] { (list(metric)) } } };
+    html! { @if overview.usage.vms.len() >= BUSIEST_FROM { (section("busiest", "Busiest VMs", &html! {}, &lists)) } }
+}

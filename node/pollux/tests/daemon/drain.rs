@@ -1,0 +1,71 @@
+//! Draining hosts: which VMs can leave, and where VMs may go.
+
+use serde_json::Value;
+
+use crate::harness::{TestCluster, wait_for};
+
+/// A node's current or last drain operation.
+fn drain_operation(cluster: &TestCluster, node: &str) -> Value {
+    let all: Vec<Value> = cluster.run("op list -o json").success().json();
+    let is_match = |operation: &&Value| operation["kind"] == "drain" && operation["vm"] == node;
+    all.iter().find(is_match).unwrap_or_else(|| panic!("no drain of {node}: {all:?}")).clone()
+}
+
+#[test]
+fn drain_names_unmovable_vm_before_starting() {
+    let cluster = TestCluster::new(3);
+    // Only n1 has a pool.
+    cluster.pool("n1", "only");
+    cluster.run("volume create data --size 4M --pool n1:only").success();
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --volume data --wait").success();
+    cluster.run("vm create mail --kernel /boot/vmlinuz --node n1 --wait").success();
+
+    let refused = cluster.run("node drain n1").failed(4, &["VM web", "--without web"]);
+    assert!(!refused.err.contains("--without mail"), "{refused:?}");
+    cluster.run("node drain n1 --without web").success();
+    assert_eq!(cluster.json("vm show web")["node"], "n1");
+    assert_eq!(drain_operation(&cluster, "n1")["result"], "succeeded");
+    let to = cluster.json("vm show mail")["node"].as_str().unwrap().to_owned();
+    assert_ne!(to, "n1");
+
+    // Cancelled in the middle, it leaves everything where it is, and the node takes VMs again.
+    cluster.run("node undrain n1").success();
+    cluster.set_fakes(|rules| rules.stall_copy = true);
+    cluster.run(&format!("node drain {to} --detach")).success();
+    wait_for("the migration to start", || {
+        let mail = cluster.json("vm show mail");
+        if mail["phase"] == "moving" { Ok(()) } else { Err(mail.to_string()) }
+    });
+    let drain = drain_operation(&cluster, &to);
+    cluster.run(&format!("op cancel {}", drain["id"].as_str().unwrap())).success();
+    cluster.set_fakes(|rules| rules.stall_copy = false);
+    assert_eq!(cluster.json(&format!("node show {to}"))["drain"], Value::Null);
+    wait_for("the started migration to end", || {
+        let mail = cluster.json("vm show mail");
+        let settled = mail["operation"] == Value::Null && mail["runtime"] == "running";
+        if settled { Ok(()) } else { Err(mail.to_string()) }
+    });
+    let boots = cluster.fake_state().boots;
+    assert_eq!((boots["web"], boots["mail"]), (1, 1));
+}
+
+#[test]
+fn placement_follows_affinity_rules_and_drains() {
+    let cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
+    cluster.run("node set n3 --label quiet").success();
+    cluster.run("vm create mail --kernel /boot/vmlinuz --node n1 --no-start").success();
+
+    cluster.run("vm place mail --apart-from web --label quiet").success();
+    let why = cluster.json("vm why mail");
+    let places = why["nodes"].as_array().unwrap().iter();
+    let fit: Vec<&Value> = places.filter(|place| place["fits"] == true).map(|place| &place["node"]).collect();
+    assert_eq!(fit, ["n3"], "{why}");
+
+    // A drained node gets no VMs, even if it handles the request.
+    cluster.run("node drain n2").success();
+    let create = ["vm", "create", "calm", "--kernel", "/boot/vmlinuz", "--no-start", "-o", "json"];
+    let created: Value = cluster.on("n2", &create).success().json();
+    assert_ne!(created["home"], "n2", "{created}");
+    cluster.run("vm place mail --apart-from mail").failed(2, &["mail"]);
+}

@@ -1,0 +1,379 @@
+//! The test harness: a cluster whose daemons run in this process, each on its own runtime.
+
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use pollux_daemon::{self as daemon, RunConfig, RunError, ScrubSettings, ShutdownSignal};
+use pollux_http::client::Client;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+use tokio_util::sync::CancellationToken;
+
+use crate::fake_hosts::{FakeHostState, FakeHosts};
+
+/// Timeout for every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The port of the first nodes, each on its own address. They also serve metrics there, over TCP.
+const PORT: u16 = 7700;
+
+/// Daemons `n1`, `n2` and so on, stopped on drop.
+pub(crate) struct TestCluster {
+    dir: TempDir,
+    hosts: FakeHosts,
+    nodes: Vec<TestNode>,
+    runtime: Runtime,
+}
+
+struct TestNode {
+    name: String,
+    shutdown: ShutdownSignal,
+    killed: CancellationToken,
+    daemon: Option<JoinHandle<Result<(), RunError>>>,
+}
+
+impl TestCluster {
+    /// Starts a healthy cluster of `count` nodes.
+    pub(crate) fn new(count: u8) -> Self {
+        let mut cluster = Self::bootstrap("n1");
+        for number in 2..=count {
+            cluster.admit(&format!("n{number}"), &[]);
+        }
+        cluster.wait_healthy();
+        cluster
+    }
+
+    /// Starts a single-node cluster. The name is a letter followed by the node's number.
+    pub(crate) fn bootstrap(name: &str) -> Self {
+        // Shown if a test fails.
+        let _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init();
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let mut cluster =
+            Self { dir: tempfile::tempdir().unwrap(), hosts: FakeHosts::new(), nodes: Vec::new(), runtime };
+        let (listen, dir) = (address_of(name).to_string(), cluster.state_dir(name).display().to_string());
+        cluster.on(name, &["cluster", "init", "--name", name, "--listen", &listen, "--dir", &dir]).success();
+        cluster.start(name);
+        cluster
+    }
+
+    /// Waits until every node reports a healthy cluster.
+    pub(crate) fn wait_healthy(&self) {
+        self.nodes.iter().for_each(|node| self.wait_healthy_on(&node.name));
+    }
+
+    /// Waits until this node reports a healthy cluster.
+    pub(crate) fn wait_healthy_on(&self, name: &str) {
+        wait_for("a healthy cluster", || {
+            let view = self.on(name, &["-o", "json", "cluster", "status"]);
+            if view.out.contains("\"healthy\": true") { Ok(()) } else { Err(format!("{view:?}")) }
+        });
+    }
+
+    /// One node, and a VM that runs there.
+    pub(crate) fn with_web() -> Self {
+        let cluster = Self::new(1);
+        cluster.run("vm create web --kernel /boot/vmlinuz --wait").success();
+        cluster
+    }
+
+    /// Joins and starts another node, with these token flags. The name is a letter followed by its number.
+    pub(crate) fn admit(&mut self, name: &str, flags: &[&str]) -> CliOutput {
+        let joined = self.join(name, flags);
+        self.start(name);
+        joined
+    }
+
+    /// The same without starting it.
+    pub(crate) fn join(&self, name: &str, flags: &[&str]) -> CliOutput {
+        let token = self.pollux(&[&["cluster", "token", "--node", name][..], flags].concat()).success().out;
+        let (listen, dir) = (address_of(name).to_string(), self.state_dir(name).display().to_string());
+        self.pollux(&["node", "join", "--token", token.trim(), "--listen", &listen, "--dir", &dir]).success()
+    }
+
+    /// Starts the daemon of a node, which may have run before.
+    pub(crate) fn start(&mut self, name: &str) {
+        let port = daemon::HttpsSettings { listen: https_address(name), certificate: None };
+        let config = RunConfig {
+            metrics: Some(address_of(name)),
+            port: Some(port),
+            ..config(self.state_dir(name), self.socket(name))
+        };
+        let (shutdown, killed, host) = (ShutdownSignal::default(), CancellationToken::new(), self.hosts.host(name));
+        let (on_shutdown, until_killed) = (shutdown.clone(), killed.clone());
+        let daemon = thread::spawn(move || {
+            let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+            let running = Box::pin(daemon::run_with(config, on_shutdown, move |_| Ok(host)));
+            let ended = runtime.block_on(until_killed.run_until_cancelled(running));
+            runtime.shutdown_timeout(TIMEOUT);
+            let ended = ended.unwrap_or(Ok(()));
+            if let Err(error) = &ended {
+                tracing::error!(%error, "the daemon has failed");
+            }
+            ended
+        });
+        let client = self.client(name);
+        wait_for("the daemon to answer", || {
+            assert!(!daemon.is_finished(), "{name} does not start");
+            self.runtime.block_on(client.metrics()).map_err(|error| error.to_string())
+        });
+        self.nodes.retain(|node| node.name != name);
+        self.nodes.push(TestNode { name: name.to_owned(), shutdown, killed, daemon: Some(daemon) });
+    }
+
+    /// Asks a daemon to exit and keep its guests for the next one. [`Self::stop`] waits for that.
+    pub(crate) fn stop_keeping_guests(&self, name: &str) {
+        let node = self.nodes.iter().find(|node| node.name == name).unwrap();
+        node.shutdown.restarting.cancel();
+        node.shutdown.requested.cancel();
+    }
+
+    /// Stops a node's daemon gracefully.
+    pub(crate) fn stop(&mut self, name: &str) {
+        let node = self.nodes.iter_mut().find(|node| node.name == name).unwrap();
+        node.shutdown.requested.cancel();
+        node.daemon.take().unwrap().join().unwrap().unwrap();
+    }
+
+    /// Simulates a power loss. The node cannot be restarted, because this process keeps its port; use
+    /// [`crate::process::DaemonProcess`] for that.
+    pub(crate) fn kill(&mut self, name: &str) {
+        let node = self.nodes.iter_mut().find(|node| node.name == name).unwrap();
+        node.killed.cancel();
+        node.daemon.take().unwrap().join().unwrap().unwrap();
+    }
+
+    pub(crate) fn set_fakes(&self, change: impl FnOnce(&mut FakeHostState)) {
+        self.hosts.change(change);
+    }
+
+    /// The fake hosts' configured behaviour and recorded calls.
+    pub(crate) fn fake_state(&self) -> FakeHostState {
+        self.hosts.state()
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// The state directory of a node.
+    pub(crate) fn state_dir(&self, node: &str) -> PathBuf {
+        self.dir.path().join(node)
+    }
+
+    pub(crate) fn socket(&self, node: &str) -> PathBuf {
+        self.dir.path().join(format!("{node}.sock"))
+    }
+
+    pub(crate) fn client(&self, node: &str) -> Client {
+        Client::new(self.socket(node))
+    }
+
+    /// Runs a client request to completion.
+    pub(crate) fn block_on<T>(&self, response: impl Future<Output = T>) -> T {
+        self.runtime.block_on(response)
+    }
+
+    /// Gives a node another pool, and returns its directory.
+    pub(crate) fn pool(&self, node: &str, name: &str) -> PathBuf {
+        let dir = self.dir.path().join(format!("{node}-{name}"));
+        std::fs::create_dir(&dir).unwrap();
+        // A node's API is up slightly before its storage.
+        wait_for("a pool", || {
+            let added = self.pollux(&["pool", "add", &format!("{node}:{name}"), dir.to_str().unwrap()]);
+            if added.code == 5 { Err(added.err) } else { Ok(added.success()) }
+        });
+        dir
+    }
+
+    /// Waits until the cluster considers a node down.
+    pub(crate) fn wait_down(&self, name: &str) {
+        wait_for("the node to be down", || {
+            let nodes: Vec<Value> = self.run("node list -o json").success().json();
+            let health = nodes.iter().find(|node| node["name"] == name).map(|node| &node["health"]);
+            if health.is_some_and(|health| health == "down") { Ok(()) } else { Err(format!("{health:?}")) }
+        });
+    }
+
+    /// Runs `pollux` against the first node.
+    pub(crate) fn run(&self, words: &str) -> CliOutput {
+        self.pollux(&words.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// Its JSON output.
+    pub(crate) fn json(&self, words: &str) -> Value {
+        self.run(&format!("{words} -o json")).success().json()
+    }
+
+    pub(crate) fn pollux(&self, words: &[&str]) -> CliOutput {
+        self.on("n1", words)
+    }
+
+    pub(crate) fn on(&self, node: &str, words: &[&str]) -> CliOutput {
+        CliOutput::capture(command(&self.socket(node), words))
+    }
+
+    /// Runs `pollux` in the background.
+    pub(crate) fn spawn(&self, words: &str) -> JoinHandle<CliOutput> {
+        self.spawn_on("n1", words)
+    }
+
+    /// The same, against this node.
+    pub(crate) fn spawn_on(&self, node: &str, words: &str) -> JoinHandle<CliOutput> {
+        let command = command(&self.socket(node), &words.split_whitespace().collect::<Vec<_>>());
+        thread::spawn(move || CliOutput::capture(command))
+    }
+
+    /// Sends a raw HTTP request to the first node, and returns the full response.
+    pub(crate) fn raw(&self, head: &str, body: &str) -> String {
+        exchange(UnixStream::connect(self.socket("n1")).unwrap(), head, body)
+    }
+
+    /// The same, to its metrics port.
+    pub(crate) fn scrape(&self, head: &str) -> String {
+        exchange(TcpStream::connect(address(1)).unwrap(), head, "")
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        self.nodes.iter().for_each(|node| node.shutdown.requested.cancel());
+        for node in &mut self.nodes {
+            let ended = node.daemon.take().map(JoinHandle::join);
+            if !thread::panicking() {
+                assert!(matches!(ended, None | Some(Ok(Ok(())))), "{}: {ended:?}", node.name);
+            }
+        }
+    }
+}
+
+/// Settings of a daemon with fake guests.
+pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> RunConfig {
+    RunConfig {
+        ioeventfd: None,
+        dir,
+        socket,
+        qemu: PathBuf::new(),
+        firmware: PathBuf::new(),
+        bulk_bandwidth: None,
+        metrics: None,
+        port: None,
+        users: Default::default(),
+        cgroup: None,
+        scrub: ScrubSettings { bytes_per_s: 8_000_000, interval: Duration::ZERO },
+        stop_guests: Duration::ZERO,
+        keep_guests: Duration::ZERO,
+        reset_by: None,
+    }
+}
+
+fn exchange(mut stream: impl Read + Write, head: &str, body: &str) -> String {
+    let length = body.len();
+    write!(stream, "{head} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
+        .unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// An address of this machine that belongs to this process alone: tests run at the same time.
+pub(crate) fn address(node: u8) -> SocketAddr {
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    // Process ids have 22 bits, which leaves two for the node. Ports tell apart those for which that is not enough.
+    SocketAddr::from(([127, (high << 2) | (node % 4), middle, low], PORT + u16::from(node / 4)))
+}
+
+fn address_of(name: &str) -> SocketAddr {
+    address(name[1..].parse().unwrap())
+}
+
+/// The address of a node's HTTPS API.
+pub(crate) fn https_address(name: &str) -> SocketAddr {
+    let address = address_of(name);
+    SocketAddr::new(address.ip(), address.port() + 100)
+}
+
+/// A `pollux` command for the daemon on `socket`.
+pub(crate) fn command(socket: &Path, words: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_pollux"));
+    command.env_clear().env("POLLUX_SOCKET", socket).args(words).stdin(Stdio::null());
+    command
+}
+
+/// The program's output and exit code.
+#[derive(Debug)]
+pub(crate) struct CliOutput {
+    words: String,
+    pub(crate) code: i32,
+    pub(crate) out: String,
+    pub(crate) err: String,
+}
+
+impl CliOutput {
+    pub(crate) fn capture(mut command: Command) -> Self {
+        let output = command.output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        Self {
+            words: format!("{command:?}"),
+            code: output.status.code().unwrap(),
+            out: text(output.stdout),
+            err: text(output.stderr),
+        }
+    }
+
+    /// Asserts success.
+    #[track_caller]
+    pub(crate) fn success(self) -> Self {
+        assert_eq!(self.code, 0, "{}: {self:?}", self.words);
+        self
+    }
+
+    /// Asserts this exit code, and that standard error contains all these texts.
+    #[track_caller]
+    pub(crate) fn failed(self, code: i32, told: &[&str]) -> Self {
+        assert_eq!(self.code, code, "{}: {self:?}", self.words);
+        // Lines are broken to fit the terminal.
+        let text = self.err.split_whitespace().collect::<Vec<_>>().join(" ");
+        told.iter().for_each(|part| assert!(text.contains(part), "{part:?} is missing: {self:?}"));
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn json<T: DeserializeOwned>(&self) -> T {
+        serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+}
+
+/// The code and subjects of an error in JSON, such as `vm_not_found vms=web`.
+#[track_caller]
+pub(crate) fn reason(json: &str) -> String {
+    let error: Value = serde_json::from_str(json).unwrap_or_else(|error| panic!("{error}: {json}"));
+    let mut words = vec![error["code"].as_str().unwrap().to_owned()];
+    for kind in ["nodes", "vms", "volumes", "pools"] {
+        let names = error["subjects"][kind].as_array().unwrap();
+        words.extend(names.iter().map(|name| format!("{kind}={}", name.as_str().unwrap())));
+    }
+    words.join(" ")
+}
+
+/// Polls until `poll` succeeds, and returns its value.
+#[track_caller]
+pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let end = Instant::now() + TIMEOUT;
+    loop {
+        match poll() {
+            Ok(found) => return found,
+            Err(instead) if Instant::now() > end => panic!("timed out waiting for {what}; last seen: {instead}"),
+            Err(_) => thread::sleep(POLL_INTERVAL),
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! VM creation: up-front validation, and creations that take a while.
+
+use std::{fs, time::Duration};
+
+use pollux_api::{ImportVm, Obstacle, Runtime};
+use serde_json::{Value, json};
+
+use crate::harness::{TestCluster, wait_for};
+
+/// A public SSH key.
+const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAswVXqfxOkOM1h9osfsETZbgKXK7xQ5XoOozfIXPGGG me@desk";
+
+/// Writes a raw disk of so many MiB, without holes, and returns its path.
+fn image(cluster: &TestCluster, mib: usize) -> String {
+    let path = cluster.dir().canonicalize().unwrap().join("image");
+    fs::write(&path, vec![0x5a; mib << 20]).unwrap();
+    path.display().to_string()
+}
+
+fn from_image(name: &str, image: &str) -> ImportVm {
+    serde_json::from_value(json!({ "vm": { "name": name }, "image": { "path": image, "format": "raw" } })).unwrap()
+}
+
+#[test]
+fn new_vm_waits_for_missing_prerequisites() {
+    let cluster = TestCluster::new(2);
+    let (bridge, file) = ("it has no bridge br9", "/boot/none cannot be read there: No such file");
+    cluster.set_fakes(|rules| {
+        let lacks = vec![Obstacle::new("network", bridge), Obstacle::new("files", file)];
+        rules.blockers.insert("n2".into(), lacks);
+        rules.start_errors.insert("n2".into(), bridge.into());
+    });
+
+    let request = json!({ "name": "web", "kernel": "/boot/none", "nics": [{ "bridge": "br9" }], "node": "n2" });
+    let response = cluster.raw("POST /v1/vms", &request.to_string());
+    assert!(
+        response.starts_with("HTTP/1.1 201") && response.contains("waits_for") && response.contains(bridge),
+        "{response}"
+    );
+    let create = |name: &str, more: &str| {
+        cluster.run(&format!("vm create {name} --kernel /boot/none --nic br9 --node n2 {more}"))
+    };
+    let created = create("db", "").success();
+    assert!(created.err.contains(bridge) && created.err.contains(file), "{created:?}");
+    create("mail", "--wait").failed(7, &["mail", bridge]);
+    let idle = create("idle", "--no-start").success();
+    assert!(idle.err.contains(bridge) && idle.err.contains(file), "{idle:?}");
+
+    // Once the causes are fixed, they start automatically.
+    cluster.set_fakes(|rules| {
+        rules.blockers.clear();
+        rules.start_errors.clear();
+    });
+    for name in ["web", "db", "mail"] {
+        wait_for("a VM to start by itself", || {
+            let vm = cluster.json(&format!("vm show {name}"));
+            if vm["runtime"] == "running" { Ok(()) } else { Err(vm.to_string()) }
+        });
+    }
+    assert_eq!(cluster.json("vm show idle")["phase"], "stopped");
+}
+
+#[test]
+fn a_vm_that_could_never_start_on_its_node_is_refused() {
+    let cluster = TestCluster::new(1);
+    cluster.set_fakes(|rules| {
+        rules.blockers.insert("n1".into(), vec![Obstacle::new("memory", "it has 5 MiB of memory to spare")]);
+    });
+    cluster.run("vm create web --kernel /boot/vmlinuz").failed(4, &["web", "5 MiB", "nothing was changed"]);
+    assert_eq!(cluster.json("vm list"), json!([]));
+}
+
+#[test]
+fn image_import_finishes_without_a_client() {
+    let cluster = TestCluster::new(1);
+    cluster.pool("n1", "fast");
+    let client = cluster.client("n1");
+    let transfer = cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 4)))).unwrap();
+    assert_eq!((transfer.volume.as_str(), transfer.vm.as_deref()), ("web", Some("web")));
+
+    // Nobody follows it.
+    let vm = wait_for("the VM to run", || {
+        let vm = cluster.block_on(client.vm("web")).map_err(|error| error.to_string())?;
+        if vm.runtime == Runtime::Running { Ok(vm) } else { Err(format!("{vm:?}")) }
+    });
+    assert_eq!(vm.disks.iter().map(|disk| disk.volume.as_str()).collect::<Vec<_>>(), ["web"]);
+}
+
+#[test]
+fn image_import_is_validated_before_copying() {
+    let cluster = TestCluster::with_web();
+    cluster.pool("n1", "fast");
+    cluster.run("volume create data --size 1M --pool n1:fast").success();
+    cluster.set_fakes(|rules| {
+        rules.blockers.insert("n1".into(), vec![Obstacle::new("network", "it has no bridge br9")]);
+    });
+    let (image, long) = (image(&cluster, 1), "a".repeat(36));
+    for (name, more, code, expected) in [
+        ("web", "", 4, "VM web already exists"),
+        ("data", "", 4, "pollux volume delete data"),
+        (long.as_str(), "", 2, "at most 35 letters"),
+        ("db", "--pool n1:fsat", 3, "did you mean n1:fast"),
+        ("db", "--node n9", 3, "n9"),
+        ("db", "--nic br9", 4, "it has no bridge br9"),
+        ("db", "--protect restart", 2, "needs 3"),
+    ] {
+        cluster.run(&format!("vm create {name} --image {image} --format raw {more}")).failed(code, &[expected]);
+    }
+    let volumes: Vec<Value> = cluster.run("volume list -o json").success().json();
+    assert!(matches!(&volumes[..], [data] if data["name"] == "data"), "{volumes:?}");
+}
+
+#[test]
+fn failed_creation_leaves_no_volumes() {
+    let cluster = TestCluster::new(1);
+    cluster.pool("n1", "fast");
+    let client = cluster.client("n1");
+    let transfer = cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 16)))).unwrap();
+    // Another user takes the name while the image is copied.
+    cluster.run("vm create web --kernel /boot/vmlinuz --no-start").success();
+
+    let error = wait_for("the end", || {
+        let now = cluster.block_on(client.transfer_after(&transfer.id.to_string(), None, Duration::ZERO)).unwrap().view;
+        if now.ended() { Ok(now.error) } else { Err(now.phase) }
+    });
+    assert!(error.as_ref().is_some_and(|error| error.message.contains("web")), "{error:?}");
+    assert!(cluster.block_on(client.volumes()).unwrap().is_empty());
+}
+
+#[test]
+fn daemon_restart_cleans_up_unfinished_import() {
+    let mut cluster = TestCluster::new(1);
+    cluster.pool("n1", "fast");
+    cluster.run("volume create data --size 1M --pool n1:fast").success();
+    let client = cluster.client("n1");
+    cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 64)))).unwrap();
+    wait_for("the copy to begin", || {
+        let volumes = cluster.block_on(client.volumes()).unwrap();
+        if volumes.len() == 2 { Ok(()) } else { Err(format!("{volumes:?}")) }
+    });
+
+    cluster.stop("n1");
+    cluster.start("n1");
+    wait_for("only the user's own volume to be left", || {
+        let volumes = cluster.block_on(client.volumes()).map_err(|error| error.to_string())?;
+        let names: Vec<String> = volumes.into_iter().map(|volume| volume.name).collect();
+        if names == ["data"] { Ok(()) } else { Err(format!("{names:?}")) }
+    });
+    assert!(cluster.block_on(client.vms()).unwrap().is_empty());
+}
+
+#[test]
+fn deleted_vm_can_be_recreated() {
+    let cluster = TestCluster::new(1);
+    cluster.pool("n1", "fast");
+    let (image, key) = (image(&cluster, 1), cluster.dir().join("id.pub"));
+    fs::write(&key, format!("{KEY}\n")).unwrap();
+    let create = format!("vm create web --image {image} --format raw --ssh-key {} -o json --wait", key.display());
+    for seed in ["web-seed", "web-seed-2"] {
+        let vm: Value = cluster.run(&create).success().json();
+        assert_eq!((&vm["disks"][0]["volume"], &vm["disks"][1]["volume"]), (&"web".into(), &seed.into()), "{vm}");
+        cluster.run("vm stop web --force").success();
+        cluster.run("vm delete web").success();
+        cluster.run("volume delete web --yes").success();
+    }
+}

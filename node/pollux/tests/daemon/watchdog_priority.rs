@@ -1,0 +1,98 @@
+//! The watchdog for hung guests, and VM priorities when capacity is short.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::harness::{TestCluster, wait_for};
+
+#[test]
+fn hung_guest_is_restarted_with_an_event() {
+    let cluster = TestCluster::new(1);
+    cluster.run("vm create web --kernel /boot/vmlinuz --watchdog restart --wait").success();
+    cluster.set_fakes(|rules| rules.hang = true);
+
+    // It would never shut down by itself.
+    cluster.run("vm restart web").success();
+    let events = cluster.run("events").success().out;
+    assert!(events.contains("VM web hangs on n1: its watchdog has expired; it restarts"), "{events}");
+}
+
+#[test]
+fn watchdog_and_priority_are_set_and_shown() {
+    let cluster = TestCluster::with_web();
+    let show = || cluster.run("vm show web -o json").success().json::<Value>();
+    assert_eq!((&show()["watchdog"], &show()["priority"]), (&"none".into(), &"normal".into()));
+
+    let set = cluster.run("vm set web --watchdog restart --priority high").success();
+    assert!(set.out.contains("VM web gets a watchdog at its next start"), "{set:?}");
+    let web = show();
+    assert_eq!((&web["watchdog"], &web["next"]["watchdog"]), (&"none".into(), &"restart".into()), "{web}");
+    assert_eq!(web["priority"], "high", "it applies immediately");
+    assert!(cluster.run("vm why web").success().out.contains("high: placed before other VMs"));
+
+    cluster.run("vm restart web").success();
+    assert_eq!(show()["watchdog"], "restart");
+    let file = cluster.run("vm export web").success().out;
+    assert!(file.contains("watchdog = \"restart\"") && file.contains("priority = \"high\""), "{file}");
+    cluster.run("vm set web --priority urgent").failed(2, &["urgent", "high"]);
+}
+
+#[test]
+fn high_priority_vm_gets_remaining_capacity() {
+    let mut cluster = TestCluster::new(3);
+    // Enough for one VM plus the host's reserve.
+    cluster.stop("n2");
+    cluster.set_fakes(|rules| {
+        rules.memory_mib.insert("n2".into(), 1_000);
+    });
+    cluster.start("n2");
+    wait_for("n2 to report its memory", || {
+        let n2: Value = cluster.run("node show n2 -o json").success().json();
+        if n2["memory_mib"] == 1_000 { Ok(()) } else { Err(n2.to_string()) }
+    });
+    let elsewhere = "--node n3 --only-on n2 --only-on n3 --memory 300M --kernel /boot/vmlinuz";
+    cluster.run(&format!("vm create old {elsewhere} --wait")).success();
+    cluster.run(&format!("vm create new {elsewhere} --priority high --wait")).success();
+    for vm in ["old", "new"] {
+        cluster.run(&format!("vm protect {vm} restart")).success();
+    }
+
+    cluster.kill("n3");
+    let show = |vm: &str| cluster.run(&format!("vm show {vm} -o json")).success().json::<Value>();
+    wait_for("the more important VM on n2", || {
+        let vm = show("new");
+        if vm["node"] == "n2" && vm["runtime"] == "running" { Ok(()) } else { Err(vm.to_string()) }
+    });
+    assert_eq!(show("old")["node"], "n3", "no other node has capacity for it");
+}
+
+#[test]
+fn stalled_placement_delays_other_vms_only_briefly() {
+    let mut cluster = TestCluster::new(3);
+    for (vm, priority) in [("urgent", "high"), ("web", "normal")] {
+        let create = format!("vm create {vm} --kernel /boot/vmlinuz --node n3 --priority {priority} --wait");
+        cluster.run(&create).success();
+        cluster.run(&format!("vm protect {vm} restart")).success();
+    }
+    cluster.set_fakes(|rules| {
+        rules.stall_checks_for = Some("urgent".into());
+        rules.checks.clear();
+    });
+
+    cluster.kill("n3");
+    let runs_again = |vm: &str| {
+        wait_for("a VM on another node", || {
+            let shown: Value = cluster.run(&format!("vm show {vm} -o json")).success().json();
+            if shown["node"] != "n3" && shown["runtime"] == "running" { Ok(()) } else { Err(shown.to_string()) }
+        });
+    };
+    runs_again("web");
+    let asked = cluster.fake_state().checks;
+    let first = |vm: &str| asked.iter().find(|(name, _)| name == vm).unwrap().1;
+    let waited = first("web").duration_since(first("urgent"));
+    assert!(waited < Duration::from_secs(4), "an unresponsive host times out after 5 s: {waited:?}");
+
+    cluster.set_fakes(|rules| rules.stall_checks_for = None);
+    runs_again("urgent");
+}

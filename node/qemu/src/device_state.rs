@@ -1,0 +1,274 @@
+//! Saves and loads a machine's device state: everything but the guest's memory.
+//!
+//! QEMU writes it as a migration stream into a pipe. The guest's memory is shared, so the capability `x-ignore-shared`
+//! omits it, and a few hundred KiB remain.
+
+use std::{io, os::fd::OwnedFd, sync::atomic::Ordering, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
+use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::unix::pipe,
+};
+
+use crate::{
+    ProcessExit, QemuMachine, QmpError, ram_section::without_video, smi_lock::without_stale_lock, state_layout::MAGIC,
+};
+
+/// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.
+pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Pause between two queries whether QEMU has finished with a failed save.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Size of the pipe, in bytes: it holds a usual state, so that QEMU need not wait for the reader. The limit for
+/// unprivileged users.
+const PIPE_BYTES: usize = 1 << 20;
+
+/// QEMU's name for the pipe.
+const PIPE_NAME: &str = "pollux-state";
+
+/// The device state was not saved. The machine is still paused; it can be continued or saved again.
+#[derive(Debug, thiserror::Error)]
+pub enum SaveError {
+    /// The pipe could not be created.
+    #[error("VM `{name}`: cannot create a pipe for its device state")]
+    Pipe {
+        /// The VM.
+        name: String,
+        /// The OS error.
+        #[source]
+        source: io::Error,
+    },
+    /// QEMU refused or did not answer.
+    #[error("VM `{name}`: its device state was not saved")]
+    Qmp {
+        /// The VM.
+        name: String,
+        /// The cause.
+        #[source]
+        source: QmpError,
+    },
+    /// QEMU started to save and gave up.
+    #[error("VM `{name}`: saving its device state ended as `{status}`")]
+    Failed {
+        /// The VM.
+        name: String,
+        /// QEMU's migration status.
+        status: String,
+    },
+    /// The state exceeds the limit.
+    #[error("VM `{name}`: its device state is larger than {DEVICE_STATE_BYTES_MAX} bytes; is its memory not shared?")]
+    TooLarge {
+        /// The VM.
+        name: String,
+    },
+    /// The deadline passed, and the save was cancelled.
+    #[error("VM `{name}`: its device state was not saved within {STATE_TIMEOUT:?}; is a disk not responding?")]
+    Timeout {
+        /// The VM.
+        name: String,
+    },
+}
+
+/// The device state was not loaded. The machine is useless now: drop it and start another.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The data is not a device state. It was not passed to QEMU, which waits forever on input that is too short.
+    #[error("VM `{name}`: these {bytes} bytes are not a device state")]
+    NotState {
+        /// The VM.
+        name: String,
+        /// Number of bytes.
+        bytes: usize,
+    },
+    /// The pipe could not be created.
+    #[error("VM `{name}`: cannot create a pipe for its device state")]
+    Pipe {
+        /// The VM.
+        name: String,
+        /// The OS error.
+        #[source]
+        source: io::Error,
+    },
+    /// QEMU refused or did not answer.
+    #[error("VM `{name}`: its device state was not loaded")]
+    Qmp {
+        /// The VM.
+        name: String,
+        /// The cause.
+        #[source]
+        source: QmpError,
+    },
+    /// QEMU rejected the state and exited.
+    #[error(
+        "VM `{name}`: QEMU exited while it loaded the device state ({exit}); is it the same machine type, with the same devices?"
+    )]
+    Exited {
+        /// The VM.
+        name: String,
+        /// How it exited.
+        exit: ProcessExit,
+    },
+    /// QEMU gave up but did not exit.
+    #[error("VM `{name}`: loading its device state ended as `{status}`")]
+    Failed {
+        /// The VM.
+        name: String,
+        /// QEMU's migration status.
+        status: String,
+    },
+    /// The deadline passed.
+    #[error("VM `{name}`: its device state was not loaded within {STATE_TIMEOUT:?}")]
+    Timeout {
+        /// The VM.
+        name: String,
+    },
+}
+
+impl QemuMachine {
+    /// Saves the device state of a paused machine. It stays paused; [`cont`](Self::cont) must come before the next
+    /// save.
+    ///
+    /// It may be cancelled: QEMU's attempt then ends at the closed pipe, and the next [`cont`](Self::cont) or save
+    /// waits for that.
+    ///
+    /// # Errors
+    /// See [`SaveError`]; the machine remains as it was.
+    pub async fn save_state(&self) -> Result<Bytes, SaveError> {
+        let name = || self.name().to_owned();
+        let failed = |source| SaveError::Qmp { name: name(), source };
+        let _guard = self.state_lock.lock().await;
+        self.wait_for_aborted_save().await.map_err(failed)?;
+        let (ours, theirs) = state_pipe().map_err(|source| SaveError::Pipe { name: name(), source })?;
+        let mut ours =
+            pipe::Receiver::from_owned_fd(ours).map_err(|source| SaveError::Pipe { name: name(), source })?;
+        let mut migration = self.qmp().migration();
+        let before = migration.borrow().run;
+        self.save_pending.store(true, Ordering::Relaxed);
+        // Send both commands before the first reply; QEMU carries them out in order.
+        let mut getfd = self.qmp().begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
+        let uri = json!({ "uri": format!("fd:{PIPE_NAME}") });
+        let mut migrate = self.qmp().begin("migrate", uri, None).map_err(failed)?;
+
+        let save = async {
+            getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
+            migrate.wait(STATE_TIMEOUT).await.map_err(failed)?;
+            let state = read_all(&mut ours).await.map_err(|source| SaveError::Pipe { name: name(), source })?;
+            let state = state.ok_or_else(|| SaveError::TooLarge { name: name() })?;
+            let ended = tokio::select! {
+                ended = migration.wait_for(|now| now.run > before && now.outcome().is_some()) => ended,
+                exit = self.child().exited() => {
+                    return Err(SaveError::Failed { name: name(), status: format!("QEMU exited: {exit}") });
+                }
+            };
+            match ended.ok().and_then(|run| run.outcome()) {
+                Some(Ok(())) => {
+                    self.save_pending.store(false, Ordering::Relaxed);
+                    // A state in an unknown format keeps its video memory.
+                    Ok(self.video().and_then(|_| without_video(&state)).unwrap_or(state))
+                }
+                Some(Err(status)) => Err(SaveError::Failed { name: name(), status: status.to_string() }),
+                None => Err(SaveError::Failed { name: name(), status: "the connection ended".to_owned() }),
+            }
+        };
+        match tokio::time::timeout(STATE_TIMEOUT, save).await {
+            Ok(saved) => saved,
+            Err(_) => {
+                // Best effort: nobody waits for the reply.
+                let _ = self.qmp().begin("migrate_cancel", json!({}), None);
+                Err(SaveError::Timeout { name: name() })
+            }
+        }
+    }
+
+    /// Waits until QEMU has finished with a save that failed or was cancelled: until then it refuses to continue. No
+    /// event reports this, so QEMU is polled; after a save that succeeded it is not asked at all.
+    pub(crate) async fn wait_for_aborted_save(&self) -> Result<(), QmpError> {
+        let poll = async {
+            while self.save_pending.load(Ordering::Relaxed) {
+                let migration = self.qmp().execute("query-migrate", json!({}), STATE_TIMEOUT).await?;
+                let status = self.qmp().execute("query-status", json!({}), STATE_TIMEOUT).await?;
+                let finished =
+                    matches!(migration["status"].as_str(), None | Some("none" | "completed" | "failed" | "cancelled"));
+                if finished && status["status"] != "finish-migrate" {
+                    self.save_pending.store(false, Ordering::Relaxed);
+                    break;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let slow = || QmpError::Slow { command: "the end of an aborted save".to_owned(), waited: STATE_TIMEOUT };
+        tokio::time::timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
+    }
+
+    /// Loads another machine's device state into one started as [`crate::MachineRole::Incoming`], whose memory must already
+    /// equal that machine's. It changes no page of it. Afterwards the machine is paused.
+    ///
+    /// # Errors
+    /// See [`LoadError`]; the machine is useless then.
+    pub async fn load_state(&self, state: Bytes) -> Result<(), LoadError> {
+        let name = || self.name().to_owned();
+        let failed = |source| LoadError::Qmp { name: name(), source };
+        if !state.starts_with(MAGIC) {
+            return Err(LoadError::NotState { name: name(), bytes: state.len() });
+        }
+        let state = without_stale_lock(state);
+        let _guard = self.state_lock.lock().await;
+        let (theirs, ours) = state_pipe().map_err(|source| LoadError::Pipe { name: name(), source })?;
+        let mut ours = pipe::Sender::from_owned_fd(ours).map_err(|source| LoadError::Pipe { name: name(), source })?;
+        let mut migration = self.qmp().migration();
+        let load = async {
+            let mut getfd = self.qmp().begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
+            let uri = json!({ "uri": format!("fd:{PIPE_NAME}") });
+            let mut incoming = self.qmp().begin("migrate-incoming", uri, None).map_err(failed)?;
+            getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
+            incoming.wait(STATE_TIMEOUT).await.map_err(failed)?;
+            // A QEMU that rejects the beginning does not read the rest: the pipe breaks, and its status gives the
+            // reason.
+            let sent = ours.write_all(&state).await;
+            drop(ours);
+            let ended = migration.wait_for(|now| now.outcome().is_some()).await.ok().and_then(|run| run.outcome());
+            match (ended, sent) {
+                (Some(Ok(())), Ok(())) => Ok(()),
+                (Some(Ok(())), Err(source)) => Err(LoadError::Pipe { name: name(), source }),
+                (Some(Err(status)), _) => Err(LoadError::Failed { name: name(), status: status.to_string() }),
+                (None, _) => Err(LoadError::Failed { name: name(), status: "the connection ended".to_owned() }),
+            }
+        };
+        let loaded =
+            tokio::time::timeout(STATE_TIMEOUT, load).await.unwrap_or(Err(LoadError::Timeout { name: name() }));
+        let Err(error) = loaded else { return Ok(()) };
+        // A failed load usually makes QEMU exit, and its stderr explains more than a broken connection.
+        match tokio::time::timeout(EXIT_GRACE, self.child().exited()).await {
+            Ok(exit) => Err(LoadError::Exited { name: name(), exit }),
+            Err(_) => Err(error),
+        }
+    }
+}
+
+/// Time within which QEMU exits after a failed load, if it does.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
+
+/// Makes a pipe, reading end first, that holds a usual state if the system allows it.
+fn state_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reading, writing) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+    // A smaller pipe is only slower.
+    let _ = fcntl_setpipe_size(&writing, PIPE_BYTES);
+    Ok((reading, writing))
+}
+
+/// Reads to the end; `None` if there is more than the limit.
+async fn read_all(from: &mut pipe::Receiver) -> io::Result<Option<Bytes>> {
+    let mut state = BytesMut::with_capacity(PIPE_BYTES);
+    while from.read_buf(&mut state).await? > 0 {
+        if state.len() > DEVICE_STATE_BYTES_MAX {
+            return Ok(None);
+        }
+    }
+    Ok(Some(state.freeze()))
+}

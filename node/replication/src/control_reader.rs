@@ -1,0 +1,141 @@
+//! Reads the source's control stream in the background, so that a receiver busy with one message still sees heartbeats.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pollux_link::RecvStream;
+use pollux_vm::message::ToTarget;
+use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    time::{Instant, sleep_until},
+};
+
+use super::{ReplicationError, ReplicationServices, Result, control_stream::receive_message, page_stream::fill};
+
+/// Milliseconds without data after which a lockstep primary counts as lost. It sends a message every 50 ms.
+pub(crate) const HEARTBEAT_TIMEOUT_MS: u64 = 400;
+/// Maximum number of queued messages: more than a source sends before it waits for an answer.
+const QUEUE_MAX: usize = 32;
+
+/// A message, with the device state if one follows it.
+type ReceivedMessage = (ToTarget, Bytes);
+/// A queued message. The permit delays reading the next device state until this one has been taken.
+type QueuedMessage = (ReceivedMessage, Option<OwnedSemaphorePermit>);
+
+/// The queue of incoming control messages. Dropping it stops the reader task.
+pub(crate) struct ControlReader {
+    messages: mpsc::Receiver<Result<QueuedMessage>>,
+    last_contact: LastContact,
+}
+
+/// When data last arrived from the source.
+#[derive(Clone)]
+pub(crate) struct LastContact(watch::Receiver<Instant>);
+
+impl ControlReader {
+    /// Begins to read. `contact` is updated with each message, and with everything else that the source sends.
+    pub(crate) fn spawn(services: &ReplicationServices, contact: watch::Sender<Instant>, recv: RecvStream) -> Self {
+        let (sender, messages) = mpsc::channel(QUEUE_MAX);
+        contact.send_replace(Instant::now());
+        let last_contact = contact.subscribe();
+        services.spawn(async move {
+            tokio::select! {
+                () = read(recv, &sender, &contact) => {}
+                () = sender.closed() => {}
+            }
+        });
+        Self { messages, last_contact: LastContact(last_contact) }
+    }
+
+    /// The next message; `None`: the source has closed the stream in an orderly way.
+    pub(crate) async fn next(&mut self) -> Result<Option<ReceivedMessage>> {
+        Ok(self.messages.recv().await.transpose()?.map(|(received, _)| received))
+    }
+
+    /// When data last arrived from the source, processed or not.
+    pub(crate) fn last_contact(&self) -> LastContact {
+        self.last_contact.clone()
+    }
+}
+
+impl LastContact {
+    /// Waits until the source times out, and returns the error.
+    pub(crate) async fn wait_for_timeout(&self) -> ReplicationError {
+        loop {
+            let end = *self.0.borrow() + Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
+            if Instant::now() >= end {
+                return ReplicationError::HeartbeatTimeout { ms: HEARTBEAT_TIMEOUT_MS };
+            }
+            sleep_until(end).await;
+        }
+    }
+}
+
+async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>, contact: &watch::Sender<Instant>) {
+    let states = Arc::new(Semaphore::new(1));
+    loop {
+        let received = match receive_message(&mut recv).await {
+            Ok(Some(message)) => with_state(&mut recv, message, &states, contact).await,
+            Ok(None) => return,
+            Err(error) => Err(error),
+        };
+        contact.send_replace(Instant::now());
+        let failed = received.is_err();
+        // Heartbeats have no content to queue.
+        if !matches!(received, Ok(((ToTarget::Alive, _), _))) && (sender.send(received).await.is_err() || failed) {
+            return;
+        }
+    }
+}
+
+async fn with_state(
+    recv: &mut RecvStream,
+    message: ToTarget,
+    states: &Arc<Semaphore>,
+    contact: &watch::Sender<Instant>,
+) -> Result<QueuedMessage> {
+    let (state_bytes, packed_bytes) = match &message {
+        ToTarget::Complete { state_bytes, packed_bytes, .. }
+        | ToTarget::Epoch { state_bytes, packed_bytes, .. }
+        | ToTarget::Last { state_bytes, packed_bytes, .. }
+        | ToTarget::Trial { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
+        ToTarget::Abandon { .. }
+        | ToTarget::RoundEnd { .. }
+        | ToTarget::Console { .. }
+        | ToTarget::BeginEpochs
+        | ToTarget::Alive
+        | ToTarget::Regrouped
+        | ToTarget::Digests { .. }
+        | ToTarget::Refit(_)
+        | ToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
+    };
+    let permit = states.clone().acquire_owned().await?;
+    let state = receive_state(recv, state_bytes, packed_bytes, contact).await?;
+    Ok(((message, state), Some(permit)))
+}
+
+/// Receives a device state, as one compressed block.
+async fn receive_state(
+    recv: &mut RecvStream,
+    state_bytes: u64,
+    packed_bytes: u64,
+    contact: &watch::Sender<Instant>,
+) -> Result<Bytes> {
+    let length = |bytes: u64| usize::try_from(bytes).ok().filter(|bytes| *bytes <= DEVICE_STATE_BYTES_MAX);
+    let (Some(state_bytes), Some(packed_bytes)) = (length(state_bytes), length(packed_bytes)) else {
+        return Err(ReplicationError::StateTooLong { state_bytes, packed_bytes });
+    };
+    let mut packed = vec![0; packed_bytes];
+    let on_data = || {
+        contact.send_replace(Instant::now());
+    };
+    if !fill(recv, &mut packed, &on_data).await? {
+        return Err(ReplicationError::StateMissing);
+    }
+    match lz4_flex::block::decompress(&packed, state_bytes) {
+        Ok(state) if state.len() == state_bytes => Ok(Bytes::from(state)),
+        Ok(state) => Err(ReplicationError::StateLength { found: state.len(), expected: state_bytes }),
+        Err(error) => Err(ReplicationError::Decompress(error)),
+    }
+}

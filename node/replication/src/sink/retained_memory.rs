@@ -1,0 +1,49 @@
+//! Offers a standby's retained memory to the primary, and compares it on request (safety rule 26).
+
+use pollux_link::SendStream;
+use pollux_state::id::OpId;
+use pollux_vm::message::ToSource;
+
+use super::SinkSession;
+use crate::{
+    Result, RetainedMemoryInfo,
+    control_stream::send_message,
+    verify::{self, SLICE_PAGES},
+};
+
+/// Runs of pages in one message.
+const RUNS_MAX: usize = 8_192;
+
+impl SinkSession {
+    /// Offers any retained memory to a primary with these `traces`. Zeroes it if the primary cannot use it.
+    pub(super) async fn offer_retained_memory(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<()> {
+        let standby = self.standby()?;
+        let Some(RetainedMemoryInfo { trace }) = standby.retained_memory() else { return Ok(()) };
+        let trace = trace.filter(|(pair, _)| traces.is_some_and(|traces| traces.contains(pair)));
+        if trace.is_none() {
+            // The incoming pages are not from its partner in that pair.
+            standby.mark_synced(None);
+        }
+        if traces.is_none() {
+            let memory = self.staged(&standby.memory());
+            for first in (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES) {
+                memory.zero(first..memory.pages().min(first + SLICE_PAGES))?;
+                tokio::task::yield_now().await;
+            }
+            return Ok(());
+        }
+        let (trace, written) = trace.unzip();
+        let runs: Vec<_> = written.iter().flat_map(|written| written.runs()).collect();
+        for runs in runs.chunks(RUNS_MAX).chain(runs.is_empty().then_some(&runs[..])) {
+            send_message(send, &ToSource::Remnant { of: trace, written: runs.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells the owner which pages from `first` on have other digests here.
+    pub(super) async fn compare_digests(&self, send: &mut SendStream, first: u64, digests: Vec<u64>) -> Result<()> {
+        let pages = verify::mismatched_pages(&*self.standby()?.memory(), first, &digests, verify::digest(self.op))?;
+        tokio::task::yield_now().await;
+        send_message(send, &ToSource::Differ { pages }).await
+    }
+}

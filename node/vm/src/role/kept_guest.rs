@@ -1,0 +1,163 @@
+//! The guest is kept paused for the daemon's next incarnation (safety rule 22), or because its secondary has taken over
+//! and may still fail before resuming it (safety rule 17).
+//!
+//! ```text
+//!   Running -> Pausing -> Paused -> Saving -> Done        the daemon exits; the next one restores
+//!                           |                  '--------> Discarding, then Idle, which restores: the takeover failed
+//!                           '--- the guest runs on its secondary ---> Discarding
+//! ```
+//! No confirmation is needed: the guest is paused, and the saved state records its generation. Every new owner raises
+//! the generation, so the next incarnation can restore the guest once, and nobody can after another owner. A failed
+//! takeover is the exception: the log records that the guest never ran under its generation.
+
+use alloc::string::String;
+
+use pollux_state::{id::Generation, vm::StopCause};
+
+use crate::{
+    Millis,
+    core::VmCore,
+    event::{Effects, VmEffect, VmEvent},
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
+};
+
+#[derive(Debug)]
+pub(crate) struct KeepingRole {
+    /// The generation under which the guest last ran.
+    generation: Generation,
+    stage: KeepStage,
+    powered_off: bool,
+    exit_reason: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum KeepStage {
+    /// The guest still runs.
+    Running,
+    Pausing,
+    Paused,
+    Saving,
+    Done,
+    Failed,
+    /// Saving failed. The next attempt is due at this time.
+    RetryAt(Millis),
+}
+
+impl KeepingRole {
+    pub(crate) fn running(generation: Generation) -> Self {
+        Self { generation, stage: KeepStage::Running, powered_off: false, exit_reason: None }
+    }
+
+    pub(crate) fn paused(generation: Generation) -> Self {
+        Self { stage: KeepStage::Paused, ..Self::running(generation) }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.stage == KeepStage::Done
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a kept guest")]
+    pub(crate) fn handle(&mut self, event: VmEvent) {
+        match event {
+            // It may have been paused for another reason before.
+            VmEvent::Paused if self.stage == KeepStage::Pausing => self.stage = KeepStage::Paused,
+            VmEvent::Kept => self.stage = KeepStage::Done,
+            VmEvent::KeepFailed(_) => self.stage = KeepStage::Failed,
+            VmEvent::GuestOff => self.powered_off = true,
+            VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Millis> {
+        if let KeepStage::RetryAt(at) = self.stage { Some(at) } else { None }
+    }
+
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        if let Some(record) = core.view.vm.as_ref().filter(|record| record.owned_by(core.me))
+            && record.generation > self.generation
+        {
+            // No other node owned it in between: its pair has ended, as when its secondary's replicas leave their sets.
+            self.generation = record.generation;
+            core.advance_generation(self.generation);
+        }
+        let Some(record) = core.owned(self.generation).cloned() else { return self.step_after_takeover(core, fx) };
+        if self.stage == KeepStage::Done {
+            // Whatever happens to this machine now, the next incarnation has a complete copy.
+            return RoleTransition::Stay(VmRole::Keeping(self));
+        }
+        if self.exit_reason.is_some() && !core.hung && record.protecting_pair().is_some() {
+            // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
+            return core.discard(fx);
+        }
+        if core.hung {
+            self.exit_reason.get_or_insert_with(|| "its guest hangs".into());
+        }
+        if let Some(reason) = self.exit_reason {
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                self.generation,
+                StopCause::QemuEnded(reason),
+            )));
+        }
+        if self.powered_off {
+            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
+                self.generation,
+                core.power_off_cause(&record),
+            )));
+        }
+        if self.stage == KeepStage::Failed && !core.exiting {
+            // It has the remaining time to power off.
+            (core.keeping, core.keep_failed) = (false, true);
+            return RoleTransition::Switch(VmRole::Running(RunningRole::paused(self.generation)));
+        }
+        self.advance(core, fx, true);
+        RoleTransition::Stay(VmRole::Keeping(self))
+    }
+
+    /// Another incarnation owns the VM. If it is the secondary, which may fail before resuming the guest, this copy is
+    /// preserved. It never runs before the log records that the takeover failed.
+    fn step_after_takeover(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        let taken = core.view.vm.as_ref().and_then(|record| record.takeover_from(core.me.node));
+        let Some(taken) = taken.filter(|taken| taken.from == core.me) else { return core.discard(fx) };
+        core.close_gate(fx);
+        if self.stage == KeepStage::Done {
+            if core.keeping {
+                return RoleTransition::Stay(VmRole::Keeping(self));
+            }
+            // This incarnation restores it, in a new machine with working network access.
+            core.kept_guest = Some(self.generation);
+            return core.discard(fx);
+        }
+        if self.exit_reason.is_some() || self.powered_off || (self.stage == KeepStage::Failed && !core.exiting) {
+            return core.discard(fx);
+        }
+        let needed =
+            if core.exiting { core.keeping && (taken.in_vain || core.handoff_timed_out) } else { taken.in_vain };
+        self.advance(core, fx, needed);
+        RoleTransition::Stay(VmRole::Keeping(self))
+    }
+
+    /// Enters the next stage if this one is complete. With `save`, the guest is saved now, not only paused.
+    fn advance(&mut self, core: &mut VmCore, fx: &mut Effects, save: bool) {
+        match self.stage {
+            KeepStage::Running => {
+                fx.push(VmEffect::Pause);
+                self.stage = KeepStage::Pausing;
+            }
+            KeepStage::Paused => {
+                core.mark_gate_closed();
+                if save {
+                    fx.push(VmEffect::Keep { generation: self.generation });
+                    self.stage = KeepStage::Saving;
+                }
+            }
+            // Its secondary may still take over, or it may resume here: it must last as long as this daemon.
+            KeepStage::Failed => self.stage = KeepStage::RetryAt(core.now + core.limits.restart_ms),
+            KeepStage::RetryAt(at) if core.now >= at => {
+                fx.push(VmEffect::Keep { generation: self.generation });
+                self.stage = KeepStage::Saving;
+            }
+            KeepStage::Pausing | KeepStage::Saving | KeepStage::RetryAt(_) | KeepStage::Done => {}
+        }
+    }
+}

@@ -1,0 +1,492 @@
+//! The migration source: sends pre-copy rounds, pauses the guest and hands over, then waits for the log.
+//!
+//! ```text
+//!   Connecting -> Sending <-> Scanning -> Probing -> Pausing -> HandingOver -> Deciding
+//!                     ^                      | quorum slow
+//!                     `----------------------'
+//! ```
+//! A warm migration pauses first: `Connecting -> Probing -> Pausing -> Sending -> Scanning -> HandingOver`, with one
+//! round.
+//!
+//! From `Pausing` on, the guest resumes here only after a committed abort or hand-back. This copy never runs elsewhere.
+//! The migration may end in any stage; `SourceRole::roll_back` is the only way back.
+
+use alloc::{format, string::String};
+
+use pollux_state::{
+    Command, VmCommand,
+    id::{Generation, OpId, Owner},
+    operation::MigrationReport,
+    vm::{DesiredState, Phase, StopCause},
+};
+use pollux_wire::limits::PAGE_BYTES;
+
+use crate::{
+    Millis, VmActivity,
+    convergence::{self, ConvergenceTracker, RoundVerdict},
+    core::VmCore,
+    event::{Effects, MigrationProgress, MigrationStage, RoundReport, VmEffect, VmEvent},
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
+    view::VmRecord,
+};
+
+/// The commit may take this fraction of the blackout budget.
+const QUORUM_SHARE: u64 = 4;
+/// Maximum number of attempts while the quorum is too slow, with a round between them.
+const SLOW_QUORUM_ROUNDS_MAX: u32 = 10;
+
+#[derive(Debug)]
+pub(crate) struct SourceRole {
+    op: OpId,
+    to: Owner,
+    generation: Generation,
+    began: Millis,
+    budget_ms: u64,
+    /// True if the guest is paused from the beginning.
+    warm: bool,
+    /// True if the guest may be throttled.
+    may_throttle: bool,
+    throttle: u8,
+    throttle_refused: Option<String>,
+    stage: SourceStage,
+    convergence: ConvergenceTracker,
+    progress: MigrationProgress,
+    report: MigrationReport,
+    slow_quorum_rounds: u32,
+    /// Progress of the current round that has not been reported yet: the part that was sent, and the number of pages
+    /// left.
+    round_progress: Option<(RoundReport, u64)>,
+    /// True once a pause was requested: the guest may be paused from here on.
+    pausing: bool,
+    paused: bool,
+    /// True while the shell saves the device state; the guest cannot be resumed before that is done.
+    handing_over: bool,
+    disconnected: bool,
+    powered_off: bool,
+    exit_reason: Option<String>,
+    /// Why the source wants to abort the migration.
+    abort: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SourceStage {
+    Connecting {
+        connected: bool,
+    },
+    Sending {
+        round: u32,
+        delivered: Option<RoundReport>,
+    },
+    Scanning {
+        round: u32,
+        sent: RoundReport,
+        pending: Option<u64>,
+    },
+    /// Measures the current duration of a commit.
+    Probing {
+        round: u32,
+        took_ms: Option<u32>,
+    },
+    Pausing,
+    HandingOver {
+        since: Millis,
+    },
+    /// The target has, or will have, every byte.
+    Deciding {
+        since: Millis,
+    },
+}
+
+impl SourceRole {
+    pub(crate) fn new(op: OpId, to: Owner, generation: Generation, record: &VmRecord, now: Millis) -> Self {
+        Self {
+            op,
+            to,
+            generation,
+            began: now,
+            budget_ms: record.migration_options.map_or(0, |options| u64::from(options.blackout_ms_max)),
+            warm: record.migration_options.is_some_and(|options| options.warm),
+            may_throttle: record.migration_options.is_some_and(|options| options.throttle),
+            throttle: 0,
+            throttle_refused: None,
+            stage: SourceStage::Connecting { connected: false },
+            convergence: ConvergenceTracker::default(),
+            progress: MigrationProgress::default(),
+            report: MigrationReport::default(),
+            slow_quorum_rounds: 0,
+            round_progress: None,
+            pausing: false,
+            paused: false,
+            handing_over: false,
+            disconnected: false,
+            powered_off: false,
+            exit_reason: None,
+            abort: None,
+        }
+    }
+
+    pub(crate) fn activity(&self) -> VmActivity {
+        match self.stage {
+            SourceStage::Sending { .. } | SourceStage::Scanning { .. } if self.warm => VmActivity::Suspended,
+            SourceStage::Connecting { .. }
+            | SourceStage::Sending { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Probing { .. } => VmActivity::Running,
+            SourceStage::Pausing | SourceStage::HandingOver { .. } => VmActivity::HandingOver,
+            SourceStage::Deciding { .. } => VmActivity::HandedOver,
+        }
+    }
+
+    pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
+        match (event, &mut self.stage) {
+            (VmEvent::PeerReady, SourceStage::Connecting { connected }) => *connected = true,
+            (VmEvent::RoundDelivered(report), SourceStage::Sending { delivered, .. }) => *delivered = Some(report),
+            (VmEvent::RoundProgress { sent, left_pages }, SourceStage::Sending { delivered: None, .. }) => {
+                self.round_progress = Some((sent, left_pages));
+            }
+            (VmEvent::Scanned { pending_pages }, SourceStage::Scanning { pending, .. }) => {
+                *pending = Some(pending_pages)
+            }
+            (VmEvent::Paused, _) => self.paused = true,
+            (VmEvent::HandedOver, stage) => {
+                self.handing_over = false;
+                *stage = SourceStage::Deciding { since: now };
+            }
+            (VmEvent::HandOverFailed(why), _) => {
+                self.handing_over = false;
+                self.fail(format!("the source could not hand over: {why}"));
+            }
+            (VmEvent::PeerRefused(why), _) => self.fail(why),
+            (VmEvent::SessionLost(why), _) => self.fail(format!("the connection to the target was lost: {why}")),
+            (VmEvent::NotThrottled(why), _) => {
+                self.may_throttle = false;
+                self.throttle_refused = Some(why);
+            }
+            (VmEvent::GuestOff, _) => self.powered_off = true,
+            (VmEvent::MachineExited(why) | VmEvent::GuestFailed(why), _) => self.exit_reason = Some(why),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn on_confirmed(&mut self, now_took_ms: u32) {
+        if let SourceStage::Probing { took_ms, .. } = &mut self.stage {
+            *took_ms = Some(now_took_ms);
+        }
+    }
+
+    fn fail(&mut self, why: String) {
+        self.abort.get_or_insert(why);
+    }
+
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        if self.pausing && self.paused {
+            core.mark_gate_closed();
+        }
+        let me = core.me;
+        let Some(record) = core.view.vm.clone() else { return self.on_ownership_lost(core, fx) };
+        match &record.phase {
+            Phase::Moving { op, .. } if *op == self.op && record.generation == self.generation => {
+                self.drive(core, fx, &record)
+            }
+            Phase::Arriving { op, from, .. } if *op == self.op && *from == me => {
+                // The switchover is committed. This copy stays paused and intact until the guest runs on the target or
+                // is handed back (rule 17).
+                assert!(self.paused, "{} switched over to {} while its source was running", core.vm, self.to);
+                RoleTransition::Stay(VmRole::Source(self))
+            }
+            // Even if the next migration has begun, this one ends first.
+            Phase::Running { owner } | Phase::Moving { from: owner, .. } if *owner == me => {
+                self.roll_back(core, fx, record.generation)
+            }
+            Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+                self.on_ownership_lost(core, fx)
+            }
+        }
+    }
+
+    /// Another node owns the VM: discards this copy.
+    fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        self.disconnect(fx, "the migration is over");
+        core.discard(fx)
+    }
+
+    /// The migration is over and this node owns the VM: aborted (same generation) or handed back (a higher one).
+    fn roll_back(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> RoleTransition {
+        self.disconnect(fx, "the migration was aborted");
+        if let Some(transition) = self.release_if_stopped(core, generation) {
+            return transition;
+        }
+        if !self.pausing {
+            assert_eq!(
+                generation, self.generation,
+                "{} was handed back to a source that was still running it",
+                core.vm
+            );
+            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, true)));
+        }
+        // Operations in progress must end first: QEMU can resume only when it is paused and has finished saving.
+        if self.paused && !self.handing_over && core.confirmed(fx) {
+            core.resume(fx, generation);
+            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, false)));
+        }
+        RoleTransition::Stay(VmRole::Source(self))
+    }
+
+    fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<RoleTransition> {
+        let releasing = if let Some(why) = self.exit_reason.take() {
+            ReleasingRole::new(generation, StopCause::QemuEnded(why))
+        } else if self.powered_off {
+            ReleasingRole::powered_off(
+                generation,
+                core.view.vm.as_ref().map_or(StopCause::GuestPowerOff, |record| core.power_off_cause(record)),
+            )
+        } else {
+            return None;
+        };
+        Some(RoleTransition::Switch(VmRole::Releasing(releasing)))
+    }
+
+    /// Drives a migration in progress.
+    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
+        let handed_over = matches!(self.stage, SourceStage::Deciding { .. });
+        // Once the target has everything, the guest is alive there whatever happens to this machine. If the machine
+        // ends at that moment, the result of handing over is still to come.
+        let result_pending =
+            self.handing_over && matches!(self.stage, SourceStage::HandingOver { .. }) && !self.powered_off;
+        if !handed_over
+            && !result_pending
+            && let Some(transition) = self.release_if_stopped(core, self.generation)
+        {
+            self.disconnect(fx, "the guest stopped on the source");
+            return transition;
+        }
+        // Otherwise the VM could not restart elsewhere if this host died during the migration.
+        core.commit_to_lease(fx, record, self.generation);
+        if record.cancel {
+            self.fail("cancelled".into());
+        } else if matches!(record.desired, DesiredState::Stopped { .. }) {
+            self.fail("the VM is to be stopped".into());
+        } else if core.hung {
+            // Its watchdog would not expire again at the target.
+            self.fail("the guest hangs".into());
+        } else if core.keeping {
+            self.fail("the daemon of the source is being restarted".into());
+        }
+        if self.is_overdue(core) {
+            let what = match self.stage {
+                SourceStage::Deciding { .. } => "take over",
+                SourceStage::HandingOver { .. } => "receive the last pages",
+                SourceStage::Connecting { .. }
+                | SourceStage::Sending { .. }
+                | SourceStage::Scanning { .. }
+                | SourceStage::Probing { .. }
+                | SourceStage::Pausing => "get ready",
+            };
+            self.fail(format!("the target did not {what} in time"));
+        }
+        // With the local machine gone, only the target can have the guest: abort only if it times out.
+        let alive_there = self.exit_reason.is_some() && (handed_over || result_pending);
+        if alive_there && !(self.is_overdue(core) && core.confirmed(fx)) {
+            core.withdraw(fx, |command| matches!(command, Command::Vm(VmCommand::AbortMove { .. })));
+            return RoleTransition::Stay(VmRole::Source(self));
+        }
+        if let Some(reason) = self.abort.clone() {
+            self.disconnect(fx, &reason);
+            core.propose(
+                fx,
+                Command::Vm(VmCommand::AbortMove { vm: core.vm, op: self.op, expect: self.generation, reason }),
+            );
+            return RoleTransition::Stay(VmRole::Source(self));
+        }
+        self.advance(core, fx);
+        if self.abort.is_some() {
+            // `advance` gave up on the migration: report it immediately.
+            return RoleTransition::Switch(VmRole::Source(self));
+        }
+        RoleTransition::Stay(VmRole::Source(self))
+    }
+
+    /// Continues with the next stage, if this one has ended.
+    fn advance(&mut self, core: &mut VmCore, fx: &mut Effects) {
+        match self.stage {
+            SourceStage::Connecting { connected: true } if self.warm => {
+                // Do not pause the guest without a quorum.
+                self.stage = SourceStage::Probing { round: 0, took_ms: None };
+                core.start_read(fx);
+            }
+            SourceStage::Connecting { connected: true } => {
+                core.start_read(fx);
+                self.send(fx, 1);
+            }
+            SourceStage::Sending { round, delivered: Some(report) } => {
+                self.account(report);
+                fx.push(VmEffect::Scan);
+                self.stage = SourceStage::Scanning { round, sent: report, pending: None };
+            }
+            // Nothing was written by the guest: the few pages that its devices may have written go with the rest.
+            SourceStage::Scanning { pending: Some(_), .. } if self.warm => {
+                self.report_progress(fx, MigrationStage::SwitchingOver);
+                self.hand_over(core, fx);
+            }
+            SourceStage::Scanning { round, sent, pending: Some(pending) } => {
+                self.evaluate_round(core, fx, round, sent, pending)
+            }
+            SourceStage::Probing { round, took_ms: Some(took_ms) } => self.on_quorum_probed(core, fx, round, took_ms),
+            SourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
+            SourceStage::Pausing if self.paused => self.hand_over(core, fx),
+            SourceStage::Sending { delivered: None, .. } => self.report_round(fx),
+            SourceStage::Connecting { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Pausing
+            | SourceStage::HandingOver { .. } => {}
+            // Nothing to do, unless the read was abandoned when the leader was lost.
+            SourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
+            SourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
+        }
+    }
+
+    fn pause(&mut self, core: &mut VmCore, fx: &mut Effects, phase: MigrationStage) {
+        self.stage = SourceStage::Pausing;
+        self.pausing = true;
+        self.report_progress(fx, phase);
+        // A slow guest would take longer to stop; and if it comes back, it needs its full speed.
+        core.throttle(fx, 0);
+        fx.push(VmEffect::Pause);
+    }
+
+    fn hand_over(&mut self, core: &VmCore, fx: &mut Effects) {
+        self.handing_over = true;
+        self.stage = SourceStage::HandingOver { since: core.now };
+        fx.push(VmEffect::HandOver { report: self.report.clone() });
+    }
+
+    fn send(&mut self, fx: &mut Effects, round: u32) {
+        self.stage = SourceStage::Sending { round, delivered: None };
+        self.round_progress = None;
+        self.report.rounds = round;
+        self.progress.round = round;
+        self.report_progress(fx, MigrationStage::Copying);
+        fx.push(VmEffect::SendRound { round });
+    }
+
+    /// Reports the progress of the current round. The totals follow when it has arrived.
+    fn report_round(&mut self, fx: &mut Effects) {
+        let Some((sent, left_pages)) = self.round_progress.take() else { return };
+        self.progress.memory_bytes = (self.report.pages + sent.pages) * PAGE_BYTES as u64;
+        self.progress.wire_bytes = self.report.wire_bytes + sent.wire_bytes;
+        self.progress.pending_pages = left_pages;
+        let real = sent.pages.saturating_sub(sent.zero_pages) * PAGE_BYTES as u64;
+        self.progress.bytes_per_s = (real * 1000).checked_div(sent.took_ms).unwrap_or(0);
+        self.report_progress(fx, MigrationStage::Copying);
+    }
+
+    fn account(&mut self, sent: RoundReport) {
+        self.report.pages += sent.pages;
+        self.report.zero_pages += sent.zero_pages;
+        self.report.wire_bytes += sent.wire_bytes;
+        self.progress.memory_bytes = self.report.pages * PAGE_BYTES as u64;
+        self.progress.wire_bytes = self.report.wire_bytes;
+    }
+
+    fn evaluate_round(&mut self, core: &mut VmCore, fx: &mut Effects, round: u32, sent: RoundReport, pending: u64) {
+        let commit_ms = u64::from(core.quorum_ms);
+        let stall_limit = convergence::stall_limit(self.may_throttle, self.throttle);
+        let verdict = self.convergence.after_round(round, sent, pending, commit_ms, self.budget_ms, stall_limit);
+        self.progress.pending_pages = pending;
+        self.progress.dirty_pages_per_s = self.convergence.dirty_pages_per_s();
+        self.progress.bytes_per_s = self.convergence.bytes_per_s();
+        self.progress.predicted_blackout_ms = self.convergence.blackout_ms(pending, commit_ms);
+        match verdict {
+            RoundVerdict::SwitchOver => {
+                self.stage = SourceStage::Probing { round, took_ms: None };
+                self.report_progress(fx, MigrationStage::Copying);
+                core.start_read(fx);
+            }
+            RoundVerdict::AnotherRound => self.send(fx, round + 1),
+            RoundVerdict::Stalled(why) => {
+                match convergence::next_throttle_step(self.throttle).filter(|_| self.may_throttle) {
+                    Some(percent) => {
+                        self.throttle = percent;
+                        self.progress.throttle_percent = percent;
+                        self.report.throttle_percent = percent;
+                        core.throttle(fx, percent);
+                        self.send(fx, round + 1);
+                    }
+                    None => self.fail(self.advice(&why)),
+                }
+            }
+        }
+    }
+
+    /// Why the migration does not converge, with a remedy.
+    fn advice(&self, why: &str) -> String {
+        let predicted = self.progress.predicted_blackout_ms;
+        if let Some(refused) = &self.throttle_refused {
+            return format!("{why}; {refused}");
+        }
+        match self.throttle {
+            0 => format!(
+                "{why}; try again when the guest is less busy, or use --max-blackout {predicted}ms or --allow-throttle"
+            ),
+            percent => format!(
+                "{why}, although it was throttled by {percent} %; try again when it is less busy, or use \
+                 --max-blackout {predicted}ms"
+            ),
+        }
+    }
+
+    fn on_quorum_probed(&mut self, core: &mut VmCore, fx: &mut Effects, round: u32, took_ms: u32) {
+        if self.warm {
+            return self.pause(core, fx, MigrationStage::Copying);
+        }
+        if u64::from(took_ms) * QUORUM_SHARE <= self.budget_ms {
+            return self.pause(core, fx, MigrationStage::SwitchingOver);
+        }
+        self.slow_quorum_rounds += 1;
+        if self.slow_quorum_rounds > SLOW_QUORUM_ROUNDS_MAX {
+            self.fail(format!(
+                "the cluster takes {took_ms} ms to commit, more than a quarter of the {} ms of blackout allowed",
+                self.budget_ms
+            ));
+        } else {
+            self.send(fx, round + 1);
+        }
+    }
+
+    fn report_progress(&mut self, fx: &mut Effects, phase: MigrationStage) {
+        self.progress.phase = phase;
+        fx.push(VmEffect::MigrationProgress(self.progress));
+    }
+
+    fn disconnect(&mut self, fx: &mut Effects, reason: &str) {
+        if !self.disconnected {
+            self.disconnected = true;
+            fx.push(VmEffect::Disconnect { reason: reason.into() });
+        }
+    }
+
+    fn is_overdue(&self, core: &VmCore) -> bool {
+        self.stage_deadline(core).is_some_and(|due| core.now >= due)
+    }
+
+    fn stage_deadline(&self, core: &VmCore) -> Option<Millis> {
+        match self.stage {
+            SourceStage::Connecting { connected: false } => Some(self.began + core.limits.connect_ms),
+            // Here nothing is urgent, and a target without a leader cannot report anything.
+            SourceStage::Deciding { since } if self.exit_reason.is_some() => {
+                Some(since.max(core.leader_changed_at) + core.limits.switchover_ms)
+            }
+            SourceStage::Deciding { since } => Some(since + core.limits.switchover_ms),
+            SourceStage::HandingOver { since } => Some(since + core.limits.switchover_ms + self.budget_ms),
+            SourceStage::Connecting { .. }
+            | SourceStage::Sending { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Probing { .. }
+            | SourceStage::Pausing => None,
+        }
+    }
+
+    pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
+        self.stage_deadline(core).filter(|_| self.abort.is_none() || self.exit_reason.is_some())
+    }
+}

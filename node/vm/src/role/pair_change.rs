@@ -1,0 +1,131 @@
+//! The primary's side of a change of the lockstep pair (safety rule 25).
+//!
+//! ```text
+//!   Copying --Prepared, view confirmed---> Pausing ---paused---> Regroup proposed --new pair committed--> see `pairing`
+//!      '-------------------------------------'-------------------------'--successor removed--> the guest resumes
+//! ```
+//! The current secondary needs no copy. Once paused, the guest resumes only after a commit: otherwise the old
+//! secondary's acknowledgements could release output while another node is entitled to take over.
+
+use alloc::string::String;
+
+use pollux_state::{
+    Command, VmCommand,
+    id::{Generation, OpId, Owner},
+    vm::{PairRole, Successor},
+};
+
+use crate::{
+    Millis, VmActivity,
+    core::VmCore,
+    event::{Effects, MigrationProgress, VmEffect, VmEvent},
+    view::VmRecord,
+};
+
+/// How long a complete copy waits for a quorum, in milliseconds. Pages dirtied meanwhile are sent during the pause.
+const QUORUM_TIMEOUT_MS: u64 = 3_000;
+
+#[derive(Debug)]
+pub(super) struct PairChange {
+    successor: Successor,
+    stage: PairChangeStage,
+    /// Progress not yet reported.
+    progress: Option<MigrationProgress>,
+    /// When the copy completed.
+    copied_at: Option<Millis>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum PairChangeStage {
+    Copying,
+    Copied,
+    Pausing,
+    Paused,
+    Proposed,
+    Failed(String),
+}
+
+impl PairChange {
+    pub(super) fn begin(fx: &mut Effects, record: &VmRecord, successor: Successor, secondary: Owner) -> Self {
+        let Successor { op, to, .. } = successor;
+        let stage = if to == secondary { PairChangeStage::Copied } else { PairChangeStage::Copying };
+        if stage == PairChangeStage::Copying {
+            let bandwidth = record.migration_options.and_then(|options| options.bandwidth);
+            fx.push(VmEffect::Prepare { op, to, generation: record.generation, bandwidth });
+        }
+        Self { successor, stage, progress: None, copied_at: None }
+    }
+
+    pub(super) fn op(&self) -> OpId {
+        self.successor.op
+    }
+
+    /// True once the log may have put the successor in its place.
+    pub(super) fn is_proposed(&self) -> bool {
+        self.stage == PairChangeStage::Proposed
+    }
+
+    /// The activity of a primary that is paused for a migration.
+    pub(super) fn activity(&self) -> Option<VmActivity> {
+        let paused = matches!(self.stage, PairChangeStage::Paused | PairChangeStage::Proposed);
+        (paused && self.successor.of == PairRole::Owner).then_some(VmActivity::HandedOver)
+    }
+
+    pub(super) fn handle(&mut self, event: &VmEvent) {
+        let current = self.successor.op;
+        match (event, &self.stage) {
+            (VmEvent::Preparing(progress), PairChangeStage::Copying) if self.successor.of == PairRole::Owner => {
+                self.progress = Some(*progress)
+            }
+            (VmEvent::Prepared { op }, PairChangeStage::Copying) if *op == current => {
+                self.stage = PairChangeStage::Copied
+            }
+            (VmEvent::PausedAtEpoch { op }, PairChangeStage::Pausing) if *op == current => {
+                self.stage = PairChangeStage::Paused
+            }
+            // Even while the guest is paused, until the proposal. After that the secondary takes over from a lost
+            // successor.
+            (VmEvent::SuccessorLost { op, reason }, _) if *op == current && !self.is_proposed() => {
+                self.stage = PairChangeStage::Failed(reason.clone());
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the next step, while the log has this successor and `secondary` protects the guest.
+    pub(super) fn advance(&mut self, core: &mut VmCore, fx: &mut Effects, secondary: Owner, expect: Generation) {
+        let op = self.successor.op;
+        fx.extend(self.progress.take().map(VmEffect::MigrationProgress));
+        if (core.exiting || core.keeping) && !self.is_proposed() {
+            // The other nodes' daemons may exit too, and only an owner can keep a guest for its next incarnation.
+            self.stage = PairChangeStage::Failed("the daemon of its node is shutting down".into());
+        }
+        if self.stage == PairChangeStage::Copied
+            && self.successor.to != secondary
+            && core.now - *self.copied_at.get_or_insert(core.now) > QUORUM_TIMEOUT_MS
+        {
+            self.stage =
+                PairChangeStage::Failed("the cluster had no quorum when its copy was complete; try again".into());
+        }
+        match &self.stage {
+            // Without a quorum the guest would stay paused until there is one (safety rule 6).
+            PairChangeStage::Copied if core.confirmed(fx) => {
+                let (owner, secondary) = self.successor.resulting_pair(core.me, secondary);
+                fx.push(VmEffect::PauseAtEpoch { op, owner: owner.node, secondary: secondary.node });
+                self.stage = PairChangeStage::Pausing;
+            }
+            PairChangeStage::Paused => {
+                // Only once: the log refuses it only if the successor is gone, which the view is about to show.
+                core.propose(fx, VmCommand::Regroup { vm: core.vm, op, expect }.into());
+                if core.has_pending(|command| matches!(command, Command::Vm(VmCommand::Regroup { .. }))) {
+                    self.stage = PairChangeStage::Proposed;
+                }
+            }
+            PairChangeStage::Failed(reason) => core.cancel_succession(fx, op, expect, reason.clone()),
+            PairChangeStage::Copying
+            | PairChangeStage::Copied
+            | PairChangeStage::Pausing
+            | PairChangeStage::Proposed => {}
+        }
+    }
+}

@@ -1,0 +1,498 @@
+//! The source's side of a migration: every transition of its role.
+
+use crate::rig::*;
+use pollux_state::{
+    Command, VmCommand,
+    id::Generation,
+    vm::{DesiredState, Phase, StopCause},
+};
+use pollux_vm::{Effects, VmEffect, VmEvent};
+
+fn arriving_there() -> Phase {
+    Phase::Arriving { op: OP, from: ME, to: OTHER }
+}
+
+/// The migration is committed and the source is connecting to its target.
+fn connecting() -> TestRig {
+    let mut rig = TestRig::with_running_guest();
+    let fx = rig.commit(5, migrating_out(OP));
+    assert_eq!(fx, [VmEffect::Connect { op: OP, to: OTHER, generation: Generation(5), bandwidth: None }]);
+    rig
+}
+
+/// The first round is in progress; the log has been read once.
+fn copying() -> TestRig {
+    let mut rig = connecting();
+    let fx = rig.send(VmEvent::PeerReady);
+    assert!(fx.contains(&VmEffect::SendRound { round: 1 }), "{fx:?}");
+    rig.confirm(&fx, 2);
+    rig
+}
+
+/// The remaining pages fit the budget, so the core measures how long a commit takes now.
+fn probing() -> (TestRig, Effects) {
+    let mut rig = copying();
+    assert_eq!(rig.send(VmEvent::RoundDelivered(round(10_000, 100))), [VmEffect::Scan]);
+    let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
+    assert!(matches!(fx[..], [VmEffect::Confirm { .. }]), "{fx:?}");
+    (rig, fx)
+}
+
+fn pausing() -> TestRig {
+    let (mut rig, fx) = probing();
+    assert_eq!(rig.confirm(&fx, 3), [VmEffect::Pause]);
+    assert_eq!(rig.core.gate(), Some(Generation(5)), "frames sent before the pause may leave");
+    rig
+}
+
+fn handing_over() -> TestRig {
+    let mut rig = pausing();
+    let fx = rig.send(VmEvent::Paused);
+    assert!(matches!(fx[..], [VmEffect::HandOver { .. }]), "{fx:?}");
+    assert_eq!(rig.core.gate(), None);
+    rig
+}
+
+fn handed_over() -> TestRig {
+    let mut rig = handing_over();
+    assert!(rig.send(VmEvent::HandedOver).is_empty());
+    assert_eq!(rig.core.activity(), VmActivity::HandedOver);
+    rig
+}
+
+#[test]
+fn source_keeps_its_copy_until_the_target_runs() {
+    let mut rig = handed_over();
+
+    assert!(rig.commit(6, arriving_there()).is_empty(), "the target won; the copy here stays");
+    assert!(rig.wait(3_600_000).is_empty(), "however long it takes");
+
+    let fx = rig.commit(6, running(OTHER));
+    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{fx:?}");
+    rig.send(VmEvent::Discarded);
+    assert!(rig.core.is_idle());
+}
+
+#[test]
+fn nothing_resumes_because_a_timer_fired() {
+    let mut rig = handed_over();
+    let fx = rig.wait(LIMITS.switchover_ms);
+    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+
+    for _ in 0..100 {
+        let fx = rig.wait(60_000);
+        assert!(!resumes(&fx), "the outcome of the abort is unknown: {fx:?}");
+    }
+    assert_eq!(rig.core.gate(), None);
+}
+
+#[test]
+fn committed_abort_resumes_the_guest() {
+    let mut rig = handed_over();
+    let fx = rig.wait(LIMITS.switchover_ms);
+    let fx = rig.reply(&fx, owned(5));
+    assert_eq!(fx, [VmEffect::Resume { generation: Generation(5) }]);
+    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
+    assert_eq!(rig.core.activity(), VmActivity::Running);
+}
+
+#[test]
+fn an_abort_that_came_too_late_leaves_the_guest_paused() {
+    let mut rig = handed_over();
+    let fx = rig.wait(LIMITS.switchover_ms);
+    assert!(rig.reply(&fx, too_late()).is_empty());
+    assert!(!resumes(&rig.commit(6, arriving_there())));
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::HandedOver, None));
+}
+
+#[test]
+fn handed_back_guest_resumes_after_a_read() {
+    let mut rig = handed_over();
+    rig.commit(6, arriving_there());
+    let fx = rig.commit(7, running(ME));
+    assert!(!resumes(&fx), "{fx:?}");
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(7) }]);
+    assert_eq!(rig.core.gate(), Some(Generation(7)));
+}
+
+#[test]
+fn before_the_pause_an_abort_costs_the_guest_nothing() {
+    let mut rig = copying();
+    let fx = rig.send(VmEvent::SessionLost("timed out".into()));
+    assert!(matches!(fx.first(), Some(VmEffect::Disconnect { .. })), "{fx:?}");
+    assert!(aborts_because(&fx, "connection to the target was lost"), "{fx:?}");
+    assert_eq!(rig.core.gate(), Some(Generation(5)));
+
+    assert!(rig.reply(&fx, owned(5)).is_empty(), "it never stopped");
+    assert_eq!(rig.core.activity(), VmActivity::Running);
+}
+
+#[test]
+fn resume_waits_for_pending_pause() {
+    let mut rig = pausing();
+    let fx = rig.send(VmEvent::SessionLost("timed out".into()));
+    assert!(!resumes(&rig.reply(&fx, owned(5))), "QEMU has not confirmed the pause");
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Resume { generation: Generation(5) }]);
+}
+
+#[test]
+fn resume_waits_for_pending_handover() {
+    let mut rig = handing_over();
+    let fx = rig.send(VmEvent::SessionLost("timed out".into()));
+    assert!(!resumes(&rig.reply(&fx, owned(5))), "the device state is being saved");
+    let fx = rig.send(VmEvent::HandOverFailed("the connection is gone".into()));
+    assert_eq!(fx, [VmEffect::Resume { generation: Generation(5) }]);
+}
+
+#[test]
+fn target_refusal_or_timeout_aborts() {
+    let fx = connecting().send(VmEvent::PeerRefused("no room".into()));
+    assert!(aborts_because(&fx, "no room"), "{fx:?}");
+
+    let mut rig = connecting();
+    assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.connect_ms));
+    let fx = rig.wait(LIMITS.connect_ms);
+    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+}
+
+#[test]
+fn cancel_or_stop_aborts_the_migration() {
+    let mut rig = copying();
+    rig.record.cancel = true;
+    assert!(aborts_because(&rig.publish(), "cancelled"));
+
+    let mut rig = copying();
+    rig.record.desired = DesiredState::Stopped { force: false };
+    let fx = rig.publish();
+    assert!(aborts_because(&fx, "stopped"), "{fx:?}");
+    assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::PowerButton]);
+}
+
+#[test]
+fn migration_that_does_not_converge_aborts() {
+    let mut rig = copying();
+    for _ in 0..100 {
+        let fx = rig.send(VmEvent::RoundDelivered(round(10_000, 1_000)));
+        if !fx.contains(&VmEffect::Scan) {
+            break;
+        }
+        let fx = rig.send(VmEvent::Scanned { pending_pages: 10_000 });
+        if proposed(&fx).is_some() {
+            assert!(aborts_because(&fx, "faster than the link"), "{fx:?}");
+            return;
+        }
+    }
+    panic!("the migration never ends");
+}
+
+#[test]
+fn slow_quorum_is_retried_for_limited_rounds() {
+    let (mut rig, mut fx) = probing();
+    for next in 2..100 {
+        fx = rig.confirm(&fx, 200);
+        if proposed(&fx).is_some() {
+            assert!(aborts_because(&fx, "200 ms to commit"), "{fx:?}");
+            return;
+        }
+        assert_eq!(fx, [VmEffect::SendRound { round: next }]);
+        rig.send(VmEvent::RoundDelivered(round(10, 1)));
+        fx = rig.send(VmEvent::Scanned { pending_pages: 0 });
+    }
+    panic!("the migration never ends");
+}
+
+#[test]
+fn leader_loss_restarts_the_quorum_probe() {
+    let (mut rig, old) = probing();
+    let fx = rig.send(VmEvent::LeaderLost);
+    assert!(rig.confirm(&old, 2).is_empty(), "that read proves nothing now");
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Pause]);
+}
+
+#[test]
+fn machine_exit_before_handover_releases_the_vm() {
+    for ends in [VmEvent::MachineExited, VmEvent::GuestFailed] {
+        for mut rig in [connecting(), copying(), probing().0, pausing()] {
+            let fx = rig.send(ends("signal 9".into()));
+            assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{}: {fx:?}", rig.core.activity());
+            assert_eq!(rig.core.gate(), None);
+        }
+    }
+}
+
+/// It cannot continue on the node that took it over either.
+#[test]
+fn failed_guest_is_not_resumed_after_hand_back() {
+    let mut rig = handing_over();
+    rig.send(VmEvent::GuestFailed("KVM gave up".into()));
+    rig.send(VmEvent::HandedOver);
+    rig.commit(6, arriving_there());
+
+    let fx = rig.commit(7, running(ME));
+    assert!(!resumes(&fx) && releases_because(&fx, &StopCause::QemuEnded("KVM gave up".into())), "{fx:?}");
+}
+
+/// Its final message may be in flight, in which case the guest survives on the target.
+#[test]
+fn machine_exit_during_handover_waits_for_its_result() {
+    let mut rig = handing_over();
+    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    assert_eq!(proposed(&fx), None, "{fx:?}");
+    let fx = rig.send(VmEvent::HandOverFailed("no device state".into()));
+    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+
+    let mut rig = handing_over();
+    rig.send(VmEvent::MachineExited("signal 9".into()));
+    let fx = rig.send(VmEvent::HandedOver);
+    assert_eq!(proposed(&fx), None, "the target has everything: {fx:?}");
+}
+
+/// Only the target can have the guest: an abort would lose it.
+#[test]
+fn source_without_machine_aborts_only_on_target_timeout() {
+    let reasons: [fn(&mut TestRig) -> Effects; 4] = [
+        |rig| rig.send(VmEvent::SessionLost("timed out".into())),
+        |rig| rig.send(VmEvent::PeerRefused("no such move".into())),
+        |rig| {
+            rig.record.cancel = true;
+            rig.publish()
+        },
+        |rig| {
+            rig.record.desired = DesiredState::Stopped { force: false };
+            rig.publish()
+        },
+    ];
+    for reason in reasons {
+        let mut rig = handed_over();
+        rig.send(VmEvent::MachineExited("signal 9".into()));
+        let fx = reason(&mut rig);
+        assert_eq!(proposed(&fx), None, "{fx:?}");
+        assert!(!fx.iter().any(|effect| matches!(effect, VmEffect::Disconnect { .. })), "{fx:?}");
+        assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.switchover_ms));
+        let read = rig.wait(LIMITS.switchover_ms);
+        assert_eq!(proposed(&read), None, "it first checks that the target had a leader to report to: {read:?}");
+        let fx = rig.confirm(&read, 2);
+        assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::AbortMove { .. }))), "{fx:?}");
+
+        // Nor while the handover's result is pending.
+        let mut rig = handing_over();
+        rig.send(VmEvent::MachineExited("signal 9".into()));
+        assert_eq!(proposed(&reason(&mut rig)), None);
+        assert_eq!(proposed(&rig.send(VmEvent::HandedOver)), None);
+    }
+}
+
+#[test]
+fn target_timeout_restarts_on_leader_change() {
+    let mut rig = handed_over();
+    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.wait(LIMITS.switchover_ms - 1);
+    rig.send(VmEvent::LeaderLost);
+    assert_eq!(proposed(&rig.wait(LIMITS.switchover_ms - 1)), None);
+    let read = rig.wait(1);
+    assert!(aborts_because(&rig.confirm(&read, 2), "in time"));
+}
+
+#[test]
+fn abort_is_withdrawn_when_source_machine_exits() {
+    let mut rig = handed_over();
+    let fx = rig.send(VmEvent::SessionLost("timed out".into()));
+    let (abort, _) = proposal(&fx).expect("the guest could resume here");
+    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    assert_eq!(fx, [VmEffect::Withdraw { ticket: abort }]);
+}
+
+#[test]
+fn machine_exit_after_handover_matters_only_on_hand_back() {
+    let mut rig = handed_over();
+    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).is_empty(), "the guest is alive at the target");
+
+    rig.commit(6, arriving_there());
+    let fx = rig.commit(7, running(ME));
+    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+}
+
+#[test]
+fn dead_guest_is_released_despite_a_new_migration() {
+    let mut rig = handing_over();
+    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.commit(6, arriving_there());
+    assert_eq!(rig.core.activity(), VmActivity::HandingOver, "the handover's result is pending");
+
+    let fx = rig.commit(7, migrating_out(NEXT_OP));
+    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert!(!fx.contains(&VmEffect::Discard), "not before the log agrees");
+}
+
+#[test]
+fn obsolete_proposal_does_not_block_the_next() {
+    // Partitioned while its machine exited, this node sees the switchover and the hand-back in one step.
+    let mut rig = pausing();
+    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { expect: Generation(5), .. }))), "{fx:?}");
+
+    let fx = rig.commit(7, running(ME));
+    assert!(matches!(fx[0], VmEffect::Withdraw { .. }), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { expect: Generation(7), .. }))), "{fx:?}");
+}
+
+#[test]
+fn back_to_back_migrations_keep_the_guest() {
+    // The abort and the next migration arrive in one view update.
+    let mut rig = copying();
+    let fx = rig.commit(5, migrating_out(NEXT_OP));
+    assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
+    assert!(
+        fx.contains(&VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None }),
+        "{fx:?}"
+    );
+
+    let mut rig = handed_over();
+    let fx = rig.commit(5, migrating_out(NEXT_OP));
+    assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(5) }]);
+    let fx = rig.send(VmEvent::Resumed);
+    assert!(
+        fx.contains(&VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None }),
+        "{fx:?}"
+    );
+}
+
+#[test]
+fn take_back_resumes_like_hand_back() {
+    let mut rig = handed_over();
+    rig.commit(6, arriving_there());
+    rig.send(VmEvent::LeaderLost);
+    let fx = rig.commit(7, running(ME));
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(7) }]);
+    assert!(!matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))));
+}
+
+/// The first round is in progress, and throttling is allowed.
+fn copying_with_throttle() -> TestRig {
+    let mut rig = TestRig::with_running_guest();
+    rig.record.migration_options = rig
+        .record
+        .migration_options
+        .map(|options| pollux_state::operation::MigrationOptions { throttle: true, ..options });
+    rig.commit(5, migrating_out(OP));
+    let fx = rig.send(VmEvent::PeerReady);
+    rig.confirm(&fx, 2);
+    rig
+}
+
+/// Runs rounds without progress until the core requests something else.
+fn stall(rig: &mut TestRig) -> Effects {
+    loop {
+        rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
+        let fx = rig.send(VmEvent::Scanned { pending_pages: 50_000 });
+        if !matches!(fx[..], [VmEffect::SendRound { .. }]) {
+            return fx;
+        }
+    }
+}
+
+fn throttle_percent(fx: &Effects) -> Option<u8> {
+    fx.iter().find_map(|effect| if let VmEffect::Throttle { percent } = effect { Some(*percent) } else { None })
+}
+
+#[test]
+fn guest_is_not_throttled_without_permission() {
+    let mut rig = copying();
+    let fx = stall(&mut rig);
+    assert_eq!(throttle_percent(&fx), None);
+    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
+        panic!("{fx:?}")
+    };
+    assert!(reason.contains("--allow-throttle") && reason.contains("--max-blackout"), "{reason}");
+}
+
+#[test]
+fn migration_aborts_only_after_last_throttle_step() {
+    let mut rig = copying_with_throttle();
+    for percent in pollux_vm::convergence::THROTTLE_PERCENTS {
+        let fx = stall(&mut rig);
+        assert_eq!(throttle_percent(&fx), Some(percent), "{fx:?}");
+        assert!(fx.iter().any(|effect| matches!(effect, VmEffect::SendRound { .. })), "{fx:?}");
+    }
+    let fx = stall(&mut rig);
+    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
+        panic!("{fx:?}")
+    };
+    assert!(reason.contains("throttled by 99 %"), "{reason}");
+    let fx = rig.commit(5, running(ME));
+    assert_eq!(throttle_percent(&fx), Some(0), "the throttle is lifted: {fx:?}");
+}
+
+#[test]
+fn throttle_is_lifted_before_the_pause() {
+    let mut rig = copying_with_throttle();
+    stall(&mut rig);
+    rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
+    let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
+    let fx = rig.confirm(&fx, 3);
+    assert_eq!(fx, [VmEffect::Throttle { percent: 0 }, VmEffect::Pause]);
+}
+
+#[test]
+fn throttle_is_lifted_however_the_migration_ends() {
+    let ends: [fn(&mut TestRig) -> Effects; 3] = [
+        |rig| {
+            rig.record.cancel = true;
+            let fx = rig.publish();
+            rig.reply(&fx, pollux_state::Outcome::Owned(Generation(5)))
+        },
+        |rig| rig.commit(5, running(ME)),
+        |rig| rig.send(VmEvent::MachineExited("signal 9".into())),
+    ];
+    for end in ends {
+        let mut rig = copying_with_throttle();
+        assert_eq!(throttle_percent(&stall(&mut rig)), Some(20));
+        let fx = end(&mut rig);
+        assert_eq!(throttle_percent(&fx), Some(0), "{fx:?}");
+    }
+}
+
+#[test]
+fn abort_reason_includes_throttle_failure() {
+    let mut rig = copying_with_throttle();
+    stall(&mut rig);
+    rig.send(VmEvent::NotThrottled("no cpu controller".into()));
+    let fx = stall(&mut rig);
+    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
+        panic!("{fx:?}")
+    };
+    assert!(reason.contains("no cpu controller"), "{reason}");
+}
+
+/// Its watchdog has expired and would not expire again at the target.
+#[test]
+fn hung_guest_is_not_migrated() {
+    let mut rig = copying();
+    let fx = rig.send(VmEvent::GuestHung);
+    assert!(aborts_because(&fx, "hangs"), "{fx:?}");
+    let reports_hang =
+        |effect: &VmEffect| matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. });
+    assert!(fx.iter().any(reports_hang), "{fx:?}");
+}
+
+#[test]
+fn watchdog_is_ignored_while_throttled() {
+    let reports_hang = |fx: &Effects| {
+        let hung = |effect: &VmEffect| {
+            matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. })
+        };
+        fx.iter().any(hung)
+    };
+    let mut rig = copying_with_throttle();
+    assert!(throttle_percent(&stall(&mut rig)).is_some());
+    let fx = rig.send(VmEvent::GuestHung);
+    assert!(!reports_hang(&fx) && !aborts_because(&fx, "hangs"), "{fx:?}");
+
+    // It stays, with its full speed.
+    let fx = rig.commit(5, running(ME));
+    assert_eq!(throttle_percent(&fx), Some(0));
+    assert!(!reports_hang(&rig.send(VmEvent::GuestHung)), "it may have been late before");
+    rig.wait(LIMITS.watchdog_grace_ms);
+    assert!(reports_hang(&rig.send(VmEvent::GuestHung)));
+}

@@ -1,0 +1,347 @@
+//! The target's side of a migration, including daemon restarts.
+
+use crate::rig::*;
+use pollux_state::{
+    Command, VmCommand,
+    id::Generation,
+    vm::{DesiredState, Phase, StopCause},
+};
+use pollux_vm::{Effects, VmEffect, VmEvent};
+
+fn arriving_here() -> Phase {
+    Phase::Arriving { op: OP, from: OTHER, to: ME }
+}
+
+fn receiving() -> TestRig {
+    let mut rig = TestRig::new();
+    rig.record.home = OTHER.node;
+    let fx = rig.commit(5, migrating_in(OP));
+    let admit = VmEffect::Admit { op: OP, from: OTHER, generation: Generation(5) };
+    assert_eq!(fx, [admit, VmEffect::Launch { standby: true, generation: Generation(5) }]);
+    rig
+}
+
+/// Everything is here; the switchover is proposed.
+fn loading() -> (TestRig, Effects) {
+    let mut rig = receiving();
+    rig.send(VmEvent::MachineReady);
+    let fx = rig.send(received(rig.now));
+    let switchover =
+        Command::Vm(VmCommand::Switchover { vm: VM, op: OP, expect: Generation(5), incarnation: ME.incarnation });
+    assert_eq!((fx.first(), proposed(&fx)), (Some(&VmEffect::Load), Some(&switchover)));
+    (rig, fx)
+}
+
+/// The switchover is committed and the state loaded; the target is recording that the guest may run.
+fn committing() -> TestRig {
+    let (mut rig, fx) = loading();
+    rig.send(VmEvent::Loaded);
+    let fx = rig.reply(&fx, owned(6));
+    assert_eq!(fx, [VmEffect::CommitToRun { op: OP }]);
+    rig
+}
+
+fn arrived() -> (TestRig, Effects) {
+    let mut rig = committing();
+    let fx = rig.send(VmEvent::CommittedToRun);
+    assert!(resumes(&fx), "{fx:?}");
+    let fx = rig.send(VmEvent::Resumed);
+    (rig, fx)
+}
+
+#[test]
+fn target_records_resumes_announces_and_reports_in_order() {
+    let (mut rig, fx) = loading();
+    assert!(rig.send(VmEvent::Loaded).is_empty(), "the log has not decided");
+    assert_eq!(rig.core.gate(), None);
+
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::CommitToRun { op: OP }]);
+    assert_eq!(rig.core.gate(), None, "it is not recorded yet");
+
+    let fx = rig.send(VmEvent::CommittedToRun);
+    let resume = VmEffect::Resume { generation: Generation(6) };
+    assert!(matches!(&fx[..], [r, VmEffect::Disconnect { .. }] if *r == resume), "{fx:?}");
+
+    let fx = rig.send(VmEvent::Resumed);
+    assert_eq!(fx.first(), Some(&VmEffect::Announce));
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::Arrived { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+
+    assert!(rig.reply(&fx, owned(6)).is_empty());
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+}
+
+#[test]
+fn early_switchover_waits_for_device_state() {
+    let (mut rig, fx) = loading();
+    assert!(rig.reply(&fx, owned(6)).is_empty());
+    assert_eq!(rig.send(VmEvent::Loaded), [VmEffect::CommitToRun { op: OP }]);
+    assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
+}
+
+#[test]
+fn target_hands_back_if_marker_update_fails() {
+    let mut rig = committing();
+    let fx = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
+    assert!(!resumes(&fx) && fx.contains(&VmEffect::Discard), "{fx:?}");
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+}
+
+#[test]
+fn leader_loss_forces_a_read_before_resume() {
+    let mut rig = committing();
+    let read = rig.send(VmEvent::LeaderLost);
+    let fx = rig.send(VmEvent::CommittedToRun);
+    assert!(!resumes(&fx), "{fx:?}");
+    assert!(resumes(&rig.confirm(&read, 2)));
+}
+
+#[test]
+fn target_cleans_up_after_refused_switchover() {
+    let (mut rig, fx) = loading();
+    rig.send(VmEvent::Loaded);
+    assert!(rig.reply(&fx, too_late()).is_empty());
+    let fx = rig.commit(5, running(OTHER));
+    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{fx:?}");
+    rig.send(VmEvent::Discarded);
+    assert!(rig.core.is_idle());
+}
+
+#[test]
+fn standby_failure_before_switchover_aborts_after_cleanup() {
+    let failures = [
+        VmEvent::MachineFailed("no memory".into()),
+        VmEvent::MachineExited("signal 9".into()),
+        VmEvent::LoadFailed("a section is missing".into()),
+    ];
+    for failure in failures {
+        let mut rig = receiving();
+        let fx = rig.send(failure.clone());
+        assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{failure:?}: {fx:?}");
+        let fx = rig.send(VmEvent::Discarded);
+        assert!(aborts_because(&fx, "target"), "{failure:?}: {fx:?}");
+        // Once the abort is committed, the proposal is withdrawn.
+        let fx = rig.commit(5, running(OTHER));
+        assert!(matches!(fx[..], [VmEffect::Withdraw { .. }]), "{failure:?}: {fx:?}");
+    }
+}
+
+#[test]
+fn standby_failure_after_switchover_hands_back() {
+    let (mut rig, fx) = loading();
+    rig.reply(&fx, owned(6));
+    let fx = rig.send(VmEvent::LoadFailed("a section is missing".into()));
+    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+}
+
+#[test]
+fn standby_failure_during_switchover_hands_back() {
+    let (mut rig, switchover) = loading();
+    rig.send(VmEvent::LoadFailed("a section is missing".into()));
+    rig.send(VmEvent::Discarded);
+    let fx = rig.reply(&switchover, owned(6));
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+}
+
+#[test]
+fn source_loss_aborts_only_an_incomplete_transfer() {
+    let mut rig = receiving();
+    rig.send(VmEvent::MachineReady);
+    assert!(rig.send(VmEvent::SessionLost("timed out".into())).contains(&VmEffect::Discard));
+
+    let (mut rig, _) = loading();
+    assert!(rig.send(VmEvent::SessionLost("timed out".into())).is_empty(), "everything is here");
+    assert!(rig.send(VmEvent::PeerAbandoned("impatient".into())).is_empty(), "the log decides");
+}
+
+#[test]
+fn standby_timeout_aborts_the_migration() {
+    let mut rig = receiving();
+    assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.connect_ms));
+    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+}
+
+#[test]
+fn source_connect_timeout_aborts_the_migration() {
+    let mut rig = receiving();
+    rig.send(VmEvent::MachineReady);
+    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(aborts_because(&fx, "the source did not connect"), "{fx:?}");
+
+    let mut rig = receiving();
+    rig.send(VmEvent::SourceConnected);
+    rig.send(VmEvent::MachineReady);
+    assert_eq!(rig.core.deadline(), None, "a connected source may take as long as it likes");
+    assert!(rig.wait(10 * LIMITS.connect_ms).is_empty());
+}
+
+#[test]
+fn target_handles_cancel_without_the_source() {
+    let mut rig = receiving();
+    rig.record.cancel = true;
+    assert!(rig.commit(5, migrating_in(OP)).contains(&VmEffect::Discard));
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(aborts_because(&fx, "cancelled"), "{fx:?}");
+}
+
+#[test]
+fn guest_that_never_resumed_is_handed_back() {
+    let mut rig = committing();
+    rig.send(VmEvent::CommittedToRun);
+    let fx = rig.send(VmEvent::NotResumed("no bridge".into()));
+    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+}
+
+/// This incarnation knows that the guest did not run, whatever the next one finds.
+#[test]
+fn exiting_target_aborts_or_hands_back_first() {
+    let (mut rig, _) = loading();
+    assert!(rig.core.blocks_exit());
+    let fx = rig.send(VmEvent::DaemonExiting);
+    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(aborts_because(&fx, "the daemon of the target node is shutting down"), "{fx:?}");
+    assert!(rig.core.blocks_exit(), "the log has not answered");
+    rig.commit(5, running(OTHER));
+    assert!(!rig.core.blocks_exit());
+
+    let mut rig = committing();
+    rig.send(VmEvent::DaemonExiting);
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+}
+
+#[test]
+fn exiting_daemon_refuses_incoming_migrations() {
+    let (mut rig, _) = loading();
+    rig.send(VmEvent::DaemonExiting);
+    rig.send(VmEvent::Discarded);
+    rig.commit(5, running(OTHER));
+    let fx = rig.commit(5, migrating_in(NEXT_OP));
+    let aborts = matches!(proposed(&fx), Some(Command::Vm(VmCommand::AbortMove { op: NEXT_OP, .. })));
+    assert!(aborts && !fx.iter().any(|effect| matches!(effect, VmEffect::Admit { .. })), "{fx:?}");
+}
+
+/// The same when the machine's exit is reported first.
+#[test]
+fn machine_exit_before_resume_hands_back() {
+    let mut rig = committing();
+    rig.send(VmEvent::CommittedToRun);
+    let fx = rig.send(VmEvent::MachineExited("out of memory".into()));
+    assert_eq!(proposed(&fx), None, "whether it ran is not known yet: {fx:?}");
+    let fx = rig.send(VmEvent::NeverRan("it has ended".into()));
+    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
+    let fx = rig.send(VmEvent::Discarded);
+    assert!(
+        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
+        "{fx:?}"
+    );
+
+    let mut rig = committing();
+    rig.send(VmEvent::CommittedToRun);
+    rig.send(VmEvent::MachineExited("out of memory".into()));
+    let fx = rig.send(VmEvent::ResumeUnknown("it may have run".into()));
+    assert!(releases_because(&fx, &StopCause::QemuEnded("it may have run".into())), "{fx:?}");
+}
+
+#[test]
+fn expired_confirmation_does_not_resume_the_guest() {
+    // The switchover was retried, or this process stalled: ownership may have changed.
+    let (mut rig, fx) = loading();
+    rig.send(VmEvent::Loaded);
+    rig.wait(LIMITS.confirmation_ttl_ms + 1);
+    let fx = rig.reply(&fx, owned(6));
+    assert!(!fx.contains(&VmEffect::CommitToRun { op: OP }), "{fx:?}");
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::CommitToRun { op: OP }]);
+    rig.wait(LIMITS.confirmation_ttl_ms + 1);
+    let fx = rig.send(VmEvent::CommittedToRun);
+    assert!(!resumes(&fx), "{fx:?}");
+}
+
+#[test]
+fn target_executes_stop_requested_during_arrival() {
+    let (mut rig, _) = arrived();
+    rig.record.desired = DesiredState::Stopped { force: true };
+    rig.record.home = OTHER.node;
+    let fx = rig.commit(6, arriving_here());
+    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    let fx = rig.reply(&fx, owned(7));
+    assert!(
+        matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::Discard]),
+        "nor is its arrival reported any more: {fx:?}"
+    );
+}
+
+#[test]
+fn machine_exit_after_resume_releases_the_vm() {
+    let (mut rig, _) = arrived();
+    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+}
+
+#[test]
+fn late_arrival_result_does_not_undo_next_migration() {
+    // The report was retried because its reply was lost; meanwhile the next migration pauses the VM for its handover.
+    let (mut rig, arrival) = arrived();
+    rig.commit(6, running(ME));
+    rig.commit(6, migrating_out(NEXT_OP));
+    let fx = rig.send(VmEvent::PeerReady);
+    rig.confirm(&fx, 2);
+    rig.send(VmEvent::RoundDelivered(round(10_000, 100)));
+    let fx = rig.send(VmEvent::Scanned { pending_pages: 0 });
+    rig.confirm(&fx, 2);
+    rig.send(VmEvent::Paused);
+    rig.send(VmEvent::HandedOver);
+
+    let fx = rig.reply(&arrival, owned(6));
+    assert!(!resumes(&fx), "its target may have won: {fx:?}");
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::HandedOver, None));
+}
+
+#[test]
+fn target_restart_before_switchover_aborts() {
+    let mut rig = TestRig::after_restart(Some(OP));
+    let fx = rig.commit(5, Phase::Moving { op: OP, from: OTHER, to: ME_BEFORE });
+    assert!(aborts_because(&fx, "restarted"), "{fx:?}");
+}
+
+#[test]
+fn target_restart_before_resume_hands_back() {
+    let mut rig = TestRig::after_restart(Some(OP));
+    let fx = rig.commit(6, Phase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
+    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, .. }))), "{fx:?}");
+}
+
+#[test]
+fn target_restart_after_possible_resume_does_not_hand_back() {
+    for unused_standby in [None, Some(NEXT_OP)] {
+        let mut rig = TestRig::after_restart(unused_standby);
+        let fx = rig.commit(6, Phase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
+        assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
+    }
+}

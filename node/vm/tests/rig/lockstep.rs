@@ -1,0 +1,64 @@
+//! Fixtures for both sides of a lockstep pair.
+
+use pollux_state::vm::LockstepPair;
+
+use super::*;
+
+pub const LOSS_REASON: &str = "no answer for 300 ms";
+
+pub fn pair(secondary: Owner, protects: bool) -> Option<LockstepPair> {
+    Some(LockstepPair { op: OP, secondary, protects, since: 0 })
+}
+
+pub fn session_lost() -> VmEvent {
+    VmEvent::SessionLost(LOSS_REASON.into())
+}
+
+pub fn owner_lost(rig: &TestRig) -> VmEvent {
+    VmEvent::OwnerLost { reason: LOSS_REASON.into(), last: rig.now }
+}
+
+pub fn ends_pair(fx: &Effects) -> bool {
+    matches!(proposed(fx), Some(Command::Vm(VmCommand::EndPair { op: OP, .. })))
+}
+
+pub fn takes_over(fx: &Effects) -> bool {
+    matches!(proposed(fx), Some(Command::Vm(VmCommand::TakeOver { op: OP, .. })))
+}
+
+/// A guest that runs here at generation 5 and is being copied to the other node.
+pub fn copying() -> TestRig {
+    let mut rig = TestRig::with_running_guest();
+    (rig.record.protection, rig.record.leased) = (Protection::Lockstep, true);
+    rig.record.pair = pair(OTHER, false);
+    let fx = rig.publish();
+    assert_eq!(fx, [VmEffect::Pair { op: OP, to: OTHER, generation: Generation(5) }]);
+    rig
+}
+
+/// The same, protected at generation 6.
+pub fn protected() -> TestRig {
+    let mut rig = copying();
+    let fx = rig.send(VmEvent::PairCopied);
+    let fx = rig.reply(&fx, owned(6));
+    assert_eq!(fx, [VmEffect::Protected { generation: Generation(6) }]);
+    (rig.record.generation, rig.record.pair) = (Generation(6), pair(OTHER, true));
+    assert!(rig.publish().is_empty());
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+    rig
+}
+
+/// This node holds the copy of a guest that runs on the other one, at generation 6.
+pub fn secondary_with_copy() -> TestRig {
+    let mut rig = TestRig::new();
+    (rig.record.protection, rig.record.pair, rig.record.home) = (Protection::Lockstep, pair(ME, false), OTHER.node);
+    let fx = rig.commit(5, running(OTHER));
+    let admit = VmEffect::AdmitPair { op: OP, from: OTHER, generation: Generation(5) };
+    assert_eq!(fx, [admit, VmEffect::Launch { standby: true, generation: Generation(5) }]);
+    rig.send(VmEvent::MachineReady);
+    rig.send(VmEvent::SourceConnected);
+    rig.record.pair = pair(ME, true);
+    assert!(rig.commit(6, running(OTHER)).is_empty());
+    assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Secondary, None));
+    rig
+}

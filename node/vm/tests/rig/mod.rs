@@ -1,0 +1,195 @@
+//! A test rig for one core: the test plays the log, the shell and the clock, and checks the effects.
+#![allow(
+    dead_code,
+    missing_docs,
+    unreachable_pub,
+    reason = "shared by several test binaries, each of which uses a part"
+)]
+
+pub mod lockstep;
+
+use pollux_state::{
+    Command, Outcome, Refusal, VmCommand,
+    id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
+    operation::{MigrationOptions, MigrationReport},
+    vm::{DesiredState, Phase, Protection, StopCause},
+};
+pub use pollux_vm::VmActivity;
+use pollux_vm::{
+    Effects, InheritedState, RequestTicket, VmCore, VmEffect, VmEvent, VmTimeouts, VmView, event::RoundReport,
+    view::VmRecord,
+};
+
+/// The daemon whose core is tested.
+pub const ME: Owner = Owner { node: NodeId(1), incarnation: Incarnation(3) };
+/// Its previous incarnation.
+pub const ME_BEFORE: Owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
+/// The migration peer.
+pub const OTHER: Owner = Owner { node: NodeId(2), incarnation: Incarnation(5) };
+pub const VM: VmId = VmId(7);
+pub const OP: OpId = OpId([9; 16]);
+pub const NEXT_OP: OpId = OpId([10; 16]);
+pub const STOPPED: Phase = Phase::Stopped { cause: StopCause::Operator };
+pub const LIMITS: VmTimeouts = VmTimeouts { confirmation_ttl_ms: 2_000, ..VmTimeouts::DEFAULT };
+/// Longer than the pause after a refusal.
+pub const A_SECOND: u64 = 1_000;
+
+pub fn migrating_out(op: OpId) -> Phase {
+    Phase::Moving { op, from: ME, to: OTHER }
+}
+
+pub fn migrating_in(op: OpId) -> Phase {
+    Phase::Moving { op, from: OTHER, to: ME }
+}
+
+pub fn running(owner: Owner) -> Phase {
+    Phase::Running { owner }
+}
+
+pub struct TestRig {
+    pub core: VmCore,
+    /// The committed state; `decided` delivers it to the core.
+    pub record: VmRecord,
+    pub now: u64,
+    index: u64,
+}
+
+impl TestRig {
+    pub fn new() -> Self {
+        Self::with_inherited(InheritedState::default())
+    }
+
+    pub fn after_restart(unused_standby: Option<OpId>) -> Self {
+        Self::with_inherited(InheritedState { unused_standby, ..InheritedState::default() })
+    }
+
+    /// Starts with this state from an earlier incarnation.
+    pub fn with_inherited(inherited: InheritedState) -> Self {
+        let record = VmRecord {
+            generation: Generation(4),
+            phase: STOPPED,
+            desired: DesiredState::Running,
+            home: ME.node,
+            autostart: true,
+            failed_starts: 0,
+            ready: true,
+            cancel: false,
+            migration_options: Some(MigrationOptions {
+                blackout_ms_max: 300,
+                bandwidth: None,
+                throttle: false,
+                warm: false,
+            }),
+            protection: Protection::None,
+            pair: None,
+            successor: None,
+            unwanted_pair: None,
+            migration_pending: false,
+            leases: true,
+            leases_in_migrations: true,
+            leased: false,
+            yields_to_priority: false,
+            takeover: None,
+            may_resign: true,
+            owner_incarnation: None,
+        };
+        Self { core: VmCore::new(ME, VM, LIMITS, inherited), record, now: 10_000, index: 100 }
+    }
+
+    /// A guest that runs here at generation 5.
+    pub fn with_running_guest() -> Self {
+        let mut rig = Self::new();
+        let fx = rig.commit(4, STOPPED);
+        rig.reply(&fx, Outcome::Owned(Generation(5)));
+        rig.send(VmEvent::MachineReady);
+        rig.send(VmEvent::Resumed);
+        rig.commit(5, running(ME));
+        assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(5))));
+        rig
+    }
+
+    /// Sends an event to the core, and returns its effects without progress reports.
+    pub fn send(&mut self, event: VmEvent) -> Effects {
+        let mut fx = self.core.on(self.now, event);
+        fx.retain(|effect| !matches!(effect, VmEffect::MigrationProgress(_)));
+        fx
+    }
+
+    /// Commits a new generation and phase.
+    pub fn commit(&mut self, generation: u64, phase: Phase) -> Effects {
+        (self.record.generation, self.record.phase) = (Generation(generation), phase);
+        self.publish()
+    }
+
+    /// Delivers `seen` at the next log index.
+    pub fn publish(&mut self) -> Effects {
+        self.index += 1;
+        let view = VmView { index: self.index, vm: Some(self.record.clone()) };
+        self.send(VmEvent::ViewUpdated(view))
+    }
+
+    /// Replies to the one proposal in `fx`, at the next log index.
+    pub fn reply(&mut self, fx: &Effects, outcome: Outcome) -> Effects {
+        let (ticket, _) = proposal(fx).expect("something was proposed");
+        self.reply_to(ticket, outcome)
+    }
+
+    pub fn reply_to(&mut self, ticket: RequestTicket, outcome: Outcome) -> Effects {
+        self.index += 1;
+        self.send(VmEvent::ProposalApplied { ticket, index: self.index, outcome })
+    }
+
+    /// The read among `fx` is done.
+    pub fn confirm(&mut self, fx: &Effects, took_ms: u32) -> Effects {
+        let read =
+            fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None });
+        let (ticket, began) = (read.expect("a read was asked for"), self.now.saturating_sub(u64::from(took_ms)));
+        self.send(VmEvent::Confirmed { ticket, began, took_ms })
+    }
+
+    /// Time passes.
+    pub fn wait(&mut self, ms: u64) -> Effects {
+        self.now += ms;
+        self.send(VmEvent::Tick)
+    }
+}
+
+pub fn proposal(fx: &Effects) -> Option<(RequestTicket, &Command)> {
+    fx.iter().find_map(
+        |effect| {
+            if let VmEffect::Propose { ticket, command } = effect { Some((*ticket, command)) } else { None }
+        },
+    )
+}
+
+pub fn proposed(fx: &Effects) -> Option<&Command> {
+    proposal(fx).map(|(_, command)| command)
+}
+
+pub fn resumes(fx: &Effects) -> bool {
+    fx.iter().any(|effect| matches!(effect, VmEffect::Resume { .. }))
+}
+
+pub fn releases_because(fx: &Effects, expected: &StopCause) -> bool {
+    matches!(proposed(fx), Some(Command::Vm(VmCommand::Release { cause, .. })) if cause == expected)
+}
+
+pub fn aborts_because(fx: &Effects, text: &str) -> bool {
+    matches!(proposed(fx), Some(Command::Vm(VmCommand::AbortMove { op, reason, .. })) if *op == OP && reason.contains(text))
+}
+
+pub fn round(pages: u64, took_ms: u64) -> RoundReport {
+    RoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
+}
+
+pub fn received(at: u64) -> VmEvent {
+    VmEvent::AllReceived { report: MigrationReport::default(), at }
+}
+
+pub fn too_late() -> Outcome {
+    Outcome::Refused(Refusal::Ended(OP))
+}
+
+pub fn owned(generation: u64) -> Outcome {
+    Outcome::Owned(Generation(generation))
+}

@@ -1,0 +1,122 @@
+//! The order in which the VMs of a node start.
+
+use crate::rig::*;
+use pollux_state::{
+    ClusterState, Command, Outcome, Proposal, VmCommand,
+    id::{ClusterId, Generation, Incarnation, NodeId, OpId, VmId},
+    level::LEVEL,
+    node::HostInfo,
+    vm::{DesiredState, Priority, StopCause, VmSpec, Watchdog},
+};
+use pollux_vm::{Effects, VmView};
+
+const N1: NodeId = NodeId(1);
+const FIRST_INCARNATION: Incarnation = Incarnation(1);
+
+/// The log of a cluster of one node.
+#[derive(Default)]
+struct TestLog {
+    state: ClusterState,
+    index: u64,
+}
+
+impl TestLog {
+    fn accept(&mut self, command: Command) -> Outcome {
+        self.index += 1;
+        let proposal = Proposal { user: None, id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
+        self.state.apply(self.index, &proposal).outcome.into_result().expect("it is accepted")
+    }
+
+    fn bootstrap() -> Self {
+        let (mut log, address) = (Self::default(), ([10, 0, 0, 1], 7700).into());
+        log.accept(Command::Found { cluster: ClusterId([7; 16]), name: "n1".into(), address, key: [1; 32] });
+        log.start(Incarnation(0));
+        log
+    }
+
+    /// The node's daemon starts.
+    fn start(&mut self, after: Incarnation) {
+        let facts = HostInfo::default().with_level(LEVEL);
+        self.accept(Command::StartIncarnation { after, address: ([10, 0, 0, 1], 7700).into(), facts });
+    }
+
+    fn create(&mut self, name: &str, priority: Priority) -> VmId {
+        let spec = VmSpec {
+            name: name.into(),
+            memory_mib: 64,
+            vcpus: 1,
+            kernel: "/boot/vmlinuz".into(),
+            initrd: String::new(),
+            append: String::new(),
+            nics: Vec::new(),
+            machine: "pc-q35-7.2".into(),
+            cpu: "qemu64".into(),
+            autostart: true,
+            disks: Vec::new(),
+            guest_agent: false,
+            ports: None,
+            uuid: None,
+            watchdog: Watchdog::None,
+            screen: false,
+            secure_boot: false,
+            windows: false,
+            priority,
+        };
+        let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+        let Outcome::Created(vm) = created else { panic!("{created:?}") };
+        vm
+    }
+
+    fn claim(&mut self, vm: VmId, expect: u64, incarnation: Incarnation) {
+        self.accept(VmCommand::Claim { vm, expect: Generation(expect), incarnation }.into());
+    }
+
+    /// True if the VM lets others start first.
+    fn waits(&self, vm: VmId) -> bool {
+        VmView::from_state(&self.state, self.index, vm).vm.expect("it is there").yields_to_priority
+    }
+}
+
+#[test]
+fn vms_start_by_priority_when_their_node_does() {
+    let mut log = TestLog::bootstrap();
+    let [low, normal, high] = [("low", Priority::Low), ("normal", Priority::Normal), ("high", Priority::High)]
+        .map(|(name, priority)| log.create(name, priority));
+    assert_eq!([low, normal, high].map(|vm| log.waits(vm)), [true, true, false]);
+    log.claim(high, 0, FIRST_INCARNATION);
+    assert_eq!([low, normal].map(|vm| log.waits(vm)), [true, false]);
+    log.claim(normal, 0, FIRST_INCARNATION);
+    log.claim(low, 0, FIRST_INCARNATION);
+
+    // The host lost its power, and is back.
+    log.start(FIRST_INCARNATION);
+    assert_eq!([low, normal, high].map(|vm| log.waits(vm)), [true, true, false]);
+}
+
+#[test]
+fn nobody_waits_for_a_vm_that_fails_to_start() {
+    let mut log = TestLog::bootstrap();
+    let (high, low) = (log.create("high", Priority::High), log.create("low", Priority::Low));
+    log.claim(high, 0, FIRST_INCARNATION);
+    let cause = StopCause::StartFailed("no kernel".into());
+    log.accept(VmCommand::Release { vm: high, expect: Generation(1), incarnation: FIRST_INCARNATION, cause }.into());
+    assert!(!log.waits(low));
+}
+
+#[test]
+fn vm_yields_to_higher_priority_until_timeout() {
+    let claims = |fx: &Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Claim { .. })));
+    for phase in [STOPPED, running(ME_BEFORE)] {
+        let waits = || {
+            let mut rig = TestRig::new();
+            rig.record.yields_to_priority = true;
+            assert!(rig.commit(4, phase.clone()).is_empty());
+            assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.priority_wait_ms));
+            rig
+        };
+        let mut rig = waits();
+        rig.record.yields_to_priority = false;
+        assert!(claims(&rig.publish()), "the others have begun");
+        assert!(claims(&waits().wait(LIMITS.priority_wait_ms)), "the others are blocked");
+    }
+}

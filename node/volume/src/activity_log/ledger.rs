@@ -1,0 +1,355 @@
+//! Group commit for the activity log: decides when records must be on stable storage, and which requests wait for them.
+//! Pure: the owner executes the [`LogJob`]s on the file, one at a time.
+//!
+//! ```text
+//!   write or synced record --> proceeds | waits --> batch --job--> file --job done--> waiters resume
+//!   lazy record ----------------------------------> the same batch, without a waiter
+//! ```
+//!
+//! Records that arrive during a job form the next batch, and share one sync. Records are applied to the dirty map
+//! immediately, in log order. Whether a write may begin depends on a separate set, `covers`: the extents that are
+//! active according to synced records and that no later record has settled.
+//!
+//! A batch that runs out of space stays ahead of later records: its waiters are notified, and it is retried when
+//! another request waits. After any other failure the log is no longer written, and the replica has failed.
+
+use std::ops::Range;
+
+use pollux_mirror::{ChunkSet, DirtyMap, DirtyRecord, EXTENT_BYTES, ExtentPremarker, ExtentSet};
+use pollux_wire::{codec::EncodeError, id::Generation, limits::SizeLimit};
+
+use super::{
+    extent_bitmap::ExtentBitmap,
+    frames::{self, NewLogFile, RecordBody, ReplayedLog},
+};
+
+/// A larger record is not appended; the log is rewritten instead.
+const RECORD_LIMIT: SizeLimit = SizeLimit::Control;
+/// A larger dirty map is coarsened when the log is rewritten: missing data is then recorded per extent.
+const FINE_BYTES_MAX: usize = 4 << 20;
+/// While this many records are to be written, further ones have to wait.
+const LAZY_RECORDS_MAX: usize = 4096;
+
+/// A waiting request, by a number that the owner interprets.
+pub(crate) type Waiter = usize;
+
+/// The in-memory state of a replica's activity log, with its unwritten records.
+#[derive(Debug)]
+pub(crate) struct ActivityLog {
+    size: u64,
+    dirty_map: DirtyMap,
+    premarker: ExtentPremarker,
+    fence: Generation,
+    durable_extents: ExtentBitmap,
+    file: LogPosition,
+    /// The next batch to write.
+    next: RecordBatch,
+    /// The batch that is being written, and the state of the file afterwards.
+    writing: Option<(RecordBatch, LogPosition)>,
+    /// The last job ran out of space.
+    full: bool,
+    /// The log cannot be written any more.
+    dead: bool,
+    #[cfg(test)]
+    pub(crate) fault: Option<LogDefect>,
+}
+
+/// Deliberate defects, for negative controls.
+#[cfg(test)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogDefect {
+    /// A change begins once its mark is written, without waiting for the sync.
+    SkipSync,
+    /// A record that arrives during a job counts as covered by it.
+    JoinRunningSync,
+}
+
+/// The state of the file, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct LogPosition {
+    end: usize,
+    capacity: usize,
+    /// The part that is known to be on stable storage.
+    stable: usize,
+    records: u64,
+}
+
+#[derive(Debug, Default)]
+struct RecordBatch {
+    records: Vec<RecordBody>,
+    /// Extents that changes may rely on once this batch is on stable storage.
+    active: ExtentSet,
+    waiters: Vec<Waiter>,
+    sync: bool,
+}
+
+/// A job for the owner of the file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum LogJob {
+    /// Write `bytes` at `at`; with `sync`, then put the whole file on stable storage.
+    Append { at: usize, bytes: Vec<u8>, sync: bool },
+    /// Replace the log by a new file, on stable storage.
+    Rewrite { bytes: Vec<u8> },
+}
+
+/// The result of a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogJobStatus {
+    Done,
+    /// Out of space; the old content is intact.
+    Full,
+    /// The content of the file is unknown.
+    Failed,
+}
+
+impl ActivityLog {
+    /// Continues the log of a replica of `size` bytes, in a file of `capacity` bytes that has only zeros after its end.
+    pub(crate) fn new(replayed: ReplayedLog, size: u64, capacity: usize) -> Self {
+        let ReplayedLog { fence, dirty_map, end, records, .. } = replayed;
+        Self {
+            size,
+            // It was read from the disk, but perhaps from a cache: only the next sync makes it certain.
+            durable_extents: ExtentBitmap::new(size),
+            file: LogPosition { end, capacity, stable: 0, records },
+            dirty_map,
+            premarker: ExtentPremarker::default(),
+            fence,
+            next: RecordBatch::default(),
+            writing: None,
+            full: false,
+            dead: false,
+            #[cfg(test)]
+            fault: None,
+        }
+    }
+
+    /// The replica has `size` bytes now.
+    pub(crate) fn grow(&mut self, size: u64) {
+        self.durable_extents.grow(size);
+        self.size = self.size.max(size);
+    }
+
+    pub(crate) fn dirty_map(&self) -> &DirtyMap {
+        &self.dirty_map
+    }
+
+    /// The highest generation in the log.
+    pub(crate) fn fence(&self) -> Generation {
+        self.fence
+    }
+
+    /// Asks to change `range`, which must not be empty and must be within the volume. `true`: the change may begin.
+    /// Otherwise `waiter` waits, and asks again.
+    pub(crate) fn begin_write(&mut self, range: &Range<u64>, waiter: Waiter) -> bool {
+        if let Some(ahead) = self.premarker.before_write(range, &self.dirty_map, self.size) {
+            self.next.active.union(&ahead);
+            self.next.sync = true;
+            self.record(DirtyRecord::Active(ahead));
+        }
+        if self.durable_extents.contains_range(range) {
+            // Without missing data it would not change anything else.
+            if !self.dirty_map.missing().is_empty() {
+                self.dirty_map.begin_write(range);
+            }
+            return true;
+        }
+        if let Some(record) = self.dirty_map.before_write(range) {
+            self.record(record);
+        }
+        #[cfg(test)]
+        if self.fault == Some(LogDefect::SkipSync) {
+            self.dirty_map.begin_write(range);
+            return true;
+        }
+        let mut uncovered = ExtentSet::covering(range);
+        self.durable_extents.subtract_from(&mut uncovered);
+        match &mut self.writing {
+            Some((writing, _)) if writing.sync && uncovered.without(&writing.active).is_empty() => {
+                writing.waiters.push(waiter);
+            }
+            #[cfg(test)]
+            Some((writing, _)) if self.fault == Some(LogDefect::JoinRunningSync) => {
+                writing.active.union(&uncovered);
+                writing.waiters.push(waiter);
+            }
+            Some(_) | None => {
+                self.next.active.union(&uncovered);
+                self.wait(waiter);
+            }
+        }
+        false
+    }
+
+    /// The record for settled extents; append it immediately.
+    pub(crate) fn settle(&mut self, extents: &ExtentSet) -> DirtyRecord {
+        self.premarker.settle(extents, &self.dirty_map)
+    }
+
+    /// The record with which the replica joins the set; append it immediately.
+    pub(crate) fn on_join(&mut self, hot: ExtentSet) -> DirtyRecord {
+        self.premarker.on_join(hot)
+    }
+
+    /// Appends a record; `waiter` waits until it is on stable storage.
+    pub(crate) fn append_sync(&mut self, record: DirtyRecord, waiter: Waiter) {
+        self.record(record);
+        self.wait(waiter);
+    }
+
+    /// Records a generation; `waiter` waits until it is on stable storage.
+    pub(crate) fn raise_fence(&mut self, fence: Generation, waiter: Waiter) {
+        self.fence = self.fence.max(fence);
+        self.next.records.push(RecordBody::Fence(fence));
+        self.wait(waiter);
+    }
+
+    /// Appends a record that nobody depends on. `false`: the queue is full, and `waiter` waits.
+    pub(crate) fn append_lazy(&mut self, record: DirtyRecord, waiter: Waiter) -> bool {
+        self.record(record);
+        let has_capacity = self.next.records.len() < LAZY_RECORDS_MAX;
+        if !has_capacity {
+            self.wait(waiter);
+        }
+        has_capacity
+    }
+
+    fn wait(&mut self, waiter: Waiter) {
+        self.next.sync = true;
+        self.next.waiters.push(waiter);
+    }
+
+    fn record(&mut self, record: DirtyRecord) {
+        self.dirty_map.apply(&record);
+        match &record {
+            DirtyRecord::Settled(extents, _) => {
+                self.durable_extents.remove(extents);
+                self.update_batches(|active| active.subtract(extents));
+            }
+            DirtyRecord::Whole(_) | DirtyRecord::Welcome(_) => {
+                let gone = self.durable_extents.without(self.dirty_map.active());
+                self.durable_extents.remove(&gone);
+                let active = self.dirty_map.active().clone();
+                self.update_batches(|extents| extents.subtract(&extents.without(&active)));
+            }
+            DirtyRecord::Active(_)
+            | DirtyRecord::Missing(..)
+            | DirtyRecord::Regained(..)
+            | DirtyRecord::Returned(_) => {}
+        }
+        self.next.records.push(RecordBody::Marks(record));
+    }
+
+    /// Changes the sets of extents that unfinished batches will make active.
+    fn update_batches(&mut self, change: impl Fn(&mut ExtentSet)) {
+        change(&mut self.next.active);
+        if let Some((writing, _)) = &mut self.writing {
+            change(&mut writing.active);
+        }
+    }
+
+    /// The next job for the file, if any. It counts as started.
+    ///
+    /// # Errors
+    /// If the dirty map cannot be encoded at all.
+    pub(crate) fn next_job(&mut self) -> Result<Option<LogJob>, EncodeError> {
+        let no_waiters = self.next.waiters.is_empty();
+        let idle = no_waiters && (self.next.records.is_empty() || self.full);
+        if self.writing.is_some() || self.dead || idle {
+            return Ok(None);
+        }
+        self.full = false;
+        let mut position = self.file;
+        let mut bytes = Vec::new();
+        let fits = self.next.records.iter().all(|record| {
+            position.records += 1;
+            frames::append(record, position.records, self.file.stable as u64, RECORD_LIMIT, &mut bytes).is_ok()
+        });
+        let at = self.file.end;
+        let job = if fits && at + bytes.len() <= position.capacity {
+            position.end += bytes.len();
+            if self.next.sync {
+                position.stable = position.end;
+            }
+            LogJob::Append { at, bytes, sync: self.next.sync }
+        } else {
+            let NewLogFile { bytes, end, records } = self.rewrite()?;
+            position = LogPosition { end, capacity: bytes.len(), stable: end, records };
+            self.next.sync = true;
+            LogJob::Rewrite { bytes }
+        };
+        self.writing = Some((std::mem::take(&mut self.next), position));
+        Ok(Some(job))
+    }
+
+    /// The content of a new log, coarser if it would be too large.
+    fn rewrite(&mut self) -> Result<NewLogFile, EncodeError> {
+        let fine = frames::new_file(self.fence, &self.dirty_map);
+        if let Ok(file) = fine
+            && file.end <= FINE_BYTES_MAX
+        {
+            return Ok(file);
+        }
+        self.coarsen(round_to_extents);
+        if let Ok(file) = frames::new_file(self.fence, &self.dirty_map) {
+            return Ok(file);
+        }
+        let all = ChunkSet::covering(&(0..self.size));
+        self.coarsen(|_| all.clone());
+        frames::new_file(self.fence, &self.dirty_map)
+    }
+
+    /// Records more missing data than there is, which only costs copying.
+    fn coarsen(&mut self, coarser: impl Fn(&ChunkSet) -> ChunkSet) {
+        let missing: Vec<_> = self.dirty_map.missing().iter().map(|(id, chunks)| (*id, coarser(chunks))).collect();
+        for (id, chunks) in missing {
+            self.dirty_map.apply(&DirtyRecord::Missing(id, chunks));
+        }
+    }
+
+    /// The job has ended. Returns the requests that waited for it: they may continue, or, after `Full` and `Failed`,
+    /// have to give up.
+    pub(crate) fn finish_job(&mut self, end: LogJobStatus) -> Vec<Waiter> {
+        let (mut batch, position) = self.writing.take().expect("a job is running");
+        let mut waiters = std::mem::take(&mut batch.waiters);
+        match end {
+            LogJobStatus::Done => {
+                self.file = position;
+                if batch.sync {
+                    self.durable_extents.insert(&batch.active);
+                }
+            }
+            LogJobStatus::Full => {
+                self.full = true;
+                let after = std::mem::replace(&mut self.next, batch);
+                self.next.records.extend(after.records);
+                self.next.active.union(&after.active);
+                self.next.waiters = after.waiters;
+                self.next.sync |= after.sync;
+            }
+            LogJobStatus::Failed => {
+                self.dead = true;
+                waiters.append(&mut self.next.waiters);
+            }
+        }
+        waiters
+    }
+
+    /// True if nothing is being written.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.writing.is_none()
+    }
+}
+
+fn round_to_extents(chunks: &ChunkSet) -> ChunkSet {
+    let (mut extents, mut from) = (ExtentSet::default(), 0);
+    while let Some(run) = chunks.next_run(from, EXTENT_BYTES) {
+        let (first, end) = (run.start / EXTENT_BYTES, run.end.div_ceil(EXTENT_BYTES));
+        (first..end).filter_map(|extent| u32::try_from(extent).ok()).for_each(|extent| extents.insert(extent));
+        from = end * EXTENT_BYTES;
+    }
+    ChunkSet::from(&extents)
+}
+
+#[cfg(test)]
+#[path = "ledger_tests.rs"]
+mod tests;

@@ -1,0 +1,81 @@
+//! Initialises a volume for the variables of a VM's firmware.
+
+use bytes::Bytes;
+use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOutput, ReadSegment, perform};
+
+/// A write of this size in bytes is atomic.
+const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// The volume cannot hold the firmware's variables.
+#[derive(Debug, thiserror::Error)]
+pub enum FlashInitError {
+    /// It is too small.
+    #[error("it has {has} bytes, but the firmware variables need {needs}; grow it")]
+    TooSmall {
+        /// Its size, in bytes.
+        has: u64,
+        /// The space needed, in bytes.
+        needs: u64,
+    },
+    /// It contains other data, which would be overwritten.
+    #[error(
+        "it holds data other than firmware variables, or a partial set from another firmware version; give the VM an empty volume"
+    )]
+    ForeignData,
+    /// It cannot be read or written.
+    #[error("it cannot be initialised for firmware variables")]
+    Disk(#[from] DiskError),
+}
+
+/// Reads the variables from `disk`, which must not be in use otherwise. An empty disk is initialised with `template`,
+/// the variables of a new machine; `is_valid` recognises variables of a firmware.
+///
+/// # Errors
+/// See [`FlashInitError`].
+pub async fn prepare(
+    disk: &mut impl Disk,
+    template: &Bytes,
+    is_valid: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<u8>, FlashInitError> {
+    let (has, needs) = (disk.size(), template.len() as u64);
+    if has < needs {
+        return Err(FlashInitError::TooSmall { has, needs });
+    }
+    let bytes = u32::try_from(needs).map_err(|_| FlashInitError::ForeignData)?;
+    let content = read(disk, bytes).await?;
+    if is_new(&content, template) {
+        // The beginning identifies the content, so it is written last: a disk that is only half initialised is
+        // initialised again.
+        let first = BLOCK.min(template.len());
+        for (at, data) in [(first, template.slice(first..)), (0, template.slice(..first))] {
+            if !data.is_empty() {
+                perform(disk, DiskOp::Write { offset: at as u64, data, durable: true }).await?;
+            }
+        }
+        return Ok(template.to_vec());
+    }
+    if is_valid(&content) { Ok(content) } else { Err(FlashInitError::ForeignData) }
+}
+
+/// The first `bytes` of a disk.
+pub(super) async fn read(disk: &mut impl Disk, bytes: u32) -> Result<Vec<u8>, DiskError> {
+    let DiskOutput::Read(pieces) = perform(disk, DiskOp::Read { offset: 0, bytes }).await? else {
+        unreachable!("a read returns data");
+    };
+    let mut content = Vec::with_capacity(bytes as usize);
+    for piece in pieces {
+        match piece {
+            ReadSegment::Data(data) => content.extend_from_slice(&data),
+            ReadSegment::Zeroes(count) => content.resize(content.len() + count as usize, 0),
+        }
+    }
+    Ok(content)
+}
+
+/// True for zeros only, or a partly written template.
+fn is_new(content: &[u8], template: &[u8]) -> bool {
+    let zero = |block: &[u8]| block.iter().all(|byte| *byte == 0);
+    let mut blocks = content.chunks(BLOCK).zip(template.chunks(BLOCK));
+    blocks.next().is_some_and(|(first, _)| zero(first))
+        && blocks.all(|(block, expected)| zero(block) || block == expected)
+}

@@ -1,0 +1,117 @@
+//! Persists a VM's TPM state on a volume, under the same rules as the [flash](super): waits are bounded, and a state
+//! that is only in memory is reported, and saved as soon as the volume accepts it.
+//!
+//! ```text
+//!   TpmSaver -- newest state --> TpmSaveTask -- a slot --> Drive --> Volume
+//! ```
+//!
+//! Only the newest state matters. The machine's drive task runs [`TpmSaveTask`], which ends with the machine.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pollux_disk::Disk as _;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{FlashHandle, RETRY_MS, UnsavedWrites, slots::store};
+use crate::drive::Drive;
+
+/// A guest gets its TPM response within this time. Its vCPUs run meanwhile; Linux allows 750 ms for the fastest
+/// commands that change the state.
+const SAVE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Accepts TPM states for saving.
+#[derive(Debug, Clone)]
+pub struct TpmSaver {
+    newest: watch::Sender<Bytes>,
+    /// Lock order: this, then `newest`.
+    unsaved: watch::Sender<Option<UnsavedWrites>>,
+}
+
+/// Writes the newest TPM state to the volume.
+#[derive(Debug)]
+pub struct TpmSaveTask {
+    newest: watch::Receiver<Bytes>,
+    unsaved: watch::Sender<Option<UnsavedWrites>>,
+}
+
+impl TpmSaver {
+    /// Both ends, and an observer.
+    #[must_use]
+    pub fn start() -> (Self, TpmSaveTask, FlashHandle) {
+        let ((newest, receiver), (unsaved, observed)) = (watch::channel(Bytes::new()), watch::channel(None));
+        (Self { newest, unsaved: unsaved.clone() }, TpmSaveTask { newest: receiver, unsaved }, FlashHandle(observed))
+    }
+
+    /// Queues a state that did not come from the guest, such as a migrated one. It is written once this node may write.
+    pub fn offer(&self, state: Bytes) {
+        self.newest.send_replace(state);
+    }
+
+    /// Saves a state from the guest. Returns when it is on stable storage, or on timeout.
+    pub async fn save(&self, state: Bytes) {
+        let mut is_late = false;
+        // Under the lock of `unsaved`, so that the end of an earlier write does not count for this one.
+        self.unsaved.send_modify(|unsaved| {
+            is_late = mark_unsaved(unsaved).since.elapsed() >= SAVE_TIMEOUT;
+            self.offer(state);
+        });
+        if !is_late {
+            FlashHandle(self.unsaved.subscribe()).wait_saved(SAVE_TIMEOUT).await;
+        }
+    }
+}
+
+impl TpmSaveTask {
+    /// Runs until `stop`, then allows `within` to save the last state. `false`: it may not be on stable storage.
+    pub async fn run(mut self, mut drive: Drive, stop: &CancellationToken, within: Duration) -> bool {
+        if stop.run_until_cancelled(drive.wait_for_volume()).await != Some(true) {
+            return true;
+        }
+        let too_late = async {
+            stop.cancelled().await;
+            tokio::time::sleep(within).await;
+        };
+        let saved = tokio::select! {
+            saved = self.write_updates(&mut drive, stop) => saved,
+            () = too_late => return false,
+        };
+        saved & drive.finish(within).await
+    }
+
+    async fn write_updates(&mut self, drive: &mut Drive, stop: &CancellationToken) -> bool {
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = self.newest.changed() => {}
+                () = stop.cancelled() => return true,
+                () = poll_idle(drive) => {}
+            }
+            self.unsaved.send_modify(|unsaved| _ = mark_unsaved(unsaved));
+            loop {
+                let state = self.newest.borrow_and_update().clone();
+                let Err(error) = store(drive, &state).await else { break };
+                self.unsaved.send_modify(|unsaved| mark_unsaved(unsaved).reason = Some(error.to_string()));
+                tokio::select! {
+                    () = tokio::time::sleep(Duration::from_millis(RETRY_MS)) => {}
+                    () = stop.cancelled() => return false,
+                    () = poll_idle(drive) => {}
+                }
+            }
+            let is_newest = || !self.newest.borrow().has_changed();
+            self.unsaved.send_if_modified(|unsaved| is_newest() && unsaved.take().is_some());
+        }
+    }
+}
+
+fn mark_unsaved(unsaved: &mut Option<UnsavedWrites>) -> &mut UnsavedWrites {
+    unsaved.get_or_insert_with(|| UnsavedWrites { since: Instant::now(), reason: None })
+}
+
+/// Polls an idle drive, so that it accepts a new volume and that volume maintains its replicas. Never returns.
+async fn poll_idle(drive: &mut Drive) {
+    loop {
+        std::future::poll_fn(|cx| drive.poll(cx, &mut Vec::new())).await;
+    }
+}

@@ -1,0 +1,32 @@
+//! In-memory replica state that outlives sessions. The registry keeps it, and the server updates it.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use pollux_wire::id::Generation;
+
+use super::{space_backoff::NoSpaceBackoff, undo_log::SharedUndoLog};
+
+/// A handle: all clones share the data.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SharedReplicaState {
+    /// Replaced data, kept for undoing writes.
+    pub(crate) undo_log: SharedUndoLog,
+    /// Set if its last write ran out of space.
+    pub(crate) space_backoff: NoSpaceBackoff,
+    written: Arc<AtomicU64>,
+}
+
+impl SharedReplicaState {
+    /// The highest generation under which a guest may have written to the replica.
+    pub(crate) fn written(&self) -> Generation {
+        Generation(self.written.load(Ordering::Acquire))
+    }
+
+    /// A guest writes under this generation, or may have done so before the daemon started.
+    pub(crate) fn record_write(&self, generation: Generation) {
+        self.written.fetch_max(generation.0, Ordering::AcqRel);
+    }
+}

@@ -1,0 +1,246 @@
+//! Compares the in-sync replicas while the volume is in use.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use pollux_mirror::{CompareError, Digest, MirrorEvent};
+use pollux_wire::id::ReplicaId;
+use tokio::sync::watch;
+
+use super::{Volume, VolumeHandle, handle::VolumeControl};
+use crate::digest;
+
+/// Maximum number of recorded differences of one replica.
+const MISMATCH_RANGES_MAX: usize = 32;
+/// Maximum number of recorded ranges that were skipped. The last one is then extended to cover further ones.
+const SKIPPED_RANGES_MAX: usize = 1024;
+
+/// The progress and the findings of a comparison.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplicaComparison {
+    /// Everything before this offset was compared, in bytes from the volume's beginning.
+    pub reached: u64,
+    /// The comparison is complete. If the channel closes before that, the volume is no longer in use, or another
+    /// comparison has begun.
+    pub finished: bool,
+    /// Ranges that were skipped because they could not be read, or not in time, in bytes. Beyond 1024 ranges, the gaps
+    /// between them count as skipped, too.
+    pub skipped: Vec<Range<u64>>,
+    /// The differences of each replica that does not match the authority.
+    pub mismatches: BTreeMap<ReplicaId, ReplicaMismatch>,
+}
+
+/// The differences of one replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplicaMismatch {
+    /// Total length of the pieces that differ, in bytes.
+    pub bytes: u64,
+    /// The first of these pieces, in bytes.
+    pub ranges: Vec<Range<u64>>,
+}
+
+impl ReplicaComparison {
+    /// Bytes that were skipped.
+    #[must_use]
+    pub fn skipped_bytes(&self) -> u64 {
+        self.skipped.iter().map(|range| range.end - range.start).sum()
+    }
+
+    /// Records the result for one piece.
+    fn record(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, CompareError>) {
+        let Ok(differs) = outcome else { return append(&mut self.skipped, range, SKIPPED_RANGES_MAX, true) };
+        for replica in differs {
+            let difference = self.mismatches.entry(replica).or_default();
+            difference.bytes += range.end - range.start;
+            append(&mut difference.ranges, range, MISMATCH_RANGES_MAX, false);
+        }
+    }
+
+    /// Adds the result for another range, or a repeated one.
+    pub fn merge(&mut self, later: Self) {
+        for range in &later.skipped {
+            append(&mut self.skipped, range, SKIPPED_RANGES_MAX, true);
+        }
+        for (replica, found) in later.mismatches {
+            let difference = self.mismatches.entry(replica).or_default();
+            difference.bytes += found.bytes;
+            for range in &found.ranges {
+                append(&mut difference.ranges, range, MISMATCH_RANGES_MAX, false);
+            }
+        }
+    }
+}
+
+/// Adds a range, merging adjacent ones. `all`: if the list is full, its last range is extended to cover it.
+fn append(ranges: &mut Vec<Range<u64>>, range: &Range<u64>, max: usize, all: bool) {
+    let full = ranges.len() >= max;
+    match ranges.last_mut() {
+        Some(last) if last.end == range.start || (full && all) => last.end = last.end.max(range.end),
+        Some(_) if full => {}
+        Some(_) | None => ranges.push(range.clone()),
+    }
+}
+
+impl VolumeHandle {
+    /// Compares the in-sync replicas while the guest continues, at the rate of copying, for as long as the receiver
+    /// exists. `repair`: copies differing pieces from `authority`. `None`: the volume is no longer in use.
+    pub async fn compare(
+        &self,
+        range: Range<u64>,
+        authority: ReplicaId,
+        repair: bool,
+    ) -> Option<watch::Receiver<ReplicaComparison>> {
+        let (found, progress) =
+            watch::channel(ReplicaComparison { reached: range.start, ..ReplicaComparison::default() });
+        self.control.send(VolumeControl::Compare { range, authority, repair, found }).await.ok()?;
+        Some(progress)
+    }
+
+    /// Like [`Self::compare`], but waits for the end and calls `on_progress` at each step. Skipped ranges are compared again,
+    /// in at most `rounds` rounds in total; those skipped in the last one stay in the result. `None`: the comparison
+    /// was cut short, because the volume is no longer in use, its guest is about to continue elsewhere, or another
+    /// comparison has begun.
+    pub async fn compare_fully(
+        &self,
+        range: Range<u64>,
+        (authority, repair): (ReplicaId, bool),
+        rounds: u32,
+        mut on_progress: impl FnMut(&ReplicaComparison),
+    ) -> Option<ReplicaComparison> {
+        let mut found = self.compare_once(range, authority, repair, &mut on_progress).await?;
+        for _ in 1..rounds {
+            if found.skipped.is_empty() {
+                break;
+            }
+            for range in std::mem::take(&mut found.skipped) {
+                found.merge(self.compare_once(range, authority, repair, &mut |_| ()).await?);
+            }
+            on_progress(&found);
+        }
+        Some(found)
+    }
+
+    async fn compare_once(
+        &self,
+        range: Range<u64>,
+        authority: ReplicaId,
+        repair: bool,
+        on_progress: &mut impl FnMut(&ReplicaComparison),
+    ) -> Option<ReplicaComparison> {
+        let mut progress = self.compare(range, authority, repair).await?;
+        loop {
+            let now = progress.borrow_and_update().clone();
+            on_progress(&now);
+            if now.finished {
+                return Some(now);
+            }
+            // The last message may have been the end.
+            if progress.changed().await.is_err() && !progress.borrow().finished {
+                return None;
+            }
+        }
+    }
+}
+
+impl Volume {
+    pub(super) fn compare(
+        &mut self,
+        range: Range<u64>,
+        authority: ReplicaId,
+        repair: bool,
+        found: watch::Sender<ReplicaComparison>,
+    ) {
+        let end = range.end.min(self.size);
+        if range.start >= end {
+            return drop(found.send_replace(ReplicaComparison {
+                reached: end,
+                finished: true,
+                ..ReplicaComparison::default()
+            }));
+        }
+        // No requests are made any more: closing the channel tells the caller.
+        if self.stopped.is_some() || self.peers.suspended || self.handing_over.is_some() {
+            return;
+        }
+        self.comparison = Some((end, found));
+        self.apply(MirrorEvent::Compare { range, authority, repair });
+        self.tick_soon();
+    }
+
+    /// Stops a comparison whose result nobody waits for.
+    pub(super) fn stop_unwatched_comparison(&mut self) {
+        if self.comparison.take_if(|(_, found)| found.is_closed()).is_some() {
+            tracing::debug!(volume = self.name, "stopped a comparison: nobody waits for its result");
+            self.apply(MirrorEvent::Compare { range: 0..0, authority: ReplicaId::default(), repair: false });
+        }
+    }
+
+    /// A piece was compared.
+    pub(super) fn on_compared(
+        &mut self,
+        range: &Range<u64>,
+        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
+        digest: Option<Digest>,
+    ) {
+        let Some((end, found)) = &self.comparison else { return };
+        let finished = range.end >= *end;
+        let bytes = range.end - range.start;
+        let zeroes = u32::try_from(bytes).ok().map(|length| digest::zero_digest(self.peers.hash(), length));
+        let is_hole = outcome.as_ref().is_ok_and(BTreeSet::is_empty) && digest == zeroes;
+        self.events.push_back(MirrorEvent::Holes { total_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
+        if let Err(why) = &outcome {
+            tracing::debug!(volume = self.name, ?range, %why, "a piece was not compared");
+        }
+        found.send_modify(|progress| {
+            (progress.reached, progress.finished) = (range.end, finished);
+            progress.record(range, outcome);
+        });
+        if finished {
+            self.comparison = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const R1: ReplicaId = ReplicaId(1);
+
+    #[test]
+    fn adjacent_ranges_merge_and_skipped_ones_are_kept() {
+        let mut found = ReplicaComparison::default();
+        for range in [0..10, 10..20, 30..40] {
+            found.record(&range, Ok([R1].into()));
+            found.record(&range, Err(CompareError::DigestTimeout));
+        }
+        assert_eq!(found.mismatches[&R1], ReplicaMismatch { bytes: 30, ranges: vec![0..20, 30..40] });
+        assert_eq!((found.skipped.clone(), found.skipped_bytes()), (vec![0..20, 30..40], 30));
+
+        for number in 0..2_000_u64 {
+            let range = 100 + number * 20..110 + number * 20;
+            found.record(&range, Ok([R1].into()));
+            found.record(&range, Err(CompareError::DigestTimeout));
+        }
+        assert_eq!(
+            (found.mismatches[&R1].bytes, found.mismatches[&R1].ranges.len()),
+            (30 + 20_000, MISMATCH_RANGES_MAX)
+        );
+        assert_eq!(found.skipped.len(), SKIPPED_RANGES_MAX);
+        assert_eq!(found.skipped.last().map(|last| last.end), Some(100 + 1_999 * 20 + 10));
+    }
+
+    #[test]
+    fn later_results_are_merged() {
+        let mut found = ReplicaComparison { skipped: Vec::new(), ..ReplicaComparison::default() };
+        found.record(&(0..10), Ok([R1].into()));
+        let mut later = ReplicaComparison::default();
+        later.record(&(50..60), Ok([R1].into()));
+        later.record(&(60..70), Err(CompareError::NoDigest));
+        found.merge(later);
+        assert_eq!(found.mismatches[&R1], ReplicaMismatch { bytes: 20, ranges: vec![0..10, 50..60] });
+        assert_eq!((found.skipped.len(), found.skipped_bytes(), found.skipped[0].start), (1, 10, 60));
+    }
+}

@@ -1,0 +1,94 @@
+//! Online growth of a volume.
+//!
+//! The replicas' nodes extend the files when they apply the log entry. A replica can then be read at its new end. Once
+//! all reachable replicas can, the guest may use the new space. An unreachable replica grows when it returns.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pollux_mirror::{MirrorEvent, OpTag};
+use pollux_wire::id::ReplicaId;
+use tokio::sync::oneshot;
+
+use super::{Volume, VolumeHandle, handle::VolumeControl};
+use crate::client::ReplicaReply;
+
+/// Bytes read at the new end.
+const PROBE_BYTES: u64 = 512;
+
+/// A new size that some replicas may not have yet.
+pub(super) struct PendingResize {
+    size: u64,
+    /// Unanswered reads at the new end of replicas.
+    probes: BTreeMap<OpTag, ReplicaId>,
+    /// A replica has answered that it is still too short.
+    too_short: bool,
+    done: oneshot::Sender<()>,
+}
+
+impl VolumeHandle {
+    /// Grows the volume to `size` bytes once its replicas have grown. `false`: that did not happen within this time, or
+    /// the volume is no longer in use.
+    pub async fn grow(&self, size: u64, within: Duration) -> bool {
+        let (done, grown) = oneshot::channel();
+        let grow = async { self.control.send(VolumeControl::Grow { size, done }).await.is_ok() && grown.await.is_ok() };
+        tokio::time::timeout(within, grow).await.unwrap_or(false)
+    }
+}
+
+impl Volume {
+    pub(super) fn grow(&mut self, size: u64, done: oneshot::Sender<()>) {
+        self.resize = Some(PendingResize { size, probes: BTreeMap::new(), too_short: false, done });
+        self.probe_sizes();
+    }
+
+    /// Reads the new end of all in-sync replicas.
+    fn probe_sizes(&mut self) {
+        let Some(resize) = &mut self.resize else { return };
+        resize.too_short = false;
+        let status = self.mirror.status();
+        for replica in status.replicas.into_iter().filter(|replica| replica.healthy).map(|replica| replica.replica) {
+            let range = resize.size.saturating_sub(PROBE_BYTES)..resize.size;
+            if let Some(tag) = self.peers.probe(replica, range) {
+                resize.probes.insert(tag, replica);
+            }
+        }
+        self.try_finish_resize();
+        self.tick_soon();
+    }
+
+    /// Handles the reply to a size probe.
+    pub(super) fn on_probe_reply(&mut self, ReplicaReply { tag, outcome }: &ReplicaReply) {
+        let Some(resize) = &mut self.resize else { return };
+        if resize.probes.remove(tag).is_some() {
+            resize.too_short |= outcome.is_err();
+            self.try_finish_resize();
+        }
+    }
+
+    /// Forgets the reads of a replica whose session has ended: they get no answers.
+    pub(super) fn cancel_probes(&mut self, replica: ReplicaId) {
+        if let Some(resize) = &mut self.resize {
+            resize.probes.retain(|_, of| *of != replica);
+            self.try_finish_resize();
+        }
+    }
+
+    fn try_finish_resize(&mut self) {
+        let is_done = |resize: &mut PendingResize| resize.probes.is_empty() && !resize.too_short;
+        let Some(PendingResize { size, done, .. }) = self.resize.take_if(is_done) else { return };
+        self.size = self.size.max(size);
+        self.apply(MirrorEvent::Grown(size));
+        tracing::info!(volume = self.name, size, "the volume was grown online");
+        // If the caller has stopped waiting, the guest sees the new size at its next start.
+        let _ = done.send(());
+    }
+
+    /// Reads again, for as long as the caller waits.
+    pub(super) fn retry_resize(&mut self) {
+        if self.resize.take_if(|resize| resize.done.is_closed()).is_none()
+            && self.resize.as_ref().is_some_and(|resize| resize.probes.is_empty())
+        {
+            self.probe_sizes();
+        }
+    }
+}

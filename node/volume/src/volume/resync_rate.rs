@@ -1,0 +1,169 @@
+//! Adaptive rate control for resync and comparison, so that they do not slow the guest down.
+//!
+//! The capacity of disks and links is unknown, so it is measured. Resync may be busy all the time while guest I/O is
+//! fast or absent. After a slow guest request, resync gets at most half of the time for a while; the rate rises until
+//! that is reached, and the next tick lowers a rate that was too high. It never falls below a floor that any disk and
+//! link can sustain, so resync always finishes. Data that crosses a link also needs a grant from the node
+//! ([`super::ReplicaConnector::acquire_bandwidth`]).
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use pollux_mirror::Millis;
+use tokio::time::Instant;
+
+use super::TICK_MS;
+
+/// Minimum rate while the guest uses the volume, in bytes per second, unless a user sets a lower limit: a fraction of
+/// the capacity of any disk or link.
+pub(super) const BUSY_BYTES_S: u64 = 64 << 20;
+/// Minimum rate while the guest does not use it, in bytes per second.
+pub(super) const IDLE_BYTES_S: u64 = 256 << 20;
+/// Maximum rate, in bytes per second.
+const BYTES_S_MAX: u64 = 2 << 30;
+/// A guest read or write that takes this long, about one seek of a spinning disk, counts as slow. Flushes are ignored:
+/// they take longer on any disk that is being written.
+const SLOW_IO_THRESHOLD: Duration = Duration::from_millis(10);
+/// Maximum part of the time for which copying may be busy after that, in percent, and the duration of that limit.
+const SHARED_PERCENT: u64 = 50;
+const SHARED_MS: Millis = 10 * TICK_MS;
+/// Maximum time for which one tick grants credit, in milliseconds. A late tick forfeits the rest: a burst would flood
+/// the disk, and copy everything before it is known which replicas are remote.
+const CREDIT_MS_MAX: Millis = 3 * TICK_MS;
+
+/// Converts elapsed time and guest latency into resync credit.
+pub(super) struct ResyncThrottle {
+    /// A user's limit, in bytes per second.
+    pub(super) limit: Option<u64>,
+    /// Bytes that this volume may copy by now and that the node has not granted yet.
+    pub(super) owed: u64,
+    /// The pending request for bandwidth from the node.
+    pub(super) grant: Option<BoxFuture<'static, u64>>,
+    /// The current rate, in bytes per second.
+    rate: u64,
+    /// The number of the guest's requests at the last tick.
+    last_requests: u64,
+    /// The time since which copying has been busy, if it is.
+    busy_since: Option<Instant>,
+    /// Time for which copying was busy since the last tick.
+    busy_time: Duration,
+    /// Remaining time in which copying leaves the guest its share.
+    backoff_ms: Millis,
+}
+
+impl ResyncThrottle {
+    pub(super) fn new() -> Self {
+        let (rate, busy_time) = (BUSY_BYTES_S, Duration::ZERO);
+        Self { limit: None, owed: 0, grant: None, rate, last_requests: 0, busy_since: None, busy_time, backoff_ms: 0 }
+    }
+
+    /// A read or write of the guest has taken this long, or has so far.
+    pub(super) fn record_latency(&mut self, time: Duration) {
+        if time >= SLOW_IO_THRESHOLD {
+            self.backoff_ms = SHARED_MS;
+        }
+    }
+
+    /// Call this with the new state whenever copying may have begun or ended.
+    pub(super) fn set_busy(&mut self, busy: bool) {
+        match (self.busy_since, busy) {
+            (None, true) => self.busy_since = Some(Instant::now()),
+            (Some(since), false) => {
+                self.busy_time += since.elapsed();
+                self.busy_since = None;
+            }
+            (None, false) | (Some(_), true) => {}
+        }
+    }
+
+    /// The number of bytes that may be copied after `elapsed_ms` milliseconds. `requests` is the number of the guest's
+    /// requests so far.
+    pub(super) fn credit(&mut self, elapsed_ms: Millis, requests: u64) -> u64 {
+        if let Some(since) = &mut self.busy_since {
+            self.busy_time += since.elapsed();
+            *since = Instant::now();
+        }
+        let busy_time = std::mem::take(&mut self.busy_time);
+        let busy = std::mem::replace(&mut self.last_requests, requests) != requests;
+        let floor = if busy { BUSY_BYTES_S } else { IDLE_BYTES_S };
+        let backing_off = self.backoff_ms > 0;
+        self.backoff_ms = self.backoff_ms.saturating_sub(elapsed_ms);
+        let busy_percent = u64::try_from(busy_time.as_micros()).unwrap_or(u64::MAX) / 10 / elapsed_ms.max(1);
+        self.rate = match busy_percent {
+            0 => self.rate,
+            // At most halved at a time: the measurement is a single tick and may be an outlier.
+            too_much if backing_off && too_much > SHARED_PERCENT => {
+                self.rate / 100 * (SHARED_PERCENT * 100 / too_much).max(50)
+            }
+            _ => self.rate / 4 * 5,
+        };
+        self.rate = self.rate.clamp(floor, BYTES_S_MAX);
+        self.limit.map_or(self.rate, |limit| limit.min(self.rate)).saturating_mul(elapsed_ms.min(CREDIT_MS_MAX)) / 1_000
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A tick of 20 ms, of which copying was busy for `percent`. The guest made a request that took `ms`, if any.
+    async fn tick(throttle: &mut ResyncThrottle, percent: u64, ms: Option<u64>) -> u64 {
+        throttle.record_latency(Duration::from_millis(ms.unwrap_or_default()));
+        throttle.set_busy(true);
+        tokio::time::advance(Duration::from_micros(200 * percent)).await;
+        throttle.set_busy(false);
+        tokio::time::advance(Duration::from_micros(200 * (100 - percent))).await;
+        let requests = throttle.last_requests + u64::from(ms.is_some());
+        throttle.credit(20, requests) * 50
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_starts_at_the_floor_and_obeys_the_limit() {
+        let mut throttle = ResyncThrottle::new();
+        assert_eq!(tick(&mut throttle, 0, Some(30)).await, BUSY_BYTES_S / 50 * 50);
+        assert_eq!(throttle.credit(20, 1), IDLE_BYTES_S / 50, "the guest has been idle since");
+        throttle.limit = Some(1_000);
+        assert_eq!(throttle.credit(20, 9), 20);
+    }
+
+    #[test]
+    fn late_tick_credit_is_capped() {
+        let mut throttle = ResyncThrottle::new();
+        let three = 3 * throttle.credit(TICK_MS, 0);
+        let late = throttle.credit(60_000, 0);
+        assert!((three..three + 3).contains(&late), "{late} bytes, and three ticks {three}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_guest_io_limits_resync_to_half_the_time() {
+        let mut throttle = ResyncThrottle::new();
+        // A disk and a link that carry 400 MiB a second.
+        let capacity = 400 << 20;
+        let mut rate = BUSY_BYTES_S;
+        for _ in 0..50 {
+            rate = tick(&mut throttle, (rate * 100 / capacity).min(100), Some(30)).await;
+        }
+        assert!((capacity / 3..capacity * 2 / 3).contains(&rate), "{} MiB/s", rate >> 20);
+
+        // From here on they carry less, and in the end only the floor.
+        for _ in 0..50 {
+            rate = tick(&mut throttle, 100, Some(30)).await;
+        }
+        assert_eq!(rate, BUSY_BYTES_S / 50 * 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resync_runs_at_full_speed_until_guest_io_slows() {
+        let mut throttle = ResyncThrottle::new();
+        let capacity = 1_000 << 20;
+        let mut rate = IDLE_BYTES_S;
+        for _ in 0..50 {
+            rate = tick(&mut throttle, (rate * 100 / capacity).min(100), Some(2)).await;
+        }
+        assert!(rate >= capacity, "{} MiB/s", rate >> 20);
+        for _ in 0..5 {
+            rate = tick(&mut throttle, (rate * 100 / capacity).min(100), Some(30)).await;
+        }
+        assert!(rate < capacity * 2 / 3, "{} MiB/s", rate >> 20);
+    }
+}

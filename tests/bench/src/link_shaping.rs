@@ -1,0 +1,48 @@
+//! Shapes the lab's links to resemble real ones: a rate limit, or jumbo frames.
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use pollux_lab::{Lab, LabHost};
+
+/// Rate and MTU of the links between the nodes.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct LinkShaping {
+    /// Rate limit of the links between the nodes, in Mbit/s per direction [default: unlimited].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    link_mbit: Option<u32>,
+    /// MTU of those links, in bytes [default: 1500].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1_500..=9_000))]
+    link_mtu: Option<u32>,
+}
+
+impl LinkShaping {
+    /// Shapes the links of these nodes. An existing connection between daemons keeps its datagram size.
+    ///
+    /// # Errors
+    /// The kernel refuses, or `tc` is missing.
+    pub fn apply(self, lab: &Lab, nodes: &[&LabHost]) -> Result<()> {
+        for node in nodes {
+            if let Some(mbit) = self.link_mbit {
+                let rate = format!("{mbit}mbit");
+                // The burst is about a millisecond of NIC traffic. Packets that queue too long are dropped, as by a
+                // switch.
+                configure(node, &format!("tc qdisc add dev cluster0 root tbf rate {rate} burst 256k latency 20ms"))?;
+            }
+            if let Some(mtu) = self.link_mtu {
+                configure(
+                    node,
+                    &format!("ip -n {} link set cluster-{} mtu {mtu}", lab.switch_namespace(), node.name()),
+                )?;
+                configure(node, &format!("ip link set cluster0 mtu {mtu}"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn configure(node: &LabHost, command: &str) -> Result<()> {
+    let args: Vec<&str> = command.split(' ').collect();
+    let output = node.exec(&args).with_context(|| format!("there is no `{}`; install iproute2", args[0]))?;
+    ensure!(output.code == Some(0), "cannot configure the link of {}: {}", node.name(), output.stderr.trim());
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Lockstep metrics, their comparison and the table.
+
+use std::{fmt, time::Duration};
+
+use comfy_table::{CellAlignment, Table, presets::NOTHING};
+use pollux_bench::{BenchRow, Spread};
+
+use super::meter::HostUsage;
+
+/// The peer name of the unprotected guest.
+const PEER: &str = "unprotected";
+
+/// One measurement.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LockstepSample {
+    /// Median request latency.
+    pub(super) p50: Duration,
+    /// 99th percentile request latency.
+    pub(super) p99: Duration,
+    /// Median checkpoint pause, in milliseconds; `None` if unprotected.
+    pub(super) pause_ms: Option<f64>,
+    /// Requests per second of many clients.
+    pub(super) per_s: f64,
+    /// Duration of the CPU-bound job.
+    pub(super) compute: Duration,
+    /// Host resource usage.
+    pub(super) usage: HostUsage,
+}
+
+impl LockstepSample {
+    fn values(&self) -> Vec<(&'static str, f64)> {
+        let ms = |time: Duration| time.as_secs_f64() * 1e3;
+        let mut values = vec![
+            ("request_ms_p50", ms(self.p50)),
+            ("request_ms_p99", ms(self.p99)),
+            ("requests_per_s", self.per_s),
+            ("compute_ms", ms(self.compute)),
+            ("host_cpu_percent", self.usage.cpu_percent),
+            ("link_mb_per_s", self.usage.link_mb_per_s),
+        ];
+        values.extend(self.pause_ms.map(|pause| ("pause_ms_p50", pause)));
+        values.extend(self.usage.faults_per_s.map(|faults| ("kvm_faults_per_s", faults)));
+        values.extend(self.usage.faults_per_epoch.map(|faults| ("kvm_faults_per_epoch", faults)));
+        values
+    }
+}
+
+impl fmt::Display for LockstepSample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.values().iter().try_for_each(|(name, value)| write!(f, "{name} {value:.2}  "))
+    }
+}
+
+/// One metric with and without lockstep.
+#[derive(Debug, Clone)]
+pub(crate) struct Comparison {
+    case: &'static str,
+    metric: &'static str,
+    protected: Spread,
+    /// `None`: only lockstep has it.
+    unprotected: Option<Spread>,
+}
+
+pub(super) fn compare(
+    case: &'static str,
+    protected: &[LockstepSample],
+    unprotected: &[LockstepSample],
+) -> Vec<Comparison> {
+    let metrics = protected.first().map(LockstepSample::values).into_iter().flatten();
+    let spread = |all: &[LockstepSample], metric: &str| {
+        let values = all.iter().flat_map(LockstepSample::values);
+        Spread::from_samples(values.filter(|(name, _)| *name == metric).map(|(_, value)| value))
+    };
+    metrics
+        .filter_map(|(metric, _)| {
+            Some(Comparison {
+                case,
+                metric,
+                protected: spread(protected, metric)?,
+                unprotected: spread(unprotected, metric),
+            })
+        })
+        .collect()
+}
+
+pub(crate) fn rows(comparisons: &[Comparison]) -> Vec<BenchRow> {
+    let row =
+        |it: &Comparison| Some(BenchRow::new(it.case, it.metric, it.protected.median, it.unprotected?.median, PEER));
+    comparisons.iter().filter_map(row).collect()
+}
+
+/// Medians, with the range in parentheses.
+pub(crate) fn table(comparisons: &[Comparison]) -> String {
+    let mut table = Table::new();
+    table.load_preset(NOTHING);
+    table.set_header(["CASE", "METRIC", "IN LOCKSTEP", "", "ALONE", "", "RATIO"]);
+    let range = |spread: Spread| format!("({:.2} - {:.2})", spread.least, spread.most);
+    for it in comparisons {
+        table.add_row([
+            it.case.to_owned(),
+            it.metric.to_owned(),
+            format!("{:.2}", it.protected.median),
+            range(it.protected),
+            it.unprotected.map(|unprotected| format!("{:.2}", unprotected.median)).unwrap_or_default(),
+            it.unprotected.map(range).unwrap_or_default(),
+            it.unprotected
+                .map(|unprotected| format!("{:.2}", it.protected.median / unprotected.median))
+                .unwrap_or_default(),
+        ]);
+    }
+    for column in [2, 4, 6] {
+        if let Some(column) = table.column_mut(column) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+/// One line for each delay that lockstep adds.
+pub(crate) fn verdicts(comparisons: &[Comparison]) -> Vec<String> {
+    let added = |it: &&Comparison| it.metric.starts_with("request_ms");
+    let line = |it: &Comparison| {
+        Some(format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.unprotected?.median))
+    };
+    comparisons.iter().filter(added).filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_compare_matching_metrics() {
+        let sample = |ms: u64| LockstepSample {
+            p50: Duration::from_millis(ms),
+            p99: Duration::from_millis(2 * ms),
+            pause_ms: None,
+            per_s: 100.0,
+            compute: Duration::from_millis(500),
+            usage: HostUsage { cpu_percent: 50.0, link_mb_per_s: 2.0, faults_per_s: None, faults_per_epoch: None },
+        };
+        let rows = rows(&compare("idle", &[sample(30), sample(40), sample(50)], &[sample(1)]));
+        assert_eq!(rows[0], BenchRow::new("idle", "request_ms_p50", 40.0, 1.0, PEER));
+        assert_eq!((rows.len(), rows[3].ratio), (6, 1.0));
+    }
+}

@@ -1,0 +1,69 @@
+//! The guests to migrate: their memory size and workload.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use clap::ValueEnum;
+use pollux_probe::guest::GuestClient;
+
+/// Longest wait for the guest to fill or to check its memory.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A guest to migrate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum MigrationCase {
+    /// 512 MiB, mostly unused; idle.
+    Idle,
+    /// 1 GiB; rewrites 512 MiB of text, page after page, at 50 MB/s.
+    Dirty50,
+    /// 1 GiB, three quarters filled with random data; idle.
+    Random,
+}
+
+impl MigrationCase {
+    pub(crate) const ALL: [Self; 3] = [Self::Idle, Self::Dirty50, Self::Random];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Idle => "idle",
+            Self::Dirty50 => "dirty50",
+            Self::Random => "random",
+        }
+    }
+
+    /// Its memory, in MiB.
+    pub(crate) fn memory_mib(self) -> u32 {
+        match self {
+            Self::Idle => 512,
+            Self::Dirty50 | Self::Random => 1024,
+        }
+    }
+
+    /// The line-protocol requests that prepare the booted guest.
+    fn requests(self) -> &'static [&'static str] {
+        match self {
+            Self::Idle => &[],
+            Self::Dirty50 => &["FILL 512 text", "DIRTY 512 50"],
+            Self::Random => &["FILL 768 random"],
+        }
+    }
+
+    /// Starts the workload, and returns once it runs.
+    pub(crate) fn prepare(self, connect: impl Fn(Duration) -> Result<GuestClient>) -> Result<()> {
+        self.requests().iter().try_for_each(|request| request_ok(&connect, request))
+    }
+
+    /// Has the guest verify the memory that it filled.
+    pub(crate) fn check(self, connect: impl Fn(Duration) -> Result<GuestClient>) -> Result<()> {
+        if self.requests().is_empty() { Ok(()) } else { request_ok(&connect, "CHECK") }
+    }
+}
+
+fn request_ok(connect: &impl Fn(Duration) -> Result<GuestClient>, request: &str) -> Result<()> {
+    let response = connect(RESPONSE_TIMEOUT)?.request(request);
+    let response = response.with_context(|| format!("the guest did not answer {request}"))?;
+    if !response.starts_with("OK") {
+        bail!("unexpected guest response to {request}: {response:?}");
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! The live migration systems under comparison.
+
+mod certificates;
+pub(crate) mod command;
+mod pollux;
+pub(crate) mod qemu;
+mod qemu_native;
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use clap::ValueEnum;
+use tokio::runtime::Handle;
+
+use crate::{migration_case::MigrationCase, testbed::BenchTestbed};
+
+/// Downtime budget of every system, in milliseconds. Pollux's default.
+const DOWNTIME_BUDGET_MS: u32 = 300;
+/// The guest's machine, for every system. Pollux's defaults.
+pub(crate) const MACHINE: &str = "pc-q35-7.2";
+pub(crate) const CPU: &str = "qemu64";
+pub(crate) const VCPUS: &str = "1";
+
+/// A system that migrates guests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum MigrationSystem {
+    /// Pollux.
+    Pollux,
+    /// QEMU's own pre-copy over plain TCP.
+    #[value(name = "qemu-precopy-tcp")]
+    PrecopyTcp,
+    /// QEMU's own pre-copy over several connections, encrypted.
+    #[value(name = "qemu-multifd-tls")]
+    MultifdTls,
+}
+
+impl MigrationSystem {
+    /// In the order in which they take turns.
+    pub(crate) const ALL: [Self; 3] = [Self::Pollux, Self::PrecopyTcp, Self::MultifdTls];
+    pub(crate) const PEERS: [Self; 2] = [Self::PrecopyTcp, Self::MultifdTls];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Pollux => "pollux",
+            Self::PrecopyTcp => "qemu-precopy-tcp",
+            Self::MultifdTls => "qemu-multifd-tls",
+        }
+    }
+
+    /// Starts the guest of a case on the source. It may not have booted yet.
+    pub(crate) fn start<'a>(
+        self,
+        testbed: &'a BenchTestbed,
+        runtime: &'a Handle,
+        case: MigrationCase,
+    ) -> Result<Box<dyn Migrator + 'a>> {
+        Ok(match self {
+            Self::Pollux => Box::new(pollux::PolluxVm::create(testbed, case)?),
+            Self::PrecopyTcp => {
+                Box::new(qemu_native::QemuPair::start(testbed, runtime, case, qemu_native::QemuTransport::Tcp)?)
+            }
+            Self::MultifdTls => {
+                Box::new(qemu_native::QemuPair::start(testbed, runtime, case, qemu_native::QemuTransport::MultifdTls)?)
+            }
+        })
+    }
+}
+
+/// The pause of a migration, as the hypervisor reports it.
+pub(crate) struct ReportedPause {
+    pub(crate) ms: f64,
+    /// Its phases, if reported.
+    pub(crate) parts_us: BTreeMap<String, u32>,
+}
+
+/// A guest that one of the systems runs.
+pub(crate) trait Migrator {
+    /// Migrates it from source to target and waits for completion, including whatever must be started on the target.
+    fn migrate(&mut self) -> Result<ReportedPause>;
+
+    /// Stops the guest. Nothing of it runs when this returns.
+    fn destroy(self: Box<Self>) -> Result<()>;
+}

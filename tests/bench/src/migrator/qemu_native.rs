@@ -1,0 +1,138 @@
+//! QEMU's native migration, set up as documented: one QEMU on each node, driven over QMP.
+
+use std::{collections::BTreeMap, path::PathBuf, thread, time::Duration};
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
+
+use super::{
+    DOWNTIME_BUDGET_MS, Migrator, ReportedPause, certificates,
+    command::{QemuMachine, Role},
+    qemu::{Qemu, create_tap, delete_tap},
+};
+use crate::{
+    migration_case::MigrationCase,
+    testbed::{BenchTestbed, node_address},
+};
+
+/// Port of the target, on the network between the nodes.
+const PORT: u16 = 4444;
+/// Connections that carry pages with multifd: one for each processor, within these.
+const CHANNELS: std::ops::RangeInclusive<usize> = 2..=8;
+/// Bytes per second: as fast as it goes.
+const BANDWIDTH_MAX: i64 = i64::MAX;
+/// Timeout of a migration.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The transport of the peers' memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QemuTransport {
+    /// One plain TCP connection, QEMU's default.
+    Tcp,
+    /// Several connections, encrypted. Pages are not compressed, which is QEMU's default too.
+    MultifdTls,
+}
+
+/// The source QEMU, and the target once the migration starts.
+pub(super) struct QemuPair<'a> {
+    testbed: &'a BenchTestbed,
+    runtime: &'a Handle,
+    case: MigrationCase,
+    transport: QemuTransport,
+    tasks: TaskTracker,
+    source: Qemu,
+    target: Option<Qemu>,
+}
+
+impl<'a> QemuPair<'a> {
+    pub(super) fn start(
+        testbed: &'a BenchTestbed,
+        runtime: &'a Handle,
+        case: MigrationCase,
+        transport: QemuTransport,
+    ) -> Result<Self> {
+        if transport == QemuTransport::MultifdTls && !credentials(testbed).exists() {
+            certificates::write(&credentials(testbed)).context("cannot create certificates for QEMU")?;
+        }
+        create_tap(&testbed.source)?;
+        create_tap(&testbed.target)?;
+        let tasks = TaskTracker::new();
+        let source = start_qemu(testbed, runtime, &tasks, case, transport, Role::Source)?;
+        Ok(Self { testbed, runtime, case, transport, tasks, source, target: None })
+    }
+}
+
+impl Migrator for QemuPair<'_> {
+    fn migrate(&mut self) -> Result<ReportedPause> {
+        let target = start_qemu(self.testbed, self.runtime, &self.tasks, self.case, self.transport, Role::Target)?;
+        let target = self.target.insert(target);
+        let address = format!("tcp:{}:{PORT}", node_address(&self.testbed.target)?);
+        let migration = async {
+            target.execute("migrate-incoming", json!({ "uri": address })).await?;
+            self.source.execute("migrate", json!({ "uri": address })).await?;
+            self.source.qmp.migration_ended().await.map_err(|status| anyhow::anyhow!("it ended as `{status}`"))?;
+            target.wait_running().await?;
+            self.source.execute("query-migrate", json!({})).await
+        };
+        let migration = self.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, migration).await });
+        let info = match migration {
+            Ok(Ok(info)) => info,
+            Ok(Err(error)) => {
+                let stderr = format!("{}{}", self.source.error_log(), target.error_log());
+                return Err(error.context(format!("QEMU did not migrate the guest{stderr}")));
+            }
+            Err(_) => {
+                bail!("QEMU did not migrate the guest within {} s: it does not converge", MIGRATION_TIMEOUT.as_secs())
+            }
+        };
+        let ms = info["downtime"].as_f64().with_context(|| format!("QEMU reports no downtime: {info}"))?;
+        Ok(ReportedPause { ms, parts_us: BTreeMap::new() })
+    }
+
+    fn destroy(self: Box<Self>) -> Result<()> {
+        let Self { testbed, source, target, .. } = *self;
+        drop((source, target));
+        delete_tap(&testbed.source)?;
+        delete_tap(&testbed.target)
+    }
+}
+
+/// Starts a QEMU and configures it for migration.
+fn start_qemu(
+    testbed: &BenchTestbed,
+    runtime: &Handle,
+    tasks: &TaskTracker,
+    case: MigrationCase,
+    transport: QemuTransport,
+    role: Role,
+) -> Result<Qemu> {
+    let keys = (transport == QemuTransport::MultifdTls).then(|| credentials(testbed));
+    let machine = QemuMachine { credentials: keys.as_deref(), ..QemuMachine::plain(case.memory_mib(), role) };
+    Qemu::start(testbed, runtime, tasks, &machine, setup(transport, role))
+}
+
+/// The settings of each side before a migration.
+fn setup(transport: QemuTransport, role: Role) -> Vec<(&'static str, Value)> {
+    let on = |capability: &str| json!({ "capability": capability, "state": true });
+    let mut capabilities = vec![on("events")];
+    let mut parameters = json!({ "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS });
+    if transport == QemuTransport::MultifdTls {
+        capabilities.push(on("multifd"));
+        parameters["multifd-channels"] = channels().into();
+        parameters["tls-creds"] = "tls".into();
+        if role == Role::Source {
+            parameters["tls-hostname"] = certificates::HOSTNAME.into();
+        }
+    }
+    vec![("migrate-set-capabilities", json!({ "capabilities": capabilities })), ("migrate-set-parameters", parameters)]
+}
+
+fn channels() -> usize {
+    thread::available_parallelism().map_or(*CHANNELS.start(), usize::from).clamp(*CHANNELS.start(), *CHANNELS.end())
+}
+
+fn credentials(testbed: &BenchTestbed) -> PathBuf {
+    testbed.files.join("tls")
+}

@@ -1,0 +1,70 @@
+//! The external client for every system: `pollux-probe blackout` in the clients' namespace.
+//!
+//! It is a separate process so that it can have real-time priority where allowed, and measures the guest rather than
+//! its own scheduling delay.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    process::{Child, ChildStdin, ChildStdout, Stdio},
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use pollux_chaos::probe_verdict::ProbeReports;
+use pollux_lab::LabHost;
+use pollux_probe::blackout::BlackoutReport;
+
+use crate::testbed::BenchTestbed;
+
+/// Between two datagrams, in microseconds.
+const INTERVAL_US: &str = "1000";
+
+/// A running probe, killed on drop.
+#[derive(Debug)]
+pub(crate) struct ProbeProcess {
+    child: Child,
+    input: ChildStdin,
+    reports: BufReader<ChildStdout>,
+}
+
+impl ProbeProcess {
+    pub(crate) fn start(testbed: &BenchTestbed) -> Result<Self> {
+        let (probe, target) = (testbed.programs.probe.to_string_lossy().into_owned(), BenchTestbed::udp().to_string());
+        let mut argv = if can_use_realtime(&testbed.client) { vec!["chrt", "--fifo", "1"] } else { Vec::new() };
+        argv.extend([&*probe, "blackout", "--udp", &target, "--interval-us", INTERVAL_US]);
+        let mut command = testbed.client.command(&argv);
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start the probe")?;
+        let (input, output) = (child.stdin.take(), child.stdout.take());
+        let (Some(input), Some(output)) = (input, output) else { unreachable!("both are piped") };
+        Ok(Self { child, input, reports: BufReader::new(output) })
+    }
+
+    /// Ends a window and returns its report.
+    pub(crate) fn mark(&mut self, window: &str) -> Result<BlackoutReport> {
+        writeln!(self.input, "mark {window}").context("the probe has exited")?;
+        let mut line = String::new();
+        self.reports.read_line(&mut line).context("the probe cannot be read")?;
+        let report: BlackoutReport =
+            serde_json::from_str(&line).with_context(|| format!("the probe reported {line:?}"))?;
+        ensure!(report.window == window, "the probe reported window {} instead of {window}", report.window);
+        Ok(report)
+    }
+}
+
+/// Rejects a window in which the guest violated a rule or did not keep the boot ID `boot`.
+pub(crate) fn check_rules(report: &BlackoutReport, boot: &str) -> Result<()> {
+    let judged = ProbeReports { datagrams: Some(report), ..ProbeReports::default() }.judge("the guest", Some(boot));
+    judged.map_err(|(_, reason)| anyhow!("{reason}: {report:?}"))
+}
+
+impl Drop for ProbeProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// True if real-time scheduling is allowed on this host.
+fn can_use_realtime(host: &LabHost) -> bool {
+    host.exec(&["chrt", "--fifo", "1", "true"]).is_ok_and(|output| output.code == Some(0))
+}

@@ -1,0 +1,202 @@
+//! The testbed of all benchmarks: one lab and a temporary directory, both always cleaned up.
+//!
+//! All systems take turns on the same three namespaces, bridges and links: guests on `br0` of n1 and n2, the client in
+//! `lan`, migration traffic on `cluster0`. Pollux's daemons always run, and are idle while a peer is measured; n3
+//! completes the quorum.
+
+use std::{
+    env,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use pollux_lab::{Lab, LabConfig, LabDaemon, LabHost, LabName, leftovers};
+use pollux_probe::guest::{GuestClient, Hello, TCP_PORT, UDP_PORT};
+use tempfile::TempDir;
+
+/// Nodes of the lab: source, target, and one more for the quorum.
+const NODES: u8 = 3;
+/// The guest's address on the clients' network.
+pub(crate) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
+/// The guest's MAC address, the same for every system.
+pub(crate) const MAC: &str = "52:54:00:be:7c:10";
+/// Longest wait for the guest to boot.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Cleans up when its standard input closes.
+const SWEEP: &str = r#"cat > /dev/null; "$0" lab down --name "$1"; rm -rf "$2""#;
+
+/// The programs and files that are used.
+#[derive(Debug, Clone)]
+pub(crate) struct Programs {
+    pub(crate) pollux: PathBuf,
+    pub(crate) probe: PathBuf,
+    pub(crate) qemu: PathBuf,
+    pub(crate) kernel: PathBuf,
+    pub(crate) initrd: PathBuf,
+}
+
+impl Programs {
+    /// Checks that all exist, before anything is created.
+    pub(crate) fn find(pollux: Option<PathBuf>, probe: Option<PathBuf>, qemu: PathBuf, guest: &Path) -> Result<Self> {
+        let sibling = |name: &str| -> Result<PathBuf> {
+            let own = env::current_exe().context("cannot determine the path of this program")?;
+            Ok(own.parent().unwrap_or(Path::new("/")).join(name))
+        };
+        let resolve = |path: PathBuf, todo: &str| -> Result<PathBuf> {
+            path.canonicalize().with_context(|| format!("there is no {}; {todo}", path.display()))
+        };
+        let build = "build it: cargo build --release -p pollux -p pollux-probe";
+        Ok(Self {
+            pollux: resolve(pollux.map_or_else(|| sibling("pollux"), Ok)?, build)?,
+            probe: resolve(probe.map_or_else(|| sibling("pollux-probe"), Ok)?, build)?,
+            qemu: resolve(qemu, "install it: deploy/packages")?,
+            kernel: resolve(guest.join("vmlinuz"), "build the guest: deploy/guest/build")?,
+            initrd: resolve(guest.join("initrd.img"), "build the guest: deploy/guest/build")?,
+        })
+    }
+}
+
+/// The lab name and directory that this run must clean up. Owned by the main thread.
+#[derive(Debug)]
+pub(crate) struct Workspace {
+    lab: LabName,
+    files: TempDir,
+    programs: Programs,
+    sweeper: Sweeper,
+}
+
+/// The same for the thread that measures.
+#[derive(Debug, Clone)]
+pub(crate) struct WorkspaceHandle {
+    pub(crate) lab: LabName,
+    pub(crate) files: PathBuf,
+    pub(crate) programs: Programs,
+}
+
+impl Workspace {
+    pub(crate) fn create(programs: Programs) -> Result<Self> {
+        let lab: LabName = format!("bench{}", std::process::id()).parse()?;
+        let files = tempfile::Builder::new().prefix("pollux-bench.").tempdir();
+        let files = files.context("cannot create a temporary directory")?;
+        let sweeper = Sweeper::spawn(&programs.pollux, &lab, files.path())?;
+        Ok(Self { lab, files, programs, sweeper })
+    }
+
+    pub(crate) fn handle(&self) -> WorkspaceHandle {
+        WorkspaceHandle { lab: self.lab.clone(), files: self.files.path().to_owned(), programs: self.programs.clone() }
+    }
+
+    /// Tears down whatever exists.
+    pub(crate) fn clear(mut self) -> Result<()> {
+        Lab::down(&self.lab)?;
+        self.files.close().context("cannot remove the temporary directory")?;
+        self.sweeper.dismiss();
+        let left = leftovers(&self.lab);
+        ensure!(left.is_empty(), "this was left behind: {}", left.join(", "));
+        Ok(())
+    }
+}
+
+/// A process that cleans up if this one dies without having [dismissed](Self::dismiss) it.
+#[derive(Debug)]
+pub(crate) struct Sweeper(Child);
+
+impl Sweeper {
+    /// In its own session, so that it survives signals to our process group.
+    fn spawn(pollux: &Path, lab: &LabName, files: &Path) -> Result<Self> {
+        let mut command = Command::new("setsid");
+        command.args(["sh", "-c", SWEEP]).arg(pollux).arg(lab.as_str()).arg(files);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Self(command.spawn().context("cannot start `setsid`; install util-linux")?))
+    }
+
+    fn dismiss(&mut self) {
+        // It cannot have ended: its input is open.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A running testbed.
+#[derive(Debug)]
+pub(crate) struct BenchTestbed {
+    pub(crate) lab: Lab,
+    pub(crate) source: LabHost,
+    pub(crate) target: LabHost,
+    /// For the quorum.
+    pub(crate) third: LabHost,
+    pub(crate) client: LabHost,
+    pub(crate) files: PathBuf,
+    pub(crate) programs: Programs,
+    /// Guests run a guest agent.
+    pub(crate) with_agent: bool,
+}
+
+impl BenchTestbed {
+    pub(crate) fn set_up(workspace: &WorkspaceHandle) -> Result<Self> {
+        let WorkspaceHandle { lab, files, programs } = workspace.clone();
+        let daemon = LabDaemon::Pollux(programs.pollux.clone());
+        let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
+        let host = |name| lab.host(name);
+        let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
+        Ok(Self { lab, source, target, third, client, files, programs, with_agent: true })
+    }
+
+    pub(crate) fn nodes(&self) -> [&LabHost; 3] {
+        [&self.source, &self.target, &self.third]
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Result<&LabHost> {
+        let found = self.nodes().into_iter().find(|node| node.name() == name);
+        found.with_context(|| format!("there is no node {name:?}"))
+    }
+
+    /// The command line of the guest's kernel. Without a check of its timer, which fails where a busy host lets it wait.
+    pub(crate) fn kernel_cmdline() -> String {
+        format!("console=ttyS0 quiet no_timer_check pollux.ip={GUEST}/24 pollux.hostname=bench")
+    }
+
+    pub(crate) fn udp() -> SocketAddr {
+        SocketAddr::from((GUEST, UDP_PORT))
+    }
+
+    /// Connects the client to the guest.
+    pub(crate) fn connect(&self, timeout: Duration) -> Result<GuestClient> {
+        let address = SocketAddr::from((GUEST, TCP_PORT));
+        let guest = self.client.in_netns(|| GuestClient::connect(address, timeout))?;
+        guest.with_context(|| format!("the guest does not answer at {address}"))
+    }
+
+    /// Waits until the guest has booted.
+    pub(crate) fn wait_booted(&self) -> Result<Hello> {
+        let address = SocketAddr::from((GUEST, TCP_PORT));
+        let hello = self.client.in_netns(|| GuestClient::wait(address, BOOT_TIMEOUT))?;
+        hello.with_context(|| format!("no guest answered at {address} within {} s", BOOT_TIMEOUT.as_secs()))
+    }
+
+    /// Runs `pollux` on the source and returns its JSON output.
+    pub(crate) fn pollux(&self, args: &[&str]) -> Result<String> {
+        let program = self.programs.pollux.to_string_lossy();
+        let argv: Vec<&str> = [&*program].into_iter().chain(args.iter().copied()).chain(["-o", "json"]).collect();
+        Self::run_on(&self.source, &argv)
+    }
+
+    /// Runs a command on a host, and returns its output if it succeeds.
+    pub(crate) fn run_on(host: &LabHost, argv: &[&str]) -> Result<String> {
+        let output = host.exec(argv)?;
+        if output.code != Some(0) {
+            bail!("`{}` on {} failed: {}", argv.join(" "), host.name(), output.stderr.trim());
+        }
+        Ok(output.stdout)
+    }
+}
+
+/// The address of a node on the network between the nodes.
+pub(crate) fn node_address(host: &LabHost) -> Result<String> {
+    let output = BenchTestbed::run_on(host, &["ip", "-brief", "-4", "address", "show", "cluster0"])?;
+    let address = output.split_whitespace().nth(2).and_then(|network| network.split('/').next());
+    Ok(address.with_context(|| format!("{} has no address: {output:?}", host.name()))?.to_owned())
+}

@@ -1,0 +1,131 @@
+//! Partitions of the cluster network. Pure.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    error::LabError,
+    name::{self, NODES_MAX},
+};
+
+/// One or more links between nodes, in the CLI's notation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cable {
+    /// `n1`: from and to every other node.
+    All(u8),
+    /// `n1:n2`: both ways between two nodes.
+    Between(u8, u8),
+    /// `n1>n2`: from the first to the second only.
+    OneWay {
+        /// The sender whose packets are dropped.
+        from: u8,
+        /// The receiver that drops them.
+        to: u8,
+    },
+}
+
+/// One cut direction of a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LinkCut {
+    pub(crate) from: u8,
+    pub(crate) to: u8,
+}
+
+impl fmt::Display for Cable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All(node) => write!(f, "n{node}"),
+            Self::Between(one, other) => write!(f, "n{one}:n{other}"),
+            Self::OneWay { from, to } => write!(f, "n{from}>n{to}"),
+        }
+    }
+}
+
+impl FromStr for Cable {
+    type Err = LabError;
+
+    fn from_str(text: &str) -> Result<Self, LabError> {
+        let bad = || LabError::BadCable(text.to_owned());
+        let node = |name: &str| node_number(name).ok_or_else(bad);
+        let cable = match (text.split_once(':'), text.split_once('>')) {
+            (Some((a, b)), _) => Self::Between(node(a)?, node(b)?),
+            (None, Some((from, to))) => Self::OneWay { from: node(from)?, to: node(to)? },
+            (None, None) => Self::All(node(text)?),
+        };
+        match cable {
+            Self::Between(a, b) | Self::OneWay { from: a, to: b } if a == b => Err(bad()),
+            Self::Between(..) | Self::OneWay { .. } | Self::All(_) => Ok(cable),
+        }
+    }
+}
+
+impl Cable {
+    /// The directions it stands for in a lab of `nodes` nodes.
+    pub(crate) fn cuts(self, nodes: u8) -> Result<BTreeSet<LinkCut>, LabError> {
+        let cuts: BTreeSet<LinkCut> = match self {
+            Self::All(node) => {
+                let others = (1..=nodes).filter(|other| *other != node);
+                others
+                    .flat_map(|other| [LinkCut { from: node, to: other }, LinkCut { from: other, to: node }])
+                    .collect()
+            }
+            Self::Between(a, b) => [LinkCut { from: a, to: b }, LinkCut { from: b, to: a }].into(),
+            Self::OneWay { from, to } => [LinkCut { from, to }].into(),
+        };
+        let named = match self {
+            Self::All(node) => [node, node],
+            Self::Between(a, b) | Self::OneWay { from: a, to: b } => [a, b],
+        };
+        match named.into_iter().find(|node| *node == 0 || *node > nodes) {
+            Some(unknown) => Err(LabError::BadCable(name::node(unknown))),
+            None => Ok(cuts),
+        }
+    }
+}
+
+impl LinkCut {
+    /// In the CLI's notation.
+    pub(crate) fn notation(self) -> String {
+        format!("{}>{}", name::node(self.from), name::node(self.to))
+    }
+}
+
+/// The number in a node's name.
+pub(crate) fn node_number(name: &str) -> Option<u8> {
+    let number: u8 = name.strip_prefix('n')?.parse().ok()?;
+    (1..=NODES_MAX).contains(&number).then_some(number).filter(|number| name == name::node(*number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn notation(cable: &str, nodes: u8) -> Vec<String> {
+        let cable: Cable = cable.parse().unwrap();
+        cable.cuts(nodes).unwrap().into_iter().map(LinkCut::notation).collect()
+    }
+
+    #[test]
+    fn cable_notation_expands_to_directed_cuts() {
+        assert_eq!(notation("n1", 3), ["n1>n2", "n1>n3", "n2>n1", "n3>n1"]);
+        assert_eq!(notation("n1:n3", 3), ["n1>n3", "n3>n1"]);
+        assert_eq!(notation("n3>n1", 3), ["n3>n1"]);
+        assert_eq!(notation("n12:n30", 30), ["n12>n30", "n30>n12"]);
+    }
+
+    #[test]
+    fn cable_notation_round_trips() {
+        for text in ["n1", "n1:n3", "n3>n1"] {
+            assert_eq!(text.parse::<Cable>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn invalid_cables_are_rejected() {
+        for bad in ["", "n", "n0", "n31", "n01", "1", "n1:n1", "n1>n1", "n1:", "n1>n2>n3", "lan"] {
+            assert!(bad.parse::<Cable>().is_err(), "{bad:?} was accepted");
+        }
+        assert!("n4".parse::<Cable>().unwrap().cuts(3).is_err(), "a lab of three has no fourth node");
+    }
+}

@@ -1,0 +1,224 @@
+//! A simulated host, which outlives each [incarnation](super::incarnation) of its daemon.
+
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use pollux_agent::VmRegistry;
+use pollux_link::NodeIdentity;
+use pollux_raft::{Consensus, LogFault, LogRetention, LostEntries, MemoryDisk, ProposeError, RaftRole};
+use pollux_state::{
+    AppliedEntry, Proposal, UnixMs,
+    id::{NodeId, Owner, VmId},
+    level::LEVEL,
+};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::{NegativeControl, kept_guests::SimKeptGuests, machine::SimLauncher, recorder::SimRecorder};
+
+/// The beginning of a run by the clocks of its hosts.
+const START_TIME: UnixMs = 1_800_000_000_000;
+
+/// The outcome of a user's proposal.
+pub(super) type ProposalResult = (Proposal, Result<AppliedEntry, ProposeError>);
+
+/// The part of a node that outlives its daemon: identity, disk, markers and the simulation's handles.
+pub(super) struct SimHost {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) address: SocketAddr,
+    pub(super) identity: NodeIdentity,
+    disk: Mutex<Arc<MemoryDisk>>,
+    pub(super) recorder: Arc<SimRecorder>,
+    /// The cluster's first entry, on the bootstrap node.
+    pub(super) first_entry: Option<Proposal>,
+    pub(super) retention: LogRetention,
+    pub(super) marker_dir: PathBuf,
+    pub(super) seed: u64,
+    /// Number of starts of the daemon.
+    pub(super) daemon_starts: AtomicU64,
+    /// Number of starts of the host.
+    pub(super) boots: AtomicU64,
+    /// Its host has died, and nobody knows whether it will come back.
+    pub(super) dead: AtomicBool,
+    /// Its log has lost entries that it had acknowledged: no daemon starts with it any more.
+    pub(super) lost_log: AtomicBool,
+    /// Guests that wait for the next daemon.
+    pub(super) kept: SimKeptGuests,
+    /// Its daemons keep a pool.
+    pub(super) has_pool: AtomicBool,
+    /// The pool's current fault, if any.
+    pool_fault: Mutex<Option<LogFault>>,
+    /// Lead of its wall clock over the true time, in milliseconds.
+    skew_ms: AtomicI64,
+    /// The highest level that the version installed on it understands.
+    pub(super) level: AtomicU32,
+    daemon: Mutex<Option<DaemonHandle>>,
+    results: Mutex<Vec<ProposalResult>>,
+}
+
+/// A running daemon, as the simulation sees it.
+#[derive(Clone)]
+pub(super) struct DaemonHandle {
+    pub(super) consensus: Consensus,
+    /// The queue for the proposals of users.
+    pub(super) proposals: mpsc::Sender<Proposal>,
+    /// The queue for faults of its log, each with its duration.
+    pub(super) log_faults: mpsc::Sender<(LogFault, Duration)>,
+    /// Cancelled to make the daemon exit and keep its guests.
+    pub(super) shutdown: CancellationToken,
+    /// Set once the incarnation is committed.
+    pub(super) incarnation: Option<RunningIncarnation>,
+}
+
+/// A committed incarnation, which manages VMs.
+#[derive(Clone)]
+pub(super) struct RunningIncarnation {
+    pub(super) me: Owner,
+    pub(super) vms: VmRegistry,
+    pub(super) machines: Arc<SimLauncher>,
+}
+
+/// The parts of which a [`SimHost`] is made.
+pub(super) struct SimHostConfig {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) address: SocketAddr,
+    pub(super) identity: NodeIdentity,
+    pub(super) recorder: Arc<SimRecorder>,
+    pub(super) first_entry: Option<Proposal>,
+    pub(super) retention: LogRetention,
+    pub(super) marker_dir: PathBuf,
+    pub(super) seed: u64,
+}
+
+impl SimHost {
+    pub(super) fn new(config: SimHostConfig) -> Self {
+        let SimHostConfig { id, name, address, identity, recorder, first_entry, retention, marker_dir, seed } = config;
+        Self {
+            id,
+            name,
+            address,
+            identity,
+            disk: Mutex::default(),
+            recorder,
+            first_entry,
+            retention,
+            marker_dir,
+            seed,
+            daemon_starts: AtomicU64::new(0),
+            boots: AtomicU64::new(1),
+            dead: AtomicBool::new(false),
+            lost_log: AtomicBool::new(false),
+            kept: SimKeptGuests::default(),
+            has_pool: AtomicBool::new(false),
+            pool_fault: Mutex::default(),
+            skew_ms: AtomicI64::new(0),
+            level: AtomicU32::new(LEVEL),
+            daemon: Mutex::default(),
+            results: Mutex::default(),
+        }
+    }
+
+    /// The time by the host's clock.
+    pub(super) fn wall_ms(&self) -> UnixMs {
+        (START_TIME + self.recorder.now_ms()).saturating_add_signed(self.skew_ms.load(Ordering::Relaxed))
+    }
+
+    /// Its wall clock is set.
+    pub(super) fn shift_clock(&self, by_ms: i64) {
+        self.skew_ms.fetch_add(by_ms, Ordering::Relaxed);
+    }
+
+    pub(super) fn disk(&self) -> Arc<MemoryDisk> {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Puts an empty disk in.
+    pub(super) fn replace_disk(&self) {
+        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Arc::default();
+    }
+
+    pub(super) fn daemon(&self) -> Option<DaemonHandle> {
+        self.lock_daemon().clone()
+    }
+
+    /// Its daemon leads the cluster, as far as that knows.
+    pub(super) fn is_leader(&self) -> bool {
+        self.daemon().is_some_and(|daemon| daemon.consensus.status().role == RaftRole::Leader)
+    }
+
+    /// Its log lacks entries that it had acknowledged, which only a defect can bring about.
+    pub(super) fn mark_log_lost(&self, forgotten: &LostEntries) {
+        self.lost_log.store(true, Ordering::Relaxed);
+        if !matches!(self.recorder.control, Some(NegativeControl::ForgetfulDisk | NegativeControl::ClonedHost)) {
+            self.recorder.violation(format!("{} has lost what it acknowledged: {forgotten:?}", self.name));
+        }
+    }
+
+    /// Drops the daemon handle, as a crash requires: only the daemon's own tasks may still hold it, and they end.
+    pub(super) fn drop_daemon(&self) {
+        *self.lock_daemon() = None;
+    }
+
+    /// Hands a user's proposal to the daemon; `false`: there is none, or it is busy.
+    pub(super) fn submit(&self, proposal: Proposal) -> bool {
+        self.lock_daemon().as_ref().is_some_and(|daemon| daemon.proposals.try_send(proposal).is_ok())
+    }
+
+    /// True if the host is dead, or its daemon has stopped permanently after losing log entries.
+    pub(super) fn is_lost(&self) -> bool {
+        self.dead.load(Ordering::Relaxed) || self.lost_log.load(Ordering::Relaxed)
+    }
+
+    /// Kills the process of a VM's machine there. False: there is none.
+    pub(super) fn kill_machine(&self, vm: VmId) -> bool {
+        self.lock_daemon()
+            .as_ref()
+            .and_then(|daemon| daemon.incarnation.as_ref())
+            .is_some_and(|running| running.machines.kill(vm))
+    }
+
+    /// Asks the daemon, if any, to exit gracefully.
+    pub(super) fn signal_shutdown(&self) {
+        self.lock_daemon().iter().for_each(|daemon| daemon.shutdown.cancel());
+    }
+
+    /// Has the log of its daemon fail or wait, if there is one.
+    pub(super) fn inject_log_fault(&self, fault: LogFault, time: Duration) {
+        let slot = self.lock_daemon();
+        if let Some(daemon) = &*slot {
+            // With a full queue, the daemon has enough faults already.
+            let _ = daemon.log_faults.try_send((fault, time));
+        }
+    }
+
+    pub(super) fn pool_fault(&self) -> Option<LogFault> {
+        *self.pool_fault.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has its pool fail or wait as a log does, or work again.
+    pub(super) fn set_pool_fault(&self, fault: Option<LogFault>) {
+        *self.pool_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+    }
+
+    /// Takes the proposal results received since the last call.
+    pub(super) fn results(&self) -> Vec<ProposalResult> {
+        std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn push_result(&self, result: ProposalResult) {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner).push(result);
+    }
+
+    pub(super) fn lock_daemon(&self) -> MutexGuard<'_, Option<DaemonHandle>> {
+        self.daemon.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

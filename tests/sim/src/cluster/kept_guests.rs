@@ -1,0 +1,47 @@
+//! Paused guests that a simulated daemon hands over to its next incarnation (safety rule 22).
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use pollux_state::id::{Generation, VmId};
+
+use super::guest::SimMemory;
+
+/// A guest without a machine.
+#[derive(Clone)]
+pub(super) struct SimKeptGuest {
+    /// The generation under which it ran last.
+    pub(super) generation: Generation,
+    pub(super) memory: Arc<SimMemory>,
+    /// Its device state.
+    pub(super) state: Bytes,
+}
+
+/// The kept guests of one host. They are lost when it loses power.
+#[derive(Default)]
+pub(super) struct SimKeptGuests(Mutex<BTreeMap<VmId, SimKeptGuest>>);
+
+impl SimKeptGuests {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<VmId, SimKeptGuest>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn insert(&self, vm: VmId, guest: SimKeptGuest) {
+        self.all().insert(vm, guest);
+    }
+
+    pub(super) fn get(&self, vm: VmId) -> Option<SimKeptGuest> {
+        self.all().get(&vm).cloned()
+    }
+
+    pub(super) fn remove(&self, vm: VmId) {
+        self.all().remove(&vm);
+    }
+
+    pub(super) fn clear(&self) {
+        self.all().clear();
+    }
+}

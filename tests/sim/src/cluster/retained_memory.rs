@@ -1,0 +1,41 @@
+//! Guest memory that outlives simulated machines and daemons, as in `pollux_agent` (safety rule 26). It never expires
+//! here.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use pollux_replication::RetainedMemoryInfo;
+use pollux_state::id::{NodeId, VmId};
+
+use super::guest::SimMemory;
+
+type RetainedEntry = (Arc<SimMemory>, RetainedMemoryInfo);
+
+/// The retained memory of all hosts.
+#[derive(Default)]
+pub(super) struct SimRetainedMemory(Mutex<BTreeMap<(NodeId, VmId), RetainedEntry>>);
+
+impl SimRetainedMemory {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(NodeId, VmId), RetainedEntry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn insert(&self, node: NodeId, vm: VmId, kept: RetainedEntry) {
+        self.all().insert((node, vm), kept);
+    }
+
+    pub(super) fn get(&self, node: NodeId, vm: VmId) -> Option<RetainedEntry> {
+        self.all().get(&(node, vm)).cloned()
+    }
+
+    pub(super) fn remove(&self, node: NodeId, vm: VmId) {
+        self.all().remove(&(node, vm));
+    }
+
+    /// The host has lost its power.
+    pub(super) fn clear_node(&self, node: NodeId) {
+        self.all().retain(|(of, _), _| *of != node);
+    }
+}

@@ -1,0 +1,164 @@
+//! The time that the scheduler takes to plan for the loss of a node of a large cluster.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use pollux_state::{
+    ClusterState,
+    id::{Generation, Incarnation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
+    node::{HostInfo, Node},
+    placement::Scheduler,
+    vm::{DesiredState, Disk, DiskRole, Phase, Protection, Vm, VmSpec},
+    volume::{Pool, Replica, Volume},
+};
+
+use crate::{Rng, small_vm};
+
+/// Host memory. Fifty VMs of the sizes below allocate about half of it.
+const HOST_GIB: u64 = 512;
+/// Sizes of VMs, in GiB.
+const VM_GIB: [u64; 5] = [1, 2, 4, 8, 16];
+/// One in this many VMs has an anti-affinity rule.
+const ANTI_AFFINITY_EVERY: u64 = 5;
+const GIB: u64 = 1 << 30;
+
+/// The measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PlanningTimes {
+    /// Median time to plan for the loss of one node.
+    pub median: Duration,
+    /// The longest.
+    pub max: Duration,
+    /// All of them, as `pollux cluster status` asks for them.
+    pub all: Duration,
+    /// VMs that get a new host, over all plans.
+    pub placed: usize,
+    /// VMs that get none.
+    pub down: usize,
+}
+
+/// Plans for the loss of every single node.
+#[must_use]
+pub fn measure(nodes: u64, vms: u64) -> PlanningTimes {
+    let state = cluster(nodes, vms, &mut Rng::new(0));
+    let began = Instant::now();
+    let mut times = PlanningTimes::default();
+    let mut took: Vec<Duration> = Vec::new();
+    for node in state.nodes.keys() {
+        let began = Instant::now();
+        // Like the leader, start from the current cluster state each time.
+        let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(*node);
+        took.push(began.elapsed());
+        times.placed += loss.moved.len();
+        times.down += loss.down.len();
+    }
+    took.sort_unstable();
+    times.all = began.elapsed();
+    times.median = took.get(took.len() / 2).copied().unwrap_or_default();
+    times.max = took.last().copied().unwrap_or_default();
+    times
+}
+
+fn cluster(nodes: u64, vms: u64, rng: &mut Rng) -> ClusterState {
+    let mut state = ClusterState::default();
+    for number in 1..=nodes {
+        let (id, pool) = (NodeId(number), PoolId(number));
+        state.nodes.insert(id, host(id));
+        let path = "/srv/fast".to_owned();
+        state.pools.insert(pool, Pool { id: pool, node: id, name: "fast".into(), path, since: 0 });
+    }
+    for number in 1..=vms {
+        let home = 1 + rng.below(nodes);
+        let other = 1 + (home + rng.below(nodes.max(2) - 1)) % nodes;
+        let volume = disk(number, [home, other]);
+        let mut vm = guest(number, NodeId(home), rng.pick(&VM_GIB) * 1024);
+        if number.is_multiple_of(ANTI_AFFINITY_EVERY) {
+            vm.placement.apart_from.insert(VmId(number - 1));
+        }
+        state.volumes.insert(volume.id, volume);
+        state.vms.insert(vm.id, vm);
+    }
+    state
+}
+
+fn host(id: NodeId) -> Node {
+    let facts = HostInfo { memory_mib: HOST_GIB * 1024, qemu: "10".into(), ..HostInfo::default() };
+    Node {
+        id,
+        name: format!("n{}", id.0),
+        address: ([10, 0, 0, 1], 7700).into(),
+        key: [0; 32],
+        incarnation: Incarnation(1),
+        facts,
+        joined: 0,
+        authority: false,
+        labels: BTreeSet::new(),
+        drain: None,
+        witness: false,
+    }
+}
+
+fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
+    let disks = vec![Disk { volume: VolumeId(number), role: DiskRole::Data }];
+    let spec = VmSpec { memory_mib, disks, ..small_vm(format!("vm-{number}")) };
+    Vm {
+        id: VmId(number),
+        spec,
+        desired: DesiredState::Running,
+        home,
+        generation: Generation(1),
+        phase: Phase::Running { owner: Owner { node: home, incarnation: Incarnation(1) } },
+        failed_starts: 0,
+        since: 0,
+        created: 0,
+        protection: Protection::Restart,
+        terms: Default::default(),
+        unwanted_pair: None,
+        protection_asked: 0,
+        pair: None,
+        leased: true,
+        placement: Default::default(),
+        next: None,
+        reboot: None,
+        taken: None,
+        successor: None,
+        exposure: Default::default(),
+    }
+}
+
+/// With a replica on each of two nodes.
+fn disk(number: u64, nodes: [u64; 2]) -> Volume {
+    let replica = |node: u64| Replica { made: true, ..Replica::pending(PoolId(node)) };
+    let replicas: BTreeMap<ReplicaId, Replica> = (0..).map(ReplicaId).zip(nodes.map(replica)).collect();
+    Volume {
+        id: VolumeId(number),
+        name: format!("volume-{number}"),
+        size: GIB,
+        generation: Generation(1),
+        user: Some(VmId(number)),
+        holder: None,
+        set: replicas.keys().copied().collect(),
+        authority: ReplicaId(0),
+        replicas,
+        version: 1,
+        created: 0,
+        moving: None,
+        incomplete: false,
+        serial: None,
+        rewind: None,
+        snapshot: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_vm_of_a_lost_node_is_placed() {
+        let times = measure(10, 200);
+        assert_eq!((times.placed, times.down), (200, 0), "each VM is lost with its own node");
+    }
+}

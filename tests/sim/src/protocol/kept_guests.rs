@@ -1,0 +1,137 @@
+//! An exiting daemon keeps its guests for the next one. Their memory and device state stay on the host until it
+//! reboots.
+
+use pollux_state::{
+    id::{Generation, NodeId, Owner, VmId},
+    vm::{Phase, Vm},
+};
+use pollux_vm::{KeepStatus, VmEvent, VmView};
+
+use super::{
+    NegativeControl, Time,
+    events::{DaemonTask, MachineEvent, ProcessId},
+    guest::{GuestSnapshot, SimMachineState},
+    world::{SimDaemon, SimHost, SimWorld},
+};
+
+/// How long an exiting daemon waits for its guests to pause, scaled from the real timeout.
+pub(super) const KEEP_MS: Time = 200;
+
+/// Reimplements `RunCounters::kept_generation`, so that the oracle does not share its bugs.
+fn can_resume(vm: &Vm, kept: Generation, node: NodeId) -> bool {
+    let owned = matches!(vm.phase, Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner.node == node);
+    let taken = vm.taken.filter(|taken| taken.from.node == node);
+    match vm.generation.0.checked_sub(kept.0) {
+        Some(0) => owned,
+        // Ownership passed to its next incarnation or to its secondary.
+        Some(1) => owned || taken.is_some(),
+        // The secondary took over without running it; then ownership passed to the owner's next incarnation.
+        Some(2) => owned && taken.is_some_and(|taken| taken.in_vain),
+        Some(_) | None => false,
+    }
+}
+
+/// A guest kept for the next daemon.
+#[derive(Debug, Clone)]
+pub(super) struct SimKeptGuest {
+    /// Under which it ran last.
+    pub(super) generation: Generation,
+    /// The host's boot at which it did.
+    pub(super) boot: u64,
+    guest: GuestSnapshot,
+}
+
+impl SimWorld {
+    /// Asks a node's daemon to exit and keep its guests.
+    pub(super) fn keep_guests(&mut self, node: usize) {
+        let ready = |daemon: &&mut SimDaemon| {
+            daemon.stopped.is_none() && !daemon.leaving && !daemon.keeping && daemon.identity.is_some()
+        };
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(ready) else { return };
+        daemon.keeping = true;
+        let process = ProcessId { node, serial: daemon.serial };
+        let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
+        self.trace_line(format_args!("process {} is asked to exit and keep its guests", process.serial));
+        for vm in vms {
+            self.notify(process, vm, VmEvent::Keep);
+        }
+        self.schedule_task(process, KEEP_MS, DaemonTask::KeepTimeout);
+    }
+
+    /// Shuts down the daemons whose guests have all been kept.
+    pub(super) fn end_daemons_with_kept_guests(&mut self) {
+        for process in self.processes() {
+            let Some(daemon) = self.daemon(process) else { continue };
+            let waits = daemon.keeping && !daemon.leaving && daemon.stopped.is_none();
+            let identity = daemon.identity;
+            let own = |owner: Option<Owner>| owner.is_some() && owner == identity;
+            let open = daemon.actors.values().any(|actor| {
+                let owner = actor.core.view().vm.as_ref().and_then(|seen| seen.phase.owner());
+                own(owner)
+                    && actor.machine.is_some()
+                    && matches!(actor.core.keep_status(), KeepStatus::NotRequested | KeepStatus::InProgress)
+                    && !actor.core.is_protected()
+            });
+            if waits && !open {
+                self.shut_down(process.node);
+            }
+        }
+    }
+
+    /// Saves a guest and retains its memory, at its core's request.
+    pub(super) fn keep_guest(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
+        let fails = self.should_fail(self.profile.fail_hand_over);
+        let boot = self.nodes[process.node].boot;
+        let Some(machine) = self.machine(process, vm) else { return };
+        if machine.state == SimMachineState::Running || machine.gate.is_some() {
+            return self.violate(format!("{vm} is kept for the next daemon while running (rule 22)"));
+        }
+        if fails || machine.state != SimMachineState::Paused {
+            return self.notify(process, vm, VmEvent::KeepFailed("it is off, or the disk is full".into()));
+        }
+        let guest = machine.guest.clone();
+        self.nodes[process.node].kept.insert(vm, SimKeptGuest { generation, boot, guest });
+        self.notify(process, vm, VmEvent::Kept);
+    }
+
+    /// At the start of an incarnation, drops the kept guests that it may not resume.
+    pub(super) fn prune_kept_guests(&mut self, node: usize) {
+        let SimHost { id, state, applied, kept, .. } = &mut self.nodes[node];
+        let careless = self.settings.control == Some(NegativeControl::OldGuestsGoOn);
+        kept.retain(|vm, kept| {
+            let seen = VmView::from_state(state, *applied, *vm).vm;
+            let at = seen.and_then(|seen| {
+                if careless { Some(seen.generation) } else { seen.kept_generation(kept.generation, *id) }
+            });
+            kept.generation = at.unwrap_or(kept.generation);
+            at.is_some()
+        });
+    }
+
+    /// The generation of the guest that an earlier daemon left on a node, as the next one sees it.
+    pub(super) fn kept_generation(&self, node: usize, vm: VmId) -> Option<Generation> {
+        let host = &self.nodes[node];
+        let kept = host.kept.get(&vm).filter(|kept| kept.boot == host.boot)?;
+        Some(kept.generation).filter(|_| self.settings.control != Some(NegativeControl::GuestsForgotten))
+    }
+
+    /// Launches a machine from a kept guest.
+    pub(super) fn restore_kept(&mut self, process: ProcessId, vm: VmId) {
+        let kept = self.nodes[process.node].kept.get(&vm).cloned();
+        self.launch(process, vm, None);
+        self.actor(process, vm).into_iter().for_each(|actor| actor.restored = true);
+        let (Some(machine), Some(kept)) = (self.machine(process, vm), kept) else {
+            return self.schedule_machine(process, vm, (0, 1), MachineEvent::Failed);
+        };
+        (machine.guest, machine.loaded) = (kept.guest, true);
+    }
+
+    /// True if the node's next daemon would find a complete copy and could get ownership of it.
+    pub(super) fn has_kept_copy(&self, owner: Owner, vm: &Vm) -> bool {
+        let host = &self.nodes[self.node_index(owner.node)];
+        let Some(kept) = host.kept.get(&vm.id).filter(|kept| kept.boot == host.boot) else { return false };
+        let acknowledged = self.oracle.ledger.get(&vm.id);
+        let current = acknowledged.is_none_or(|it| kept.guest.progress() >= (it.boot, it.counter));
+        current && can_resume(vm, kept.generation, owner.node)
+    }
+}

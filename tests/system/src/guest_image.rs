@@ -1,0 +1,100 @@
+//! The boot files of the test guests, built by the project.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// Options of the test guests' kernels. They switch off self-tests, hardening and tracing, which are slow under emulation.
+pub const KERNEL_OPTIONS: &str = include_str!("../../../deploy/guest/kernel-options").trim_ascii_end();
+
+/// The boot files of the small guest.
+#[derive(Clone, Debug)]
+pub struct GuestImage {
+    /// The kernel.
+    pub kernel: PathBuf,
+    /// The initial RAM disk.
+    pub initrd: PathBuf,
+}
+
+impl GuestImage {
+    /// Builds the image if it is missing or out of date.
+    ///
+    /// # Panics
+    /// If the build fails.
+    #[must_use]
+    pub fn build() -> Self {
+        let guest = repository().join("deploy/guest");
+        let built = Command::new(guest.join("build")).status();
+        assert!(built.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/build failed: {built:?}");
+        Self { kernel: guest.join("out/vmlinuz"), initrd: guest.join("out/initrd.img") }
+    }
+}
+
+/// Writes the Debian guest's bootable raw disk to `at`, with extra kernel arguments. The first build takes minutes,
+/// later ones seconds.
+///
+/// # Panics
+/// If that fails.
+pub fn debian_disk(at: &Path, cmdline: &str) {
+    let result = Command::new(repository().join("deploy/guest-debian")).arg(at).args(["--append", cmdline]).status();
+    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest-debian failed: {result:?}");
+}
+
+/// Writes a raw UEFI boot disk of the small guest to `at`, with extra kernel arguments.
+///
+/// # Panics
+/// If that fails.
+pub fn uefi_disk(at: &Path, cmdline: &str) {
+    let result = Command::new(repository().join("deploy/guest/esp")).arg(at).args(["--append", cmdline]).status();
+    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/esp failed: {result:?}");
+}
+
+/// Puts a raw disk there with Debian's signed loaders, which wait at GRUB's command line.
+///
+/// # Panics
+/// If they cannot be downloaded, or it cannot be put there.
+pub fn signed_disk(at: &Path) {
+    let result = Command::new(repository().join("deploy/guest/signed")).arg(at).status();
+    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/signed failed: {result:?}");
+}
+
+/// Puts an ISO image of Debian's installer there, which asks on the serial console.
+///
+/// # Panics
+/// If it cannot be downloaded, or not be put there.
+pub fn installer_iso(at: &Path) {
+    let result = Command::new(repository().join("deploy/guest/installer")).arg(at).status();
+    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/installer failed: {result:?}");
+}
+
+/// Puts an ISO image there that boots into GRUB's command line, and has `this is NAME` in its file `/name`.
+///
+/// # Panics
+/// If it cannot be put there.
+pub fn grub_iso(at: &Path, name: &str) {
+    let result = Command::new(repository().join("deploy/guest/disc")).arg(at).arg(name).status();
+    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/disc failed: {result:?}");
+}
+
+/// Puts a raw disk there whose file system has Debian's package of this program.
+///
+/// # Panics
+/// If it cannot be made.
+pub fn package_disk(at: &Path, program: &Path) {
+    let dir = at.with_extension("files");
+    let mut package = Command::new(repository().join("deploy/package"));
+    // An emulated processor has to unpack it.
+    package.arg(&dir).arg("--program").arg(program).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    let mut disk = Command::new("mke2fs");
+    disk.args(["-q", "-t", "ext4", "-d"]).arg(&dir).arg(at).arg("512M");
+    for mut command in [package, disk] {
+        let result = command.output();
+        assert!(result.as_ref().is_ok_and(|result| result.status.success()), "{command:?} failed: {result:?}");
+    }
+}
+
+fn repository() -> PathBuf {
+    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    here.ancestors().nth(2).unwrap_or(here).to_owned()
+}

@@ -1,0 +1,106 @@
+//! Checks during a test that the guest loses no acknowledged request, and that only one node sends its frames at a
+//! time.
+
+use std::time::Duration;
+
+use pollux_chaos::probe_verdict::ProbeReports;
+use pollux_probe::{
+    instrument::Instrument,
+    ledger::{Ledger, LedgerOptions, LedgerReport},
+    owners::{OwnerSampler, OwnersReport, WatchedNode},
+};
+
+use crate::{
+    client::VmClient,
+    host_resources::TAP_PREFIX,
+    wait::{SETTLE, wait_for},
+};
+
+/// Connections at the same time.
+const CONNECTIONS: usize = 3;
+/// Requests a second on each.
+const RATE: u32 = 40;
+/// Time without a reply after which a connection counts as lost. Longer than any quorum loss in the tests.
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(45);
+/// Time between two readings of the nodes' counters.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The running ledger clients and frame counter sampler.
+#[derive(Debug)]
+pub struct GuestMonitor {
+    ledger: Ledger,
+    owners: OwnerSampler,
+}
+
+/// The reports of the ledger and the sampler.
+#[derive(Clone, Debug)]
+pub struct MonitorReport {
+    /// The client's ledger.
+    pub ledger: LedgerReport,
+    /// The nodes that emitted.
+    pub owners: OwnersReport,
+}
+
+impl GuestMonitor {
+    pub(crate) fn start(client: &VmClient, nodes: &[WatchedNode], timeout: Duration) -> Self {
+        let options =
+            LedgerOptions { target: client.address(), connections: CONNECTIONS, requests_per_second: RATE, timeout };
+        let ledger = client.in_namespace(|| Ok(Ledger::start(options))).expect("clients can be started");
+        let owners = OwnerSampler::start(nodes, TAP_PREFIX, SAMPLE_INTERVAL).expect("the nodes' counters can be read");
+        Self { ledger, owners }
+    }
+
+    /// Waits until the clients have acknowledgements, so that there is something to lose.
+    ///
+    /// # Panics
+    /// If the guest acknowledges nothing for long.
+    #[track_caller]
+    pub fn wait_first_acks(&self) {
+        let mut acked = 0;
+        wait_for("the clients' first acknowledgements", SETTLE, || {
+            acked += self.ledger.mark("first").acked;
+            if acked >= CONNECTIONS as u64 { Ok(()) } else { Err(format!("{acked}")) }
+        });
+    }
+
+    /// Closes a measurement window and returns its report.
+    pub fn mark(&self, name: &str) -> MonitorReport {
+        MonitorReport { ledger: self.ledger.mark(name), owners: self.owners.mark(name) }
+    }
+
+    /// Reads back everything acknowledged and returns the overall report.
+    #[must_use]
+    pub fn finish(self) -> MonitorReport {
+        MonitorReport { ledger: self.ledger.finish(), owners: self.owners.finish() }
+    }
+}
+
+impl MonitorReport {
+    /// Asserts that the guest never rebooted, lost nothing acknowledged and kept its connections.
+    ///
+    /// # Panics
+    /// Otherwise.
+    #[track_caller]
+    pub fn assert_nothing_lost(&self, boot: &str) {
+        self.assert_passes(
+            ProbeReports { ledger: Some(&self.ledger), owners: Some(&self.owners), datagrams: None },
+            Some(boot),
+        );
+    }
+
+    /// No two nodes emitted frames of the guest at the same time.
+    ///
+    /// # Panics
+    /// If they did, or if none ever emitted.
+    #[track_caller]
+    pub fn assert_one_owner(&self) {
+        self.assert_passes(ProbeReports { owners: Some(&self.owners), ..ProbeReports::default() }, None);
+    }
+
+    #[track_caller]
+    fn assert_passes(&self, observed: ProbeReports<'_>, boot: Option<&str>) {
+        if let Err((_, reason)) = observed.judge("the guest", boot) {
+            panic!("{reason}\n{self:?}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Restart protection: a VM boots elsewhere when its host dies, and pauses while its host is isolated.
+
+use std::net::Ipv4Addr;
+
+use pollux_system_tests::{
+    TestCluster,
+    views::Vm,
+    wait::{SETTLE, wait_for},
+};
+
+/// Blocks of its disk that a guest writes to, and how often in a second.
+const BLOCKS: u32 = 2048;
+const RATE: u32 = 500;
+
+/// Enables restart protection for `web`.
+fn protect(cluster: &TestCluster) -> Vm {
+    let vm: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    assert!(!vm.at_risk, "the command has waited for it: {vm:?}");
+    vm
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn ha_restart_keeps_flushed_writes() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    cluster.create_volume("data", "64M", &["n1", "n2"]);
+    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let mut boot = guest.boot_id();
+    let mut owner = protect(&cluster).owner().to_owned();
+
+    for _ in 0..2 {
+        guest.start_disk_workload(BLOCKS, RATE);
+        guest.wait_disk_progress(SETTLE);
+        let flushed = guest.flush_disk();
+        cluster.kill(&owner);
+        let now = cluster.wait_running_elsewhere("n3", &owner);
+        let after = guest.boot_id();
+        assert_ne!(after, boot, "it is a fresh boot: its memory died with the host");
+        assert!(guest.adopt_disk(BLOCKS) >= flushed, "what was flushed is on the disk that it has now");
+        let outage_ms = cluster.wait_failover("n3", "restart", &owner);
+        assert!(outage_ms >= 3_000, "{outage_ms} ms is below the failure detection timeout");
+
+        cluster.start_node(&owner);
+        cluster.wait_in_sync("n3", "data", &["n1", "n2"]);
+        assert_eq!(cluster.vm("n3", "web").owner(), now, "it stays where it is");
+        assert_eq!(guest.boot_id(), after);
+        (owner, boot) = (now, after);
+    }
+}
+
+#[test]
+fn network_outage_pauses_guest_without_reboot() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = cluster.boot_vm("n2");
+    protect(&cluster);
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+
+    for node in cluster.nodes() {
+        cluster.cut(node);
+    }
+    wait_for("the guest to be paused", SETTLE, || {
+        if guest.is_unreachable() { Ok(()) } else { Err("it answers".to_owned()) }
+    });
+    cluster.heal();
+
+    assert_eq!(cluster.wait_running_on("n2").owner(), "n2");
+    assert_eq!(guest.boot_id(), boot);
+    monitor.finish().assert_nothing_lost(&boot);
+}
+
+#[test]
+fn isolated_host_is_fenced_before_ha_restart() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = cluster.boot_vm("n2");
+    protect(&cluster);
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+
+    cluster.cut("n2");
+    let now = cluster.wait_running_elsewhere("n1", "n2");
+    let after = guest.boot_id();
+    assert_ne!(after, boot);
+    cluster.heal();
+    wait_for("the former owner to have nothing of it", SETTLE, || cluster.check_vm_count("n2", 0));
+
+    assert_eq!(cluster.vm("n2", "web").owner(), now);
+    assert_eq!(guest.boot_id(), after);
+    monitor.finish().assert_one_owner();
+}

@@ -1,0 +1,58 @@
+//! On host shutdown, guests get time to power off, and start again afterwards.
+
+use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
+
+use pollux_system_tests::{
+    TestCluster,
+    cli::exit,
+    views::{Vm, in_sync_nodes},
+    wait::{SETTLE, wait_for},
+};
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guests_shut_down_with_host_and_start_again() {
+    let cluster = TestCluster::start(3);
+    // Start the daemon as the systemd unit does.
+    let dir = tempfile::tempdir().expect("a directory");
+    let wrapper = dir.path().join("pollux");
+    let script = format!("#!/bin/sh\nPOLLUX_STOP_GUESTS=40s exec {} \"$@\"\n", cluster.program().display());
+    fs::write(&wrapper, script).expect("it can be written");
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("it is ours");
+    cluster.install("n1", &wrapper);
+    cluster.stop("n1");
+    cluster.start_node("n1");
+    cluster.wait_healthy();
+
+    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &[]);
+    let first = guest.boot_id();
+    cluster.add_pools();
+    cluster.create_volume("post", "64M", &["n1"]);
+    let other = cluster.create_vm("mail", "n1", Ipv4Addr::new(10, 78, 0, 11), &["--volume", "post"]);
+    let mail_boot = other.boot_id();
+    cluster.pollux("n1", &["vm", "protect", "mail", "restart"]).assert_refused(exit::USAGE, &["post", "replica add"]);
+    let _: Vm = cluster.pollux("n1", &["vm", "protect", "mail", "restart", "--add-replicas"]).json();
+    let second = wait_for("a second replica", SETTLE, || {
+        let volume = cluster.volume("n1", "post");
+        let other = in_sync_nodes(&volume).into_iter().find(|place| !place.starts_with("n1")).map(str::to_owned);
+        other.ok_or_else(|| format!("{volume:?}"))
+    });
+
+    cluster.stop("n1");
+    // The owner reported the stop, so it was not mistaken for a crash.
+    let vm = cluster.vm("n2", "web");
+    let reported = (vm.phase.as_str(), vm.desired.as_str(), vm.stop_cause.as_deref());
+    assert_eq!(reported, ("stopped", "running", Some("its node's daemon ended")));
+
+    // The protected VM was live-migrated away first.
+    let moved = wait_for(&format!("the other one to run elsewhere, with what is in {second}"), SETTLE, || {
+        let vm = cluster.vm("n2", "mail");
+        if vm.runtime == "running" && vm.owner() != "n1" { Ok(vm) } else { Err(format!("{vm:?}")) }
+    });
+    assert_eq!(other.boot_id(), mail_boot);
+
+    cluster.start_node("n1");
+    assert_ne!(guest.boot_id(), first);
+    assert_eq!(cluster.vm("n2", "web").owner(), "n1");
+    assert_eq!(cluster.vm("n2", "mail").generation, moved.generation, "it stays where it is");
+}

@@ -1,0 +1,262 @@
+//! This version opens the on-disk state of earlier releases without loss.
+//!
+//! For each release, `tests/releases` has the state directories of three nodes and the last output of its `pollux`.
+//! `tests/releases/make` creates them.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use nix::{
+    mount::{MsFlags, mount, umount},
+    sched::{CloneFlags, unshare},
+};
+use pollux_system_tests::{
+    TestCluster,
+    client::VmClient,
+    tpm,
+    views::Vm,
+    wait::{SETTLE, wait_for},
+};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+/// Parent of the state directories. It is fixed because the log contains their paths.
+const STATE_ROOT: &str = "/run/pollux-released";
+/// After how many milliseconds the daemons are killed in their first starts.
+const KILLED_AFTER_MS: [u64; 7] = [5, 15, 40, 90, 180, 350, 700];
+
+/// `found.json`.
+#[derive(Deserialize)]
+struct ReleaseState {
+    /// SHA-256 of what is in each volume.
+    sums: BTreeMap<String, String>,
+    pools: Vec<Value>,
+    volumes: Vec<Value>,
+    vms: Vec<Value>,
+    operations: Vec<Value>,
+    /// Recorded only by later releases.
+    #[serde(default)]
+    snapshots: Vec<Value>,
+    #[serde(default)]
+    nodes: Vec<Value>,
+    #[serde(default)]
+    users: Vec<Value>,
+    /// The key of each user.
+    #[serde(default)]
+    keys: BTreeMap<String, String>,
+    /// The value in the TPM of VM `web`.
+    in_tpm: Option<u32>,
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_cluster_of_0_1_0_opens_with_everything_it_had() {
+    check_release("0.1.0");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_cluster_of_0_2_0_opens_with_everything_it_had() {
+    check_release("0.2.0");
+}
+
+#[test]
+fn a_cluster_of_0_3_0_opens_with_everything_it_had() {
+    check_release("0.3.0");
+}
+
+fn check_release(release: &str) {
+    let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases").join(release);
+    let (world, _mounted) = unpack(&release);
+    let text = fs::read_to_string(release.join("found.json")).expect("it is beside");
+    let found: ReleaseState = serde_json::from_str(&text).expect("what the tool writes");
+
+    // A format conversion at the first start may be interrupted at any point.
+    for (round, after) in KILLED_AFTER_MS.into_iter().enumerate() {
+        let node = world.nodes()[round % 3];
+        world.launch(node);
+        thread::sleep(Duration::from_millis(after));
+        world.kill(node);
+    }
+    for node in world.nodes() {
+        world.start_node(node);
+    }
+    world.wait_healthy();
+    wait_for("the cluster level to be set", SETTLE, || {
+        let status = world.status("n1");
+        if status.level > 0 { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+
+    let listed = |args: &[&str]| world.pollux("n2", args).json::<Vec<Value>>();
+    let same = |what: &str, then: &[Value], now: &[Value], fields: &[&str]| {
+        if then.is_empty() {
+            return;
+        }
+        let known: Vec<&str> =
+            fields.iter().copied().filter(|field| then.iter().any(|object| object.get(field).is_some())).collect();
+        let (now, then) = (select_fields(now, &known), select_fields(then, &known));
+        let now: BTreeMap<_, _> = now
+            .into_iter()
+            .map(|(name, now)| {
+                let then = then.get(&name).cloned().unwrap_or_default();
+                let now = without_new_fields(&Value::from(now), &Value::from(then));
+                (name, now)
+            })
+            .collect();
+        let then: BTreeMap<_, _> = then.into_iter().map(|(name, then)| (name, Value::from(then))).collect();
+        assert_eq!(now, then, "{what} are not what they were");
+    };
+    same("pools", &found.pools, &listed(&["pool", "list"]), &["place", "path", "state", "since"]);
+    let replicas = ["name", "size_bytes", "vm", "firmware", "created", "incomplete"];
+    same("volumes", &found.volumes, &listed(&["volume", "list"]), &replicas);
+    let spec = [
+        "id",
+        "name",
+        "desired",
+        "home",
+        "memory_mib",
+        "vcpus",
+        "nics",
+        "disks",
+        "firmware",
+        "kernel",
+        "initrd",
+        "append",
+        "machine",
+        "cpu",
+        "autostart",
+        "created",
+        "hotplug",
+        "next",
+        "placement",
+        "protection",
+        "uuid",
+        "tpm",
+        "secure_boot",
+        "screen",
+        "discs",
+    ];
+    same("VMs", &found.vms, &listed(&["vm", "list"]), &spec);
+    same(
+        "operations",
+        &found.operations,
+        &listed(&["op", "list"]),
+        &["id", "kind", "vm", "from", "to", "result", "report"],
+    );
+    same("snapshots", &found.snapshots, &listed(&["snapshot", "list"]), &["name", "vm", "volumes", "taken", "usable"]);
+    same("nodes", &found.nodes, &listed(&["node", "list"]), &["id", "name", "address", "role", "labels", "ca_key"]);
+    same("users", &found.users, &listed(&["user", "list"]), &["name", "role", "key_since"]);
+    for (user, key) in &found.keys {
+        check_sign_in(&world, user, key);
+    }
+    wait_for("every replica to be in sync", SETTLE, || {
+        let volumes: Vec<Value> = world.pollux("n3", &["volume", "list"]).try_json()?;
+        let ready = volumes.iter().all(|volume| volume["health"] == "ready");
+        if ready { Ok(()) } else { Err(format!("{volumes:?}")) }
+    });
+
+    // The VM that was running starts again and can migrate.
+    let web = VmClient::at(&world, "10.78.0.10".parse().expect("an address"));
+    let boot = web.boot_id();
+    world.migrate("n1", "n1");
+    assert_eq!(web.boot_id(), boot);
+    if found.in_tpm.is_some() {
+        assert_eq!(tpm::read(&web), found.in_tpm);
+    }
+    let _: Vm = world.pollux("n3", &["vm", "stop", "web"]).json();
+
+    for (volume, sum) in &found.sums {
+        let to = Path::new(STATE_ROOT).join(format!("{volume}.raw"));
+        let _: Value = world.pollux("n2", &["volume", "export", volume, "--to", &to.to_string_lossy()]).json();
+        assert_eq!(&sha256(&to), sum, "{volume} holds something else");
+        fs::remove_file(&to).expect("it was written");
+    }
+
+    for (vm, line) in [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM")] {
+        if found.vms.iter().any(|known| known["name"] == vm) {
+            let _: Vm = world.pollux("n1", &["vm", "start", vm, "--wait"]).json();
+            world.wait_console_output("n1", vm, line);
+        }
+    }
+}
+
+/// A key of the release opens the HTTPS port of each node, and still trusts its certificate.
+fn check_sign_in(cluster: &TestCluster, user: &str, key: &str) {
+    for node in cluster.nodes() {
+        wait_for(&format!("{node} to accept the key of {user}"), SETTLE, || {
+            let mut command = cluster.command(node, &["--cluster", "127.0.0.1", "vm", "list"]);
+            let output = command.env("POLLUX_KEY", key).env_remove("POLLUX_SOCKET").output().expect("it starts");
+            if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        });
+    }
+}
+
+/// Hosts on which the daemons of a release have run, and do not run now.
+fn unpack(release: &Path) -> (TestCluster, Option<MountGuard>) {
+    // Daemons started from this thread share these mounts, which disappear with the last of them.
+    unshare(CloneFlags::CLONE_NEWNS).expect("root may do that");
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).expect("the same");
+    let cluster = TestCluster::prepare(Path::new(STATE_ROOT), 3);
+    let archive: PathBuf = release.join("state.tar.xz");
+    let done =
+        Command::new("tar").arg("--extract").arg("--file").arg(&archive).args(["--directory", STATE_ROOT]).status();
+    assert!(done.as_ref().is_ok_and(std::process::ExitStatus::success), "{}: {done:?}", archive.display());
+    let image = Path::new(STATE_ROOT).join("n1/sharing.img");
+    let mounted = image.exists().then(|| {
+        let at = image.with_extension("");
+        let mounted = Command::new("mount").args(["-o", "loop"]).args([&image, &at]).status();
+        assert!(mounted.as_ref().is_ok_and(std::process::ExitStatus::success), "{}: {mounted:?}", image.display());
+        MountGuard(at)
+    });
+    let guest = Path::new(STATE_ROOT).join("n1/guest");
+    for (from, name) in [(&cluster.image().kernel, "vmlinuz"), (&cluster.image().initrd, "initrd.img")] {
+        fs::copy(from, guest.join(name)).expect("the guest's kernel can be copied");
+    }
+    (cluster, mounted)
+}
+
+/// A mount in this thread's namespace, unmounted on drop.
+struct MountGuard(PathBuf);
+
+impl Drop for MountGuard {
+    fn drop(&mut self) {
+        // If the test has failed, that is already reported.
+        let _ = umount(&self.0);
+    }
+}
+
+/// These fields of each, by name.
+fn select_fields(list: &[Value], fields: &[&str]) -> BTreeMap<String, Map<String, Value>> {
+    let picked = list.iter().map(|object| {
+        let named = ["place", "name", "id"].iter().find_map(|key| object[*key].as_str()).expect("it has a name");
+        let picked = fields.iter().map(|field| ((*field).to_owned(), object[*field].clone()));
+        (named.to_owned(), picked.collect())
+    });
+    picked.collect()
+}
+
+/// The value `now` without the fields that `then` lacks: a release may add some.
+fn without_new_fields(now: &Value, then: &Value) -> Value {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => {
+            let known =
+                now.iter().filter_map(|(key, now)| Some((key.clone(), without_new_fields(now, then.get(key)?))));
+            known.collect::<Map<_, _>>().into()
+        }
+        (Value::Array(now), Value::Array(then)) if now.len() == then.len() => {
+            now.iter().zip(then).map(|(now, then)| without_new_fields(now, then)).collect()
+        }
+        _ => now.clone(),
+    }
+}
+
+fn sha256(path: &Path) -> String {
+    let output = Command::new("sha256sum").arg(path).output().expect("coreutils are there");
+    String::from_utf8_lossy(&output.stdout).split(' ').next().unwrap_or_default().to_owned()
+}

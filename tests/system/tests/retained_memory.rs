@@ -1,0 +1,166 @@
+//! A node that returns after a short loss gets only what has changed (safety rule 26).
+
+use pollux_system_tests::{
+    TestCluster,
+    client::VmClient,
+    migration_faults::{Failpoint, FailpointGuard},
+    wait::{SETTLE, wait_for},
+};
+
+const LOG_REUSED: &str = "goes on from its remnant";
+const LOG_COPIED: &str = "its first copy was sent";
+const LOG_UNTRACKED: &str = "differ that nobody has written";
+
+/// A guest in lockstep on n1 and n2, the only nodes with its volume. Returns its boot, too.
+fn boot_busy_guest(cluster: &TestCluster) -> (VmClient, String) {
+    cluster.add_pools();
+    cluster.create_volume("data", "16M", &["n1", "n2"]);
+    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let boot = guest.boot_id();
+    guest.request("FILL 2 random");
+    guest.request("DIRTY 2 1");
+    cluster.enable_lockstep("n1");
+    (guest, boot)
+}
+
+/// The lines of a node's log with these words.
+fn grep_log(cluster: &TestCluster, node: &str, text: &str) -> Vec<String> {
+    cluster.host(node).log_tail(usize::MAX).lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
+}
+
+/// The number of pages in the latest initial copy that `owner` sent.
+fn pages_copied(cluster: &TestCluster, owner: &str) -> u64 {
+    let line = grep_log(cluster, owner, LOG_COPIED).pop().expect("it has sent one");
+    let pages = line.split_once("pages=").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    pages.unwrap_or_else(|| panic!("{line}"))
+}
+
+/// Injects `fault`, waits for the next pair and verifies its copy. Returns the owner and its log line about retained
+/// memory.
+fn pair_after_fault(cluster: &TestCluster, fault: impl FnOnce(&str, &str)) -> (String, String) {
+    // Repeating the request skips the backoff built up by earlier faults.
+    let (owner, secondary) = cluster.enable_lockstep("n3");
+    let pairs = || ["n1", "n2"].map(|node| grep_log(cluster, node, LOG_COPIED).len());
+    let before = pairs();
+    fault(&owner, &secondary);
+    let owner = wait_for("the next pair", SETTLE, || {
+        let vm = cluster.vm("n3", "web");
+        let protects = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
+        if protects && pairs() != before { Ok(vm.owner().to_owned()) } else { Err(format!("{vm:?}")) }
+    });
+    cluster.verify_secondary("n3");
+    let text = grep_log(cluster, &owner, LOG_REUSED).pop().unwrap_or_default();
+    eprintln!("{text}; {} pages", pages_copied(cluster, &owner));
+    (owner, text)
+}
+
+/// Cuts a link until `web` loses its secondary.
+fn cut(cluster: &TestCluster, link: &str) {
+    cluster.cut(link);
+    wait_for("the pair to end", SETTLE, || match cluster.vm("n3", "web") {
+        vm if vm.secondary.as_ref().is_some_and(|secondary| secondary.protects) => Err(format!("{vm:?}")),
+        _ => Ok(()),
+    });
+    cluster.heal();
+}
+
+#[test]
+fn a_node_that_returns_soon_gets_only_what_has_changed() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = boot_busy_guest(&cluster);
+    let (full_copy, monitor) = (pages_copied(&cluster, "n1"), cluster.monitor(&guest));
+    monitor.wait_first_acks();
+
+    type Fault = fn(&TestCluster, &str, &str);
+    let faults: [(&str, bool, Fault); 5] = [
+        ("the secondary is cut off", true, |cluster, _, secondary| cut(cluster, secondary)),
+        ("the owner is cut off", true, |cluster, owner, _| cut(cluster, owner)),
+        ("the secondary's daemon is killed", true, |cluster, _, secondary| cluster.restart(secondary)),
+        ("the owner's daemon is restarted", true, |cluster, owner, _| cluster.restart_keeping_guests(owner)),
+        // Dirty page tracking is lost with its QEMU.
+        ("the owner's daemon is killed", false, |cluster, owner, _| cluster.restart(owner)),
+    ];
+    for (name, is_traced, fault) in faults {
+        eprintln!("=== {name}");
+        let (owner, text) = pair_after_fault(&cluster, |owner, secondary| fault(&cluster, owner, secondary));
+        assert!(text.contains(&format!("is_traced={is_traced}")), "{text}");
+        assert!(pages_copied(&cluster, &owner) < full_copy / 2, "of {full_copy}");
+    }
+    assert_eq!(["n1", "n2"].map(|node| grep_log(&cluster, node, LOG_UNTRACKED).len()), [0, 0]);
+
+    let (owner, secondary) = cluster.enable_lockstep("n3");
+    cluster.kill(&owner);
+    cluster.wait_running_on(&secondary);
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_memory();
+    monitor.finish().assert_nothing_lost(&boot);
+}
+
+#[test]
+fn large_initial_copy_is_abandoned_for_returning_node() {
+    let cluster = TestCluster::start(3);
+    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--memory", "1G"]);
+    let boot = guest.boot_id();
+    let (owner, secondary) = cluster.enable_lockstep("n1");
+    let third = cluster.third_node(&owner, &secondary);
+
+    let copying = FailpointGuard::arm(&cluster, &owner, Failpoint::Trial);
+    cluster.kill(&secondary);
+    copying.wait_reached();
+    let copied_to = || cluster.vm(&owner, "web").secondary.map(|it| it.node);
+    assert_eq!(copied_to(), Some(third));
+    cluster.start_node(&secondary);
+    wait_for("the copy to go to the node that has returned", SETTLE, || match copied_to() {
+        Some(node) if node == secondary => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    drop(copying);
+
+    cluster.wait_protected_by(&owner, &secondary);
+    assert!(grep_log(&cluster, &owner, LOG_REUSED).pop().is_some_and(|text| text.contains("is_traced=true")));
+    cluster.verify_secondary(&owner);
+    cluster.kill(&owner);
+    cluster.wait_running_on(&secondary);
+    assert_eq!(guest.boot_id(), boot);
+}
+
+/// Negative control for the traces; also tests the comparison.
+#[test]
+fn untracked_pages_are_found_before_protection() {
+    let cluster = TestCluster::start(3);
+    let (guest, boot) = boot_busy_guest(&cluster);
+    let (_, text) = pair_after_fault(&cluster, |owner, secondary| {
+        let _forgets = FailpointGuard::arm(&cluster, owner, Failpoint::ForgetTrace);
+        cluster.kill(secondary);
+        // Nothing writes most of these pages again.
+        guest.request("DIRTY 2 0");
+        guest.request("FILL 16 random");
+        cluster.start_node(secondary);
+        wait_for("the retained memory to be used", SETTLE, || {
+            grep_log(&cluster, owner, LOG_REUSED).pop().ok_or_else(String::new)
+        });
+    });
+    assert!(text.contains("is_traced=false") && !grep_log(&cluster, "n1", LOG_UNTRACKED).is_empty(), "{text}");
+    cluster.kill("n1");
+    cluster.wait_running_on("n2");
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_memory();
+}
+
+/// After a late epoch, as in a large one, the owner waits for its pages to land before it waits for an acknowledgement.
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn an_owner_does_not_wait_for_a_cut_link_to_time_out() {
+    let cluster = TestCluster::start(3);
+    let _guest = boot_busy_guest(&cluster);
+    let ended = |node| {
+        grep_log(&cluster, node, "the session with another node has ended").into_iter().next().ok_or_else(String::new)
+    };
+    let late = FailpointGuard::arm(&cluster, "n1", Failpoint::EpochAcknowledged);
+    late.wait_reached();
+    cluster.cut("n2");
+    wait_for("the secondary to miss its owner", SETTLE, || ended("n2"));
+    drop(late);
+    let why = wait_for("the owner to give up", SETTLE, || ended("n1"));
+    assert!(why.contains("has not acknowledged"), "{why}");
+}

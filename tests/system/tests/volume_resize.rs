@@ -1,0 +1,48 @@
+//! A volume grows while its guest uses it.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use pollux_system_tests::TestCluster;
+use serde_json::Value;
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
+/// Longest time for a command in the guest.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_guest_sees_its_disk_grow() {
+    let cluster = TestCluster::start(2);
+    cluster.add_pools();
+    ["data", "logs"].iter().for_each(|name| cluster.create_volume(name, "16M", &["n1", "n2"]));
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--volume", "logs"]);
+    let boot = guest.boot_id();
+    let run = |command: &str| {
+        let ran = guest.run(command, COMMAND_TIMEOUT);
+        assert_eq!(ran.code, 0, "{command}: {}", ran.output);
+        ran.output.trim().to_owned()
+    };
+    let sizes = || run("cat /sys/block/vda/size /sys/block/vdb/size").replace('\n', " ");
+    assert_eq!(sizes(), "32768 32768");
+    let write = |at: u32, word: &str| {
+        run(&format!("printf {word} | dd of=/dev/vdb bs=1M seek={at} conv=notrunc,fsync 2>&1"));
+    };
+    write(3, "old");
+
+    // Not a whole number of blocks, and twice.
+    for (size, sectors) in [("20481K", 40962), ("40M", 81920)] {
+        let grown: Value = cluster.pollux("n2", &["volume", "grow", "logs", "--size", size]).json();
+        assert_eq!(grown["size_bytes"], sectors * 512, "{grown}");
+        assert_eq!(sizes(), format!("32768 {sectors}"));
+    }
+    write(39, "new");
+    assert_eq!(guest.boot_id(), boot);
+
+    // The new size holds after a migration and on every replica.
+    cluster.migrate("n1", "n2");
+    assert_eq!(sizes(), "32768 81920");
+    let there = "for at in 3 39; do dd if=/dev/vdb bs=1M skip=$at count=1 2>/dev/null | head -c 3; done";
+    assert_eq!(run(there), "oldnew");
+    let equal: Value = cluster.pollux("n1", &["volume", "verify", "logs"]).json();
+    assert_eq!(equal["result"], "equal", "{equal}");
+}

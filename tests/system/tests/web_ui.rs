@@ -1,0 +1,266 @@
+//! The web UI in a real browser. The guest is GRUB, which writes to its screen and its serial console.
+
+use std::fs;
+
+use pollux_system_tests::{
+    TestCluster,
+    browser::{Browser, ENTER, TAB},
+    cli::exit,
+    guest_image,
+    wait::{SETTLE, wait_for},
+};
+use serde_json::{Value, json};
+
+/// The number of pixels on the guest's screen that are not black, as the browser has them.
+const LIT_PIXELS: &str = "((it) => it.getContext('2d').getImageData(0, 0, it.width || 1, it.height || 1).data.filter((byte, at) => at % 4 == 1 && byte).length)\
+                   (document.querySelector('.glass canvas'))";
+
+/// An ISO image on the user's machine.
+fn iso(cluster: &TestCluster, name: &str) -> String {
+    let path = cluster.host("n1").dir().expect("a node has a directory").join(format!("{name}.iso"));
+    guest_image::grub_iso(&path, name);
+    path.display().to_string()
+}
+
+/// Opens, fills in and submits a dialog. Returns the command it shows, after checking that the CLI accepts it.
+#[track_caller]
+fn submit_dialog(cluster: &TestCluster, browser: &Browser, button: &str, fields: &[(&str, &str)]) -> String {
+    if button.starts_with('/') {
+        browser.click(button)
+    } else {
+        browser.press(button)
+    }
+    browser.wait_for("document.querySelector('dialog')");
+    fields.iter().for_each(|(label, value)| browser.fill(label, value));
+    let command = browser.eval("document.querySelector('.command code').textContent");
+    let command = command.as_str().expect("it is text");
+    let parsed = cluster.host("n1").exec(&["sh", "-c", &format!("{command} --help")]).expect("a shell starts");
+    assert_eq!(parsed.code, Some(exit::OK), "{command}: {}", parsed.stderr);
+    browser.click("//button[not(@type)]");
+    browser.wait_for("!document.querySelector('dialog')");
+    command.to_owned()
+}
+
+/// Creates VM `web`, leaving the browser on its page.
+fn create_vm(cluster: &TestCluster, browser: &Browser) -> String {
+    let iso = iso(cluster, "First Disc");
+    let fields = [("Name", "web"), ("Image", &iso), ("Processors", "1"), ("Memory", "0.0625"), ("Disk", "0.0078125")];
+    let command = submit_dialog(cluster, browser, "New VM", &fields);
+    cluster.wait_console_output("n1", "web", "grub> ");
+    command
+}
+
+/// Waits until the browser has the picture that another viewer gets, and returns its number of pixels that are not black.
+#[track_caller]
+fn wait_for_screen(cluster: &TestCluster, browser: &Browser, more_than: usize) -> usize {
+    /// Pixels of the cursor, which blinks.
+    const CURSOR: usize = 18;
+    let mut screen = cluster.screen("n3", "web");
+    wait_for("the browser to show the screen", SETTLE, || {
+        let lit = screen.picture().pixels().iter().filter(|[_, green, _]| *green > 0).count();
+        let shown: usize = serde_json::from_value(browser.eval(LIT_PIXELS)).expect("it is a number");
+        if lit > more_than && lit.abs_diff(shown) <= CURSOR { Ok(lit) } else { Err(format!("{shown} of {lit}")) }
+    })
+}
+
+/// Types a command wherever the focus is. Its answer has to come from the guest, and to appear on the screen.
+#[track_caller]
+fn check_echo(cluster: &TestCluster, browser: &Browser, word: &str) {
+    let before = wait_for_screen(cluster, browser, 0);
+    browser.type_text(&format!("echo {word}$grub_platform{ENTER}"));
+    cluster.wait_console_output("n3", "web", &format!("{word}pc"));
+    wait_for_screen(cluster, browser, before + 300);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn browser_screen_survives_migration_and_failover() {
+    let cluster = TestCluster::start(3);
+    ["n1", "n2"].iter().for_each(|node| add_pool(&cluster, node));
+    let browser = cluster.browser();
+    browser.fill("Your key", &format!("plx_0123{ENTER}"));
+    browser.wait_for_text("does not know this key");
+    browser.sign_in();
+    browser.wait_for_text("3 of 3");
+    let command = create_vm(&cluster, &browser);
+    assert!(
+        command.ends_with(" web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0"),
+        "{command}"
+    );
+
+    // A new VM's screen has the keyboard focus.
+    browser.wait_for(&format!("{LIT_PIXELS} > 2000"));
+    check_echo(&cluster, &browser, "First");
+    let _ = browser.eval("(window.canvas = document.querySelector('.glass canvas'), null)");
+    browser.type_with(&["ctrl", "alt"], "g");
+    browser.wait_for_text("press Enter on it");
+    assert_eq!(submit_dialog(&cluster, &browser, "Move", &[("To", "n1")]), "pollux vm migrate web --to n1");
+    browser.click("//canvas");
+    check_echo(&cluster, &browser, "moving");
+    browser.wait_for_text("on n1");
+    check_echo(&cluster, &browser, "moved");
+
+    submit_dialog(&cluster, &browser, "Protect", &[("If its host dies", "Lockstep")]);
+    browser.wait_for_text("lockstep with n2");
+    cluster.kill("n1");
+    browser.wait_for_text("on n2");
+    browser.click("//canvas");
+    check_echo(&cluster, &browser, "survived");
+    assert_eq!(browser.eval("window.canvas.isConnected"), true, "the screen has had one connection");
+
+    browser.press("Serial console");
+    browser.wait_for_text("survivedpc");
+    browser.type_text(&format!("{}{ENTER}", TAB.repeat(4)));
+    browser.wait_for_text("The guest has the keyboard");
+    browser.type_text(&format!("echo serial$grub_platform{ENTER}"));
+    browser.wait_for_text("serialpc");
+    assert_eq!(browser.errors(), [""; 0]);
+
+    browser.open("/");
+    browser.wait_for_text("attention");
+    browser.wait_for("document.querySelector('#hosts tbody tr').innerText.includes('down for')");
+    cluster.kill("n2");
+    browser.wait_for_text("No quorum: nothing can be changed.");
+    browser.wait_for_text("old: n3 has no contact with a majority");
+    assert_eq!(
+        browser.eval("[...document.querySelectorAll('.action > button')].map((it) => it.disabled)"),
+        json!([true, true])
+    );
+    cluster.kill("n3");
+    browser.wait_for_text("No news from n3");
+}
+
+fn add_pool(cluster: &TestCluster, node: &str) {
+    let _ = cluster.pollux(node, &["pool", "add", "main", &pool_dir(cluster, node)]).code(exit::OK);
+}
+
+fn pool_dir(cluster: &TestCluster, node: &str) -> String {
+    let dir = cluster.host(node).dir().expect("a node has a directory").join("main pool");
+    fs::create_dir(&dir).expect("a directory can be made");
+    dir.display().to_string()
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn vm_buttons_match_their_commands() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    let browser = cluster.browser();
+    browser.sign_in();
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+    let vm_has = |pointer: &str, value: Value| {
+        wait_for(pointer, SETTLE, || {
+            let vm: Value = cluster.pollux("n1", &["vm", "show", "web"]).try_json()?;
+            if *vm.pointer(pointer).unwrap_or(&Value::Null) == value { Ok(()) } else { Err(vm.to_string()) }
+        });
+    };
+    create_vm(&cluster, &browser);
+
+    submit("Type", &[("Text", "echo Typed:$grub_platform"), ("Press Enter", "yes")]);
+    cluster.wait_console_output("n1", "web", "Typed:pc");
+    submit("Insert", &[("ISO image", &iso(&cluster, "2nd"))]);
+    vm_has("/discs/1/volume", json!("disc-2nd"));
+    submit("//tr[@id='disc-disc-2nd']//button", &[]);
+    vm_has("/discs/1", Value::Null);
+    submit("Grow", &[("New size", "0.5")]);
+    vm_has("/disks/0/size_bytes", json!(512 << 20));
+    submit("Change", &[("Memory", "0.125")]);
+    submit("Restart", &[("Cut the power", "yes")]);
+    vm_has("/memory_mib", json!(128));
+    submit("Protect", &[]);
+    let before = wait_for("lockstep", SETTLE, || {
+        let vm: Value = cluster.pollux("n1", &["vm", "show", "web"]).try_json()?;
+        if vm["secondary"]["protects"] == true { Ok(vm["secondary"]["node"].clone()) } else { Err(vm.to_string()) }
+    });
+    submit("Test failover", &[]);
+    vm_has("/node", before);
+
+    submit("Stop", &[("Cut the power", "yes")]);
+    vm_has("/phase", json!("stopped"));
+    submit("Remove", &[]);
+    vm_has("/nics", json!([]));
+    submit("Add", &[]);
+    vm_has("/nics/0/bridge", json!("br0"));
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
+    let cluster = TestCluster::start(1);
+    let _pool = cluster.reflink_pool("n1");
+    let browser = cluster.browser();
+    browser.sign_in();
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+    create_vm(&cluster, &browser);
+
+    submit("Take snapshot", &[("Name", "before")]);
+    submit("Clone", &[("Name", "twin")]);
+    submit("Stop", &[("Cut the power", "yes")]);
+    browser.wait_for_text("stopped");
+    assert_eq!(submit("Roll back", &[("Type web", "web")]), "pollux snapshot rollback web before");
+    submit("//tr[@id='snapshot-before']//button[.='Delete']", &[("Type before", "before")]);
+    browser.wait_for("!document.getElementById('snapshot-before')");
+
+    // Without the name nothing is sent.
+    browser.press("Delete");
+    browser.fill("Type web", &format!("we{ENTER}"));
+    browser.press("Close");
+    let _ = cluster.pollux("n1", &["vm", "show", "web"]).code(exit::OK);
+    assert_eq!(browser.errors(), [""; 0]);
+    submit("Delete", &[("Type web", "web")]);
+    browser.wait_for("document.querySelector('#vms tbody')?.rows.length == 1");
+    // The VM's page may refresh once more between the deletion and the redirect.
+    let errors = browser.errors();
+    assert!(errors.iter().all(|error| error.contains("/vms/web ") && error.contains("404")), "{errors:?}");
+    browser.click("//a[.='twin']");
+    submit("Start", &[]);
+    browser.wait_for_text("running");
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+fn buttons_create_windows_vm_and_manage_host() {
+    let cluster = TestCluster::start(2);
+    cluster.add_pools();
+    let browser = cluster.browser();
+    browser.sign_in();
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+
+    browser.press("New VM");
+    browser.fill("System", "Windows");
+    browser.wait_for_text("--memory 4G");
+    browser.press("Close");
+
+    // Values that the user typed override the suggested ones.
+    let (setup, drivers) = (iso(&cluster, "setup"), iso(&cluster, "drivers"));
+    let fields =
+        [("Name", "win"), ("Image", &setup), ("Memory", "0.25"), ("System", "Windows"), ("Disc with", &drivers)];
+    let command = submit("New VM", &fields);
+    assert!(command.contains("--windows --iso drivers.iso --vcpus 2 --memory 256M --nic br0"), "{command}");
+    ["UEFI with Secure Boot", "volume win-tpm", "64.0 GiB", "drivers", "running"]
+        .into_iter()
+        .for_each(|text| browser.wait_for_text(text));
+    submit("Stop", &[("Cut the power", "yes")]);
+    browser.wait_for_text("stopped");
+    assert_eq!(submit("Add", &[("VLAN", "20")]), "pollux vm nic add win br0,vlan=20");
+    browser.wait_for_text("on br0 in VLAN 20");
+
+    browser.open("/hosts/n1");
+    let command = submit("Add pool", &[("Name", "more"), ("Path", &pool_dir(&cluster, "n1"))]);
+    assert!(command.starts_with("pollux pool add n1:more '/"), "{command}");
+    browser.wait_for("document.getElementById('pool-more')");
+    assert_eq!(submit("Drain", &[("Reason", "Ann's <fan>")]), r"pollux node drain n1 --reason 'Ann'\''s <fan>'");
+    browser.wait_for_text("Ann's <fan>");
+    submit("Undrain", &[]);
+    browser.wait_for("document.querySelector('.title .badge').innerText == 'up'");
+    assert_eq!(browser.errors(), [""; 0]);
+
+    browser.open("/");
+    submit("New VM", &[("Name", "tagged"), ("Image", &setup), ("Memory", "0.0625"), ("VLAN", "20")]);
+    ["does not filter VLANs", "To do:"].into_iter().for_each(|text| browser.wait_for_text(text));
+    browser.press("Dismiss");
+
+    browser.press("Sign out");
+    browser.wait_for_text("Your key");
+}

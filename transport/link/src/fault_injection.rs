@@ -1,0 +1,250 @@
+//! Fault injection between this node and its peers: partitions, delay and packet loss.
+//!
+//! The endpoint's socket consults [`LinkFaultInjector`] for each datagram. A fault needs no cleanup: each datagram
+//! checks its deadline, and it ends with the process at the latest. Without a fault, a datagram costs one flag check.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quinn::{
+    AsyncUdpSocket,
+    udp::{EcnCodepoint, RecvMeta, Transmit},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+/// Maximum number of delayed datagrams. Further ones are lost, as in a network with full queues.
+const DELAYED_MAX: usize = 4_096;
+
+/// The effect of a fault on datagrams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFaultKind {
+    /// All are dropped.
+    Cut,
+    /// Outgoing datagrams are delayed by this time.
+    Slow(Duration),
+    /// This percentage is dropped.
+    Lose(u8),
+}
+
+/// The direction of the traffic that a fault concerns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrafficDirection {
+    /// Both directions.
+    Both,
+    /// From the peers to this node.
+    In,
+    /// From this node to the peers.
+    Out,
+}
+
+/// A fault between this node and some peers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkFault {
+    /// Its effect.
+    pub kind: LinkFaultKind,
+    /// The addresses at which these peers listen. They send from there, too.
+    pub peers: BTreeSet<SocketAddr>,
+    /// The direction.
+    pub direction: TrafficDirection,
+    /// The time at which it ends.
+    pub until: Instant,
+}
+
+/// Applies the active fault, if any.
+#[derive(Debug)]
+pub(crate) struct LinkFaultInjector {
+    /// The socket without faults. It belongs to the endpoint, which closes it.
+    socket: Weak<dyn AsyncUdpSocket>,
+    /// Fast path: false if no fault is active.
+    active: AtomicBool,
+    current: Mutex<Option<ActiveLinkFault>>,
+}
+
+#[derive(Debug)]
+struct ActiveLinkFault {
+    fault: LinkFault,
+    /// Number of datagrams that might have been lost.
+    seen: u64,
+    /// Queue of delayed datagrams.
+    delayed: mpsc::Sender<DelayedDatagram>,
+}
+
+/// A delayed datagram, with the fields of [`Transmit`].
+#[derive(Debug)]
+struct DelayedDatagram {
+    due: Instant,
+    destination: SocketAddr,
+    ecn: Option<EcnCodepoint>,
+    contents: Vec<u8>,
+    segment_size: Option<usize>,
+    src_ip: Option<std::net::IpAddr>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DatagramAction {
+    Pass,
+    Discard,
+    Delay(Duration),
+}
+
+impl LinkFaultInjector {
+    pub(crate) fn new(socket: &Arc<dyn AsyncUdpSocket>) -> Self {
+        Self { socket: Arc::downgrade(socket), active: AtomicBool::new(false), current: Mutex::default() }
+    }
+
+    /// Starts a fault, replacing any earlier one. The caller runs the returned future, which sends delayed datagrams.
+    pub(crate) fn begin(&self, fault: LinkFault) -> impl Future<Output = ()> + Send + use<> {
+        let (delayed, waiting) = mpsc::channel(DELAYED_MAX);
+        *self.lock() = Some(ActiveLinkFault { fault, seen: 0, delayed });
+        self.active.store(true, Ordering::Relaxed);
+        deliver(self.socket.clone(), waiting)
+    }
+
+    /// Ends the fault early.
+    pub(crate) fn end(&self) {
+        self.active.store(false, Ordering::Relaxed);
+        *self.lock() = None;
+    }
+
+    /// True if datagrams have to be checked individually.
+    pub(crate) fn is_active(&self) -> bool {
+        self.active.load(Ordering::Relaxed)
+    }
+
+    /// True if the outgoing datagram was dropped or delayed.
+    pub(crate) fn intercept_send(&self, transmit: &Transmit<'_>) -> bool {
+        self.is_active()
+            && match self.action_for(transmit.destination, TrafficDirection::Out) {
+                DatagramAction::Pass => false,
+                DatagramAction::Discard => true,
+                DatagramAction::Delay(time) => {
+                    self.delay(transmit, time);
+                    true
+                }
+            }
+    }
+
+    /// Removes dropped datagrams from a contiguous batch of received ones.
+    pub(crate) fn filter_received(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
+        if self.is_active() {
+            let (length, stride) = (meta.len.min(buffer.len()), meta.stride.max(1));
+            meta.len = retain_segments(buffer, length, stride, || {
+                self.action_for(meta.addr, TrafficDirection::In) == DatagramAction::Pass
+            });
+        }
+    }
+
+    fn action_for(&self, peer: SocketAddr, direction: TrafficDirection) -> DatagramAction {
+        let mut current = self.lock();
+        if current.as_ref().is_none_or(|running| Instant::now() >= running.fault.until) {
+            *current = None;
+            self.active.store(false, Ordering::Relaxed);
+        }
+        current.as_mut().map_or(DatagramAction::Pass, |running| running.action_for(peer, direction))
+    }
+
+    fn delay(&self, transmit: &Transmit<'_>, time: Duration) {
+        let delayed = DelayedDatagram {
+            due: Instant::now() + time,
+            destination: transmit.destination,
+            ecn: transmit.ecn,
+            contents: transmit.contents.to_vec(),
+            segment_size: transmit.segment_size,
+            src_ip: transmit.src_ip,
+        };
+        let current = self.lock();
+        if let Some(running) = &*current {
+            // If the queue is full, the datagram is lost.
+            let _ = running.delayed.try_send(delayed);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<ActiveLinkFault>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ActiveLinkFault {
+    fn action_for(&mut self, peer: SocketAddr, direction: TrafficDirection) -> DatagramAction {
+        let LinkFault { kind, peers, direction: affected, .. } = &self.fault;
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        if !peers.contains(&peer) || (*affected != TrafficDirection::Both && *affected != direction) {
+            return DatagramAction::Pass;
+        }
+        match kind {
+            LinkFaultKind::Cut => DatagramAction::Discard,
+            LinkFaultKind::Slow(time) if direction == TrafficDirection::Out => DatagramAction::Delay(*time),
+            LinkFaultKind::Slow(_) => DatagramAction::Pass,
+            LinkFaultKind::Lose(percent) => {
+                self.seen += 1;
+                if is_lost(self.seen, *percent) { DatagramAction::Discard } else { DatagramAction::Pass }
+            }
+        }
+    }
+}
+
+/// True for `percent` % of all numbers. Multiples of the golden ratio are evenly spread and deterministic, which
+/// simulations need.
+fn is_lost(number: u64, percent: u8) -> bool {
+    let part = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
+    (part * 100) >> 32 < u64::from(percent)
+}
+
+/// Keeps the parts of `stride` bytes that pass, and returns their length.
+fn retain_segments(buffer: &mut [u8], length: usize, stride: usize, mut passes: impl FnMut() -> bool) -> usize {
+    let mut kept = 0;
+    for start in (0..length).step_by(stride) {
+        let end = length.min(start + stride);
+        if passes() {
+            buffer.copy_within(start..end, kept);
+            kept += end - start;
+        }
+    }
+    kept
+}
+
+/// Sends delayed datagrams when they are due. Ends with the fault, once all have left, or with the socket.
+async fn deliver(socket: Weak<dyn AsyncUdpSocket>, mut waiting: mpsc::Receiver<DelayedDatagram>) {
+    while let Some(DelayedDatagram { due, destination, ecn, contents, segment_size, src_ip }) = waiting.recv().await {
+        sleep_until(due).await;
+        let Some(socket) = socket.upgrade() else { return };
+        // A socket that is full loses it.
+        let _ = socket.try_send(&Transmit { destination, ecn, contents: &contents, segment_size, src_ip });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_datagrams_leave_no_gap_and_the_others_keep_their_order() {
+        let mut received = *b"aaabbbcccd";
+        let mut number = 0;
+        let passes = || {
+            number += 1;
+            number != 2
+        };
+        assert_eq!(retain_segments(&mut received, 10, 3, passes), 7);
+        assert_eq!(&received[..7], b"aaacccd");
+        assert_eq!(retain_segments(&mut received, 7, 3, || false), 0);
+    }
+
+    #[test]
+    fn loss_rate_matches_the_percentage() {
+        for percent in [0, 10, 50, 100] {
+            let lost = (0..10_000).filter(|number| is_lost(*number, percent)).count();
+            assert!(lost.abs_diff(usize::from(percent) * 100) < 200, "{percent} %: {lost} of 10000");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Headers and bodies on one stream, for both sides. Bodies are read as they arrive: an announced length reserves no
+//! memory.
+
+use bytes::{Bytes, BytesMut};
+use pollux_wire::{
+    frame::{REQUEST_HEADER_BYTES, RESPONSE_HEADER_BYTES, RequestHeader, ResponseHeader, ResponseStatus},
+    limits,
+};
+
+use crate::{
+    service::RpcFault,
+    stream::{RecvStream, SendStream, StreamError},
+};
+
+/// A response could not be read.
+#[derive(Debug)]
+pub(crate) enum ResponseError {
+    Stream(StreamError),
+    Malformed,
+    TooLarge { size_bytes: usize },
+}
+
+impl From<StreamError> for ResponseError {
+    fn from(error: StreamError) -> Self {
+        Self::Stream(error)
+    }
+}
+
+/// A response with its body.
+#[derive(Debug)]
+pub(crate) enum RpcResponse {
+    Done(Bytes),
+    Fault(RpcFault),
+    Refused(RpcFault),
+}
+
+pub(crate) async fn write_request(
+    send: &mut SendStream,
+    header: RequestHeader,
+    body: Bytes,
+) -> Result<(), StreamError> {
+    send.send(Bytes::copy_from_slice(&header.to_bytes())).await?;
+    if body.is_empty() { Ok(()) } else { send.send(body).await }
+}
+
+/// Reads the request header of a stream; `None` if it is malformed.
+pub(crate) async fn read_request_header(recv: &mut RecvStream) -> Result<Option<RequestHeader>, StreamError> {
+    let mut bytes = [0; REQUEST_HEADER_BYTES];
+    recv.read_exact(&mut bytes).await?;
+    Ok(RequestHeader::parse(bytes).ok())
+}
+
+pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Result<Bytes, StreamError> {
+    let mut body = BytesMut::new();
+    while body.len() < size_bytes {
+        let chunk = recv.read_chunk(size_bytes - body.len()).await?.ok_or(StreamError::Ended)?;
+        if chunk.len() == size_bytes {
+            return Ok(chunk);
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body.freeze())
+}
+
+pub(crate) async fn write_response(send: &mut SendStream, response: RpcResponse) -> Result<(), StreamError> {
+    let (status, body) = match response {
+        RpcResponse::Done(body) => (ResponseStatus::Done, body),
+        RpcResponse::Fault(fault) => (ResponseStatus::Fault(fault.code), truncate_text(fault.text)),
+        RpcResponse::Refused(fault) => (ResponseStatus::Refused(fault.code), truncate_text(fault.text)),
+    };
+    // Callers have already checked limits far below 4 GiB.
+    let body_bytes = u32::try_from(body.len()).map_err(|_| StreamError::Closed)?;
+    send.send(Bytes::copy_from_slice(&ResponseHeader { status, body_bytes }.to_bytes())).await?;
+    if body.is_empty() { Ok(()) } else { send.send(body).await }
+}
+
+pub(crate) async fn read_response(recv: &mut RecvStream, limit_bytes: usize) -> Result<RpcResponse, ResponseError> {
+    let mut bytes = [0; RESPONSE_HEADER_BYTES];
+    recv.read_exact(&mut bytes).await?;
+    let outcome = ResponseHeader::parse(bytes).map_err(|_| ResponseError::Malformed)?;
+    let size_bytes = usize::try_from(outcome.body_bytes).map_err(|_| ResponseError::Malformed)?;
+    let limit_bytes = match outcome.status {
+        ResponseStatus::Done => limit_bytes,
+        ResponseStatus::Fault(_) | ResponseStatus::Refused(_) => limits::FAULT_TEXT_BYTES_MAX,
+    };
+    if size_bytes > limit_bytes {
+        return Err(ResponseError::TooLarge { size_bytes });
+    }
+    let body = read_body(recv, size_bytes).await?;
+    let fault = |code| RpcFault::new(code, String::from_utf8_lossy(&body).into_owned());
+    Ok(match outcome.status {
+        ResponseStatus::Done => RpcResponse::Done(body),
+        ResponseStatus::Fault(code) => RpcResponse::Fault(fault(code)),
+        ResponseStatus::Refused(code) => RpcResponse::Refused(fault(code)),
+    })
+}
+
+fn truncate_text(mut text: String) -> Bytes {
+    let mut end = text.len().min(limits::FAULT_TEXT_BYTES_MAX);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text.truncate(end);
+    Bytes::from(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_text_is_truncated_at_char_boundary() {
+        let text = format!("{}é", "x".repeat(limits::FAULT_TEXT_BYTES_MAX - 1));
+        let bytes = truncate_text(text);
+        assert_eq!(bytes.len(), limits::FAULT_TEXT_BYTES_MAX - 1);
+        assert!(std::str::from_utf8(&bytes).is_ok());
+    }
+}

@@ -1,0 +1,106 @@
+//! Server side of a join: one connection, one request, one response. The joining node has no certificate, only the
+//! token's secret, which the service checks against the cluster state.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pollux_wire::{
+    fault,
+    frame::StreamKind,
+    join::JoinRequest,
+    limits::{JOIN_BYTES_MAX, SizeLimit},
+    record,
+};
+use tokio::time::timeout;
+
+use crate::{
+    dial::canonical,
+    endpoint::EndpointState,
+    framing::{self, RpcResponse},
+    service::RpcFault,
+    stream::{RecvStream, SendStream, StreamError},
+};
+
+/// Timeout for the request. It directly follows the handshake, and an idle peer would block a slot for other joining
+/// nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum duration of a join, including the cluster's decision.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const _: () = assert!(JOIN_BYTES_MAX <= SizeLimit::Small.bytes());
+
+/// Handles the single join of a connection.
+pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection) {
+    let from = canonical(connection.remote_address());
+    match timeout(JOIN_TIMEOUT, exchange(shared, connection)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%from, %error, "a join was interrupted"),
+        Err(_) => {
+            shared.counters.overdue.increment();
+            tracing::warn!(%from, "a join timed out");
+        }
+    }
+    connection.close(0_u32.into(), b"done");
+}
+
+async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Result<(), StreamError> {
+    let asked = timeout(REQUEST_TIMEOUT, read(shared, connection)).await;
+    let (mut send, request) = asked.map_err(|_| StreamError::Lost("no request received".to_owned()))??;
+    let answer = match request {
+        Ok(request) => decide(shared, connection, request).await,
+        Err(fault) => RpcResponse::Refused(fault),
+    };
+    framing::write_response(&mut send, answer).await?;
+    send.finish()?;
+    send.wait_delivered().await
+}
+
+/// Reads the request. The inner error is the reason why it is invalid.
+async fn read(
+    shared: &EndpointState,
+    connection: &quinn::Connection,
+) -> Result<(SendStream, Result<JoinRequest, RpcFault>), StreamError> {
+    let (send, recv) = connection.accept_bi().await.map_err(|error| StreamError::Lost(error.to_string()))?;
+    let (send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let malformed = |what: &str| {
+        shared.counters.malformed.increment();
+        Err(RpcFault::malformed(what))
+    };
+    let Some(opening) =
+        framing::read_request_header(&mut recv).await?.filter(|opening| opening.kind == StreamKind::Join)
+    else {
+        return Ok((send, malformed("not a join")));
+    };
+    let size_bytes = usize::try_from(opening.body_bytes).unwrap_or(usize::MAX);
+    if size_bytes > JOIN_BYTES_MAX {
+        shared.counters.oversize.increment();
+        let text = format!("the join request has {size_bytes} bytes, the limit is {JOIN_BYTES_MAX}");
+        return Ok((send, Err(RpcFault::new(fault::TOO_LARGE, text))));
+    }
+    let body = framing::read_body(&mut recv, size_bytes).await?;
+    let request = record::decode(&body, SizeLimit::Small).or_else(|_| malformed("not a join request"));
+    Ok((send, request))
+}
+
+async fn decide(shared: &EndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
+    let from = canonical(connection.remote_address());
+    let name = request.name.clone();
+    match shared.service.join(from, request).await {
+        Ok(reply) => match record::encode(&reply, SizeLimit::Small) {
+            Ok(bytes) => {
+                shared.counters.joins_served.increment();
+                tracing::info!(%from, name, node = %reply.node, "admitted a node");
+                RpcResponse::Done(Bytes::from(bytes))
+            }
+            Err(error) => RpcResponse::Fault(RpcFault::new(fault::ANSWER_TOO_LARGE, error.to_string())),
+        },
+        Err(fault) => {
+            shared.counters.joins_refused.increment();
+            if fault::is_bad_token(fault.code) {
+                shared.counters.bad_token.increment();
+            }
+            tracing::warn!(%from, name, %fault, "refused to admit a node");
+            RpcResponse::Fault(fault)
+        }
+    }
+}
